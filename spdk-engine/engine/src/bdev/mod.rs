@@ -21,6 +21,7 @@ pub mod delay;
 pub mod error;
 pub mod examine;
 pub mod hash;
+pub mod histogram;
 pub mod lvol;
 pub mod malloc;
 pub mod mirror;
@@ -143,6 +144,12 @@ struct IoAccounting {
     stats: Rc<Counters>,
     start: Nanos,
     block_size: u32,
+}
+
+impl Drop for IoAccounting {
+    fn drop(&mut self) {
+        self.stats.0.end_io();
+    }
 }
 
 impl Debug for Io {
@@ -482,6 +489,7 @@ impl Chan {
     /// Submits an I/O. Its sink is notified on completion.
     pub fn submit(&self, core: &Core, mut io: Io) {
         let stats = Rc::clone(&self.stats);
+        stats.0.begin_io();
         io.accounting = Some(IoAccounting { stats, start: core.now(), block_size: self.block_size });
         match io.op {
             IoOp::Flush if !self.io_types.flush => core.complete(io, Status::SUCCESS),

@@ -2,18 +2,27 @@
 //!
 //! *Invariants.* Only the thread of its own core writes a [`CoreIoStats`]. A reset never writes the counters: it saves
 //! their values as a baseline and signals the core to reset its minimum and maximum.
+//!
+//! The optional [`Histogram`] is the exception: the control core installs and reads it under a per-core lock, which I/O
+//! takes only while the histogram is enabled. The queue depth is sampled by a timer on the control core.
 
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::histogram::Histogram;
 use super::{IoOp, IoStatus};
-use crate::reactor::CoreId;
 use crate::reactor::driver::Nanos;
+use crate::reactor::timer::TimerId;
+use crate::reactor::{Core, CoreId};
 
 /// Number of latency histogram buckets. The first ends at about 16 µs, each bound is twice the previous one, and the
 /// last bucket is unbounded.
 pub const BUCKETS: usize = 21;
 const FIRST_BUCKET_BITS: u32 = 14;
+/// Bounds of the interval between queue-depth samples, in microseconds. The minimum limits the control core's load.
+const SAMPLING_US_MIN: u64 = 100;
+const SAMPLING_US_MAX: u64 = 3_600_000_000;
 
 /// Returns the upper bounds of all buckets except the last.
 pub fn bucket_bounds() -> impl Iterator<Item = Nanos> {
@@ -27,6 +36,9 @@ pub struct CoreIoStats {
     write: OpStats,
     unmap: OpStats,
     errors: AtomicU64,
+    in_flight: AtomicU64,
+    has_histogram: AtomicBool,
+    histogram: Mutex<Option<Histogram>>,
 }
 
 /// Counters of one kind of I/O.
@@ -57,6 +69,10 @@ impl Default for OpStats {
 
 fn add(counter: &AtomicU64, value: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(value), Ordering::Relaxed);
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl OpStats {
@@ -91,16 +107,41 @@ impl OpStats {
 }
 
 impl CoreIoStats {
+    /// Counts an I/O as in flight until [`Self::end_io`].
+    #[inline]
+    pub(super) fn begin_io(&self) {
+        add(&self.in_flight, 1);
+    }
+
+    #[inline]
+    pub(super) fn end_io(&self) {
+        add(&self.in_flight, 1u64.wrapping_neg());
+    }
+
+    fn set_histogram(&self, empty: Option<&Histogram>) {
+        *lock(&self.histogram) = empty.cloned();
+        self.has_histogram.store(empty.is_some(), Ordering::Relaxed);
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn record_in_histogram(&self, op: IoOp, ns: Nanos) {
+        if let Some(histogram) = &mut *lock(&self.histogram) {
+            histogram.record(op, ns);
+        }
+    }
+
     /// Records an I/O that took `ns`. Must be called on the owning core's thread.
     pub fn record_io(&self, op: IoOp, bytes: u64, ns: Nanos, status: IoStatus) {
-        if !status.is_success() {
-            return add(&self.errors, 1);
-        }
         match op {
+            _ if !status.is_success() => add(&self.errors, 1),
             IoOp::Read => self.read.record_io(bytes, ns),
             IoOp::Write { .. } => self.write.record_io(bytes, ns),
             IoOp::Unmap | IoOp::WriteZeroes => self.unmap.record_io(bytes, ns),
             IoOp::Flush | IoOp::Compare | IoOp::Hash | IoOp::Reset => {}
+        }
+        if self.has_histogram.load(Ordering::Relaxed) {
+            self.record_in_histogram(op, ns);
         }
     }
 
@@ -202,13 +243,80 @@ struct Shard {
     base: Counts,
 }
 
+/// Results of queue-depth sampling.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct QueueDepth {
+    pub period_us: u64,
+    /// Number of I/Os in flight at the last sample.
+    pub depth: u64,
+    /// Total length of the intervals that ended with I/O in flight.
+    pub busy_us: u64,
+    /// The same, with each interval multiplied by its queue depth.
+    pub weighted_us: u64,
+}
+
 /// Counters of a device, over all cores.
 #[derive(Debug, Default)]
-pub struct IoStats(Mutex<Vec<Shard>>);
+pub struct IoStats {
+    shards: Mutex<Vec<Shard>>,
+    /// The histogram with which each core starts. It is locked after `shards`.
+    empty_histogram: Mutex<Option<Histogram>>,
+    /// The results so far and the timer of the next sample.
+    sampling: Mutex<Option<(QueueDepth, TimerId)>>,
+}
 
 impl IoStats {
-    fn shards(&self) -> std::sync::MutexGuard<'_, Vec<Shard>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn shards(&self) -> MutexGuard<'_, Vec<Shard>> {
+        lock(&self.shards)
+    }
+
+    /// Enables or disables the histogram. The counts are kept if the options are unchanged.
+    pub fn set_histogram(&self, empty: Option<Histogram>) {
+        let (shards, mut current) = (self.shards(), lock(&self.empty_histogram));
+        if current.as_ref().map(Histogram::options) != empty.as_ref().map(Histogram::options) {
+            shards.iter().for_each(|shard| shard.counters.set_histogram(empty.as_ref()));
+            *current = empty;
+        }
+    }
+
+    /// Returns the histogram over all cores, if it is enabled.
+    #[must_use]
+    pub fn histogram(&self) -> Option<Histogram> {
+        let shards = self.shards();
+        let mut sum = lock(&self.empty_histogram).clone()?;
+        for shard in shards.iter() {
+            lock(&shard.counters.histogram).iter().for_each(|histogram| sum.merge(histogram));
+        }
+        Some(sum)
+    }
+
+    /// Samples the queue depth every `period_us`, or stops sampling if that is 0. Must be called on the control core.
+    pub fn set_sampling_period(self: &Arc<Self>, core: &Core, period_us: u64) {
+        let (results, timer) = lock(&self.sampling).take().unzip();
+        timer.into_iter().for_each(|timer| core.cancel(timer));
+        if period_us > 0 {
+            self.schedule_sample(core, QueueDepth { period_us, ..results.unwrap_or_default() });
+        }
+    }
+
+    fn schedule_sample(self: &Arc<Self>, core: &Core, results: QueueDepth) {
+        let (stats, since) = (Arc::downgrade(self), core.now());
+        let sample = move |core: &Core| {
+            let Some(stats) = stats.upgrade() else { return };
+            let depth: u64 = stats.shards().iter().map(|shard| shard.counters.in_flight.load(Ordering::Relaxed)).sum();
+            // A timer can fire late, so adding the nominal period would understate the utilization.
+            let elapsed_us = if depth == 0 { 0 } else { core.now() / 1000 - since / 1000 };
+            let (busy_us, weighted_us) = (results.busy_us + elapsed_us, results.weighted_us + elapsed_us * depth);
+            stats.schedule_sample(core, QueueDepth { depth, busy_us, weighted_us, ..results });
+        };
+        let timer = core.after(results.period_us.clamp(SAMPLING_US_MIN, SAMPLING_US_MAX) * 1000, Rc::new(sample));
+        *lock(&self.sampling) = Some((results, timer));
+    }
+
+    /// Returns the results of queue-depth sampling, if it is enabled.
+    #[must_use]
+    pub fn queue_depth(&self) -> Option<QueueDepth> {
+        lock(&self.sampling).map(|(results, _)| results)
     }
 
     /// The counters of `core`, for its channels.
@@ -219,6 +327,7 @@ impl IoStats {
             return Arc::clone(&shard.counters);
         }
         let counters = Arc::<CoreIoStats>::default();
+        counters.set_histogram(lock(&self.empty_histogram).as_ref());
         shards.push(Shard { core, counters: Arc::clone(&counters), base: Counts::default() });
         counters
     }

@@ -24,6 +24,8 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_get_bdevs", When::Runtime, |app, params| async move { get_bdevs(&app, params).await });
     m.add("addax_get_latencies", When::Runtime, |app, _| async move { Ok(get_latencies(&app)) });
     m.add("bdev_get_iostat", When::Runtime, |app, params| async move { get_iostat(&app, params) });
+    m.add("bdev_reset_iostat", When::Runtime, |app, params| async move { reset_iostat(&app, params) });
+    super::monitoring::register(m);
     m.add("bdev_set_options", When::Startup, |app, params| async move {
         let options: BdevOptions = params::decode(params, params::invalid_parameters)?;
         if options.bdev_io_pool_size < options.bdev_io_cache_size {
@@ -41,9 +43,10 @@ pub fn register(m: &mut Methods) {
     });
 }
 
-/// The last entry of the `bdev` section; registered after all device modules.
+/// Adds the entries of the `bdev` section that need all devices to exist. Call it after all device modules.
 pub fn register_examine_entry(m: &mut Methods) {
     m.add_config("bdev", |_| vec![("bdev_wait_for_examine".into(), Value::Null)]);
+    m.add_config("bdev", super::monitoring::saved);
 }
 
 /// Accepted and saved for SPDK compatibility. This engine sizes its memory with `-s`.
@@ -204,6 +207,25 @@ fn get_iostat(app: &App, params: Option<Value>) -> RpcResult {
     Ok(answer)
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ResetIostat {
+    name: Option<String>,
+    mode: Option<ResetMode>,
+}
+
+fn reset_iostat(app: &App, params: Option<Value>) -> RpcResult {
+    let ResetIostat { name, mode } = params::decode(params, params::decode_failed)?;
+    let entries = match name {
+        Some(name) => vec![app.registry().find(&name).ok_or_else(|| RpcError::errno(libc::ENODEV))?],
+        None => app.registry().list(),
+    };
+    if let Some(what) = mode.unwrap_or(ResetMode::All).of_counters() {
+        entries.iter().for_each(|entry| entry.stats.reset(what));
+    }
+    Ok(json!(true))
+}
+
 /// `addax_get_latencies`: histograms of the reads and writes of every device.
 fn get_latencies(app: &App) -> Value {
     let device = |entry: &Arc<Entry>| {
@@ -218,6 +240,12 @@ fn get_latencies(app: &App) -> Value {
 fn iostat(entry: &Entry) -> Value {
     let mut object = json!({ "name": entry.bdev.info().name });
     put_counts(&mut object, &entry.stats.total());
+    if let Some(sampled) = entry.stats.queue_depth() {
+        object["queue_depth_polling_period"] = json!(sampled.period_us);
+        object["queue_depth"] = json!(sampled.depth);
+        object["io_time"] = json!(sampled.busy_us);
+        object["weighted_io_time"] = json!(sampled.weighted_us);
+    }
     object
 }
 

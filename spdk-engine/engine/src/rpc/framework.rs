@@ -9,7 +9,7 @@ use engine_rpc::EngineInfo;
 use engine_rpc::request::WaitEvents;
 use futures::channel::oneshot;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{Methods, RpcError, RpcResult, When, params};
 use crate::app::App;
@@ -100,8 +100,22 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
         let threads: Vec<_> = app.core().peers().iter().map(thread).collect();
         Ok(json!({ "tick_rate": TICK_RATE, "threads": threads }))
     });
+    m.add("thread_get_pollers", When::Runtime, |app, params| async move {
+        params::none(params.as_ref(), "'thread_get_pollers'")?;
+        // The reactors are driven by events and have no pollers.
+        let thread = |peer: &Peer| {
+            json!({ "name": thread_name(peer), "id": peer.id.0 + 1,
+                "active_pollers": [], "timed_pollers": [], "paused_pollers": [] })
+        };
+        Ok(json!({ "tick_rate": TICK_RATE, "threads": app.core().peers().iter().map(thread).collect::<Vec<_>>() }))
+    });
     m.add("spdk_kill_instance", When::Runtime, |_, params| async move { kill(params) });
     register_logging(m);
+    m.add("iobuf_set_options", When::Startup, |app, params| async move { set_buffer_options(&app, params) });
+    m.add_config("iobuf", |app| {
+        let options = app.module(BufferOptions::default).0.borrow().clone();
+        if options.is_empty() { Vec::new() } else { vec![("iobuf_set_options".to_owned(), options.into())] }
+    });
     m.add("iobuf_get_stats", When::Runtime, |app, params| async move {
         params::none(params.as_ref(), "iobuf_get_stats")?;
         Ok(buffers(&app))
@@ -170,24 +184,32 @@ fn thread(peer: &Peer) -> Value {
         "active_pollers_count": 0, "timed_pollers_count": 0, "paused_pollers_count": 0 })
 }
 
+/// `spdk_top` identifies a reactor by its CPU and rejects unknown fields in it. The control core, which has no CPU of
+/// its own, is therefore listed as a thread of the first reactor, and further details are in `addax_threads`.
 fn reactors(app: &App) -> Value {
-    let list: Vec<_> = app
-        .core()
-        .peers()
-        .iter()
-        .map(|peer| {
-            let stats = &peer.stats;
-            let busy = stats.busy_ns.load(Ordering::Relaxed);
-            let spin = stats.spin_ns.load(Ordering::Relaxed);
-            let parked = stats.parked_ns.load(Ordering::Relaxed);
-            json!({ "lcore": peer.cpu.unwrap_or(0), "numa_id": 0, "tid": stats.tid.load(Ordering::Relaxed),
-                "busy": busy, "idle": spin + parked, "in_interrupt": spin == 0 || peer.id == CONTROL,
-                "spinning": spin, "blocked": parked, "irq": 0, "sys": 0, "usr": 0,
-                "lw_threads": [{ "name": thread_name(peer), "id": peer.id.0 + 1, "cpumask": cpu_mask(peer),
-                    "elapsed": busy + spin + parked }] })
-        })
-        .collect();
-    json!({ "tick_rate": TICK_RATE, "pid": std::process::id(), "reactors": list })
+    let peers = app.core().peers();
+    let tid = |peer: &Peer| peer.stats.tid.load(Ordering::Relaxed);
+    let times = |Peer { stats, .. }: &Peer| {
+        [&stats.busy_ns, &stats.spin_ns, &stats.parked_ns].map(|time| time.load(Ordering::Relaxed))
+    };
+    let thread = |peer: &Peer| {
+        let elapsed: u64 = times(peer).iter().sum();
+        json!({ "name": thread_name(peer), "id": peer.id.0 + 1, "cpumask": cpu_mask(peer), "elapsed": elapsed })
+    };
+    let reactor = |(index, peer): (u32, &Peer)| {
+        let [busy, spin, parked] = times(peer);
+        let threads = peers.iter().filter(|other| other.id == peer.id || index == 0 && other.id == CONTROL);
+        json!({ "lcore": peer.cpu.unwrap_or(index), "numa_id": 0, "tid": tid(peer), "busy": busy, "idle": spin + parked,
+            "in_interrupt": spin == 0, "irq": 0, "sys": 0, "usr": 0,
+            "lw_threads": threads.map(thread).collect::<Vec<_>>() })
+    };
+    let details = |peer: &Peer| {
+        let [busy, spinning, blocked] = times(peer);
+        json!({ "name": thread_name(peer), "tid": tid(peer), "busy": busy, "spinning": spinning, "blocked": blocked })
+    };
+    let reactors: Vec<_> = (0..).zip(peers.iter().filter(|peer| peer.id != CONTROL)).map(reactor).collect();
+    json!({ "tick_rate": TICK_RATE, "pid": std::process::id(), "reactors": reactors,
+        "addax_threads": peers.iter().map(details).collect::<Vec<_>>() })
 }
 
 #[derive(Deserialize)]
@@ -269,6 +291,30 @@ fn register_logging(m: &mut Methods) {
         params::none(params.as_ref(), "log_get_print_level")?;
         Ok(json!(*app.module(Logging::default).print_level.borrow()))
     });
+}
+
+/// The options of `iobuf_set_options`, which are only validated and saved. The option `-s` sizes the buffer pool.
+#[derive(Default)]
+struct BufferOptions(RefCell<Map<String, Value>>);
+
+fn set_buffer_options(app: &App, params: Option<Value>) -> RpcResult {
+    let undecodable = || RpcError::invalid_params("spdk_json_decode_object failed");
+    let options: Map<String, Value> = params::decode(params, undecodable)?;
+    for (name, value) in &options {
+        let minimum = match name.as_str() {
+            "small_pool_count" => 64,
+            "large_pool_count" => 8,
+            "small_bufsize" => 4096,
+            "large_bufsize" => 8192,
+            "enable_numa" if value.is_boolean() => continue,
+            _ => return Err(undecodable()),
+        };
+        if value.as_u64().ok_or_else(undecodable)? < minimum {
+            return Err(RpcError::new((-libc::EINVAL).into(), format!("{name} {value}: the minimum is {minimum}")));
+        }
+    }
+    app.module(BufferOptions::default).0.borrow_mut().extend(options);
+    Ok(json!(true))
 }
 
 fn buffers(app: &App) -> Value {

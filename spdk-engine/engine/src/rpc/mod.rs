@@ -11,8 +11,11 @@
 pub mod bdev;
 pub mod config;
 pub mod framework;
+mod monitoring;
 pub mod params;
 pub mod server;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

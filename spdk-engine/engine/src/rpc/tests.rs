@@ -1,0 +1,133 @@
+//! The methods that SPDK's tools call, on simulated cores.
+
+use serde_json::{Value, json};
+
+use crate::bdev::registry::NOTIFICATIONS_MAX;
+use crate::testing::World;
+
+/// An engine with the device `D`, whose reads take 5 ms and whose writes take 50 ms.
+fn world() -> World {
+    let mut world = World::new(2, |methods| {
+        super::framework::register(methods, std::rc::Rc::default());
+        super::bdev::register(methods);
+        super::bdev::register_examine_entry(methods);
+        crate::bdev::rpc::register(methods);
+    });
+    world.ok("bdev_null_create", json!({ "name": "N", "num_blocks": 4096, "block_size": 512 }));
+    let delay = json!({ "name": "D", "base_bdev_name": "N", "avg_read_latency": 5000, "p99_read_latency": 5000,
+        "avg_write_latency": 50_000, "p99_write_latency": 50_000 });
+    world.ok("bdev_delay_create", delay);
+    world
+}
+
+fn read_and_write(world: &mut World, core: u32) {
+    let handle = world.open("D", core);
+    let pending = [handle.read(0, 1), handle.write(0, 1, 0)];
+    world.until(|| pending.iter().all(|io| io.status().is_some()));
+}
+
+fn iostat(world: &mut World) -> Value {
+    world.ok("bdev_get_iostat", json!({ "names": ["D"] }))["bdevs"][0].take()
+}
+
+#[test]
+fn a_histogram_counts_the_io_of_all_cores_while_it_is_enabled() {
+    let mut world = world();
+    let counts = |world: &mut World| {
+        let borders = json!({ "name": "D", "borders": [4000, 40_000] });
+        world.call("bdev_get_histogram_borders", borders).ok().map(|mut response| response["borders_count"].take())
+    };
+    read_and_write(&mut world, 1);
+    world.ok("bdev_enable_histogram", json!({ "name": "D", "enable": true }));
+    (1..=2).for_each(|core| read_and_write(&mut world, core));
+    assert_eq!(counts(&mut world), Some(json!([0, 2, 4])));
+
+    // Neither a repeated call nor a rejected one discards the counts.
+    let (method, params) = world.saved("bdev").pop().unwrap();
+    assert_eq!(method, "bdev_enable_histogram");
+    world.ok(&method, params);
+    for field in ["granularity", "max_nsec"] {
+        let error = world.call(&method, json!({ "name": "D", "enable": true, field: 64 })).unwrap_err();
+        assert!(error.message.contains(field), "{error:?}");
+    }
+    assert_eq!(counts(&mut world), Some(json!([0, 2, 4])));
+
+    world.ok(&method, json!({ "name": "D", "enable": true, "opc": "write" }));
+    read_and_write(&mut world, 2);
+    assert_eq!(counts(&mut world), Some(json!([0, 0, 1])));
+    world.ok(&method, json!({ "name": "D", "enable": false }));
+    assert_eq!(counts(&mut world), None);
+}
+
+#[test]
+fn the_queue_depth_is_sampled_and_counters_are_reset() {
+    let mut world = world();
+    let writes = [1, 1, 2].map(|core| world.open("D", core).write(0, 1, 0));
+    world.ok("bdev_set_qd_sampling_period", json!({ "name": "D", "period": 1000 }));
+    world.rounds(20);
+    assert_eq!(iostat(&mut world)["queue_depth"], 3);
+    world.until(|| writes.iter().all(|io| io.status().is_some()));
+    world.rounds(100);
+    let idle = iostat(&mut world);
+    let busy_us = idle["io_time"].as_u64().unwrap();
+    assert!((49_000..=51_000).contains(&busy_us), "{idle}");
+    assert_eq!((&idle["queue_depth"], &idle["weighted_io_time"]), (&json!(0), &json!(3 * busy_us)));
+    world.ok("bdev_set_qd_sampling_period", json!({ "name": "D", "period": 0 }));
+    assert!(iostat(&mut world).get("queue_depth").is_none());
+
+    for (params, writes) in [(json!({ "name": "N" }), 3), (json!({ "mode": "maxmin" }), 3), (Value::Null, 0)] {
+        world.ok("bdev_reset_iostat", params);
+        assert_eq!(iostat(&mut world)["num_write_ops"], writes);
+    }
+}
+
+#[test]
+fn the_newest_notifications_are_retained() {
+    let mut world = world();
+    world.ok("bdev_delay_delete", json!({ "name": "D" }));
+    world.ok("bdev_null_resize", json!({ "name": "N", "new_size": 3 }));
+    let expected = json!([{ "type": "bdev_register", "ctx": "D", "id": 1 },
+        { "type": "bdev_unregister", "ctx": "D", "id": 2 }, { "type": "bdev_resize", "ctx": "N", "id": 3 }]);
+    assert_eq!(world.ok("notify_get_notifications", json!({ "id": 1 })), expected);
+    (0..NOTIFICATIONS_MAX).for_each(|_| world.app.registry().resized("N"));
+    let oldest = json!([{ "type": "bdev_resize", "ctx": "N", "id": 4 }]);
+    assert_eq!(world.ok("notify_get_notifications", json!({ "max": 1 })), oldest);
+}
+
+#[test]
+fn null_and_file_devices_do_not_shrink() {
+    let mut world = world();
+    let blocks = |world: &World, name| world.app.registry().find(name).unwrap().bdev.num_blocks();
+    assert_eq!(world.call("bdev_null_resize", json!({ "name": "N", "new_size": 1 })).unwrap_err().code, -22);
+    assert_eq!(blocks(&world, "N"), 4096);
+    for name in ["aio", "uring"] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(2 << 20).unwrap();
+        world.ok(&format!("bdev_{name}_create"), json!({ "name": name, "filename": file.path(), "block_size": 4096 }));
+        for (mib, error, expected) in [(1, Some(-16), 512), (2, None, 512), (3, None, 768)] {
+            file.as_file().set_len(mib << 20).unwrap();
+            let outcome = world.call(&format!("bdev_{name}_rescan"), json!({ "name": name }));
+            assert_eq!((outcome.err().map(|error| error.code), blocks(&world, name)), (error, expected));
+        }
+    }
+}
+
+#[test]
+fn reactors_have_distinct_cpus_and_only_the_fields_that_spdk_top_accepts() {
+    let response = world().ok("framework_get_reactors", Value::Null);
+    let [first, second] = &response["reactors"].as_array().unwrap()[..] else { panic!("{response}") };
+    assert_ne!(first["lcore"], second["lcore"]);
+    assert_eq!(first["lw_threads"][0]["name"], "app_thread");
+    let fields: Vec<_> = second.as_object().unwrap().keys().map(String::as_str).collect();
+    assert_eq!(fields.join(" "), "lcore numa_id tid busy idle in_interrupt irq sys usr lw_threads");
+}
+
+#[test]
+fn buffer_options_are_validated_and_saved() {
+    let mut world = world();
+    world.ok("iobuf_set_options", json!({ "small_pool_count": 64 }));
+    world.ok("iobuf_set_options", json!({ "enable_numa": true }));
+    assert_eq!(world.call("iobuf_set_options", json!({ "small_pool_count": 63 })).unwrap_err().code, -22);
+    assert_eq!(world.call("iobuf_set_options", json!({ "other": 1 })).unwrap_err().code, -32602);
+    assert_eq!(world.saved("iobuf")[0].1, json!({ "small_pool_count": 64, "enable_numa": true }));
+}
