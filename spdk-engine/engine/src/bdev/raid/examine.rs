@@ -54,6 +54,15 @@ pub fn found(app: App, superblock: RaidSuperblock, entry: Arc<Entry>) -> LocalBo
         let info = entry.bdev.info();
         loop {
             let known = raids.by_uuid(superblock.uuid);
+            let is_older = |raid: &Raid| {
+                raid.array.borrow().superblock.as_ref().is_some_and(|ours| ours.seq_number < superblock.seq_number)
+            };
+            if let Some(stale) = known.as_ref().filter(|raid| raid.deleting.get() && is_older(raid)) {
+                // Another member's superblock is replacing the RAID. That one may be stale as well and not list this
+                // device, which would then never be examined again. Wait for the queued teardown and compare with it.
+                stale.job(async |raid: Rc<Raid>| if raid.is_entered() { Err(libc::EBUSY) } else { Ok(()) }).await?;
+                continue;
+            }
             let judgement =
                 evaluate_superblock(&superblock, &info, known.as_ref().map(|raid| raid.array.borrow()).as_deref());
             match (judgement, known) {

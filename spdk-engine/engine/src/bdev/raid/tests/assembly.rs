@@ -6,6 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::bdev::BdevInfo;
 use crate::bdev::raid::array::{Array, State, SuperblockAction, evaluate_superblock};
+use crate::testing::disk::TestDisk;
 use blobstore_format::raid::{Level, Member, MemberState};
 
 #[test]
@@ -52,6 +53,39 @@ fn a_removed_disk_never_decides_and_is_rebuilt_when_it_is_there() {
         until_rebuilt(&mut world);
         assert!(same_data(&[&disks[0], &disks[1]]));
         assert_eq!(disks[1].blocks(DATA_OFFSET..DATA_OFFSET + 1), vec![8; 4096]);
+    }
+}
+
+/// Restarts with these disks, whose examinations overlap in various ways. The RAID must go online every time.
+fn assembles_during_concurrent_examination(disks: &[&Arc<Medium>]) {
+    for rounds in 0..16 {
+        let mut world = world();
+        for (index, disk) in disks.iter().enumerate() {
+            let disk = Arc::new(TestDisk::new(&format!("d{index}"), &disk.copy()));
+            world.app.registry().register(disk, Vec::new(), "test").unwrap();
+            world.rounds(rounds);
+        }
+        let app = world.app.clone();
+        world.run(async move { crate::bdev::examine::settled(&app).await });
+        assert_eq!(raid(&mut world)["state"], "online", "{} disks, {rounds} rounds apart", disks.len());
+    }
+}
+
+#[test]
+fn a_raid_goes_online_if_removed_members_are_examined_first() {
+    for (removed, remaining) in [(0, 1), (1, 0)] {
+        let disks = media(4);
+        let mut world = world_with(&disks);
+        create(&mut world, 2);
+        world.ok("bdev_raid_remove_base_bdev", json!({ "name": format!("d{removed}") }));
+        assembles_during_concurrent_examination(&[&disks[removed], &disks[remaining]]);
+        // After two replacements, the superblock of neither original member lists the last one.
+        for (old, new) in [(remaining, 2), (2, 3)] {
+            world.ok("bdev_raid_add_base_bdev", json!({ "raid_bdev": "r", "base_bdev": format!("d{new}") }));
+            until_rebuilt(&mut world);
+            world.ok("bdev_raid_remove_base_bdev", json!({ "name": format!("d{old}") }));
+            assembles_during_concurrent_examination(&[&disks[removed], &disks[remaining], &disks[new]]);
+        }
     }
 }
 
