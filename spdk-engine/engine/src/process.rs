@@ -3,6 +3,7 @@
 //! `addax-engine` and `addax-spdk` both run [`main`]. They differ only in their [`Platform`].
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -19,7 +20,7 @@ use crate::cpus::{Cpus, parse_cpus};
 use crate::frontend::{nbd, ublk, vhost};
 use crate::log_escape::Escaped;
 use crate::rpc::config::Config;
-use crate::rpc::framework::{InitGate, LOG_LEVELS, Logging};
+use crate::rpc::framework::{InitGate, LOG_FLAGS, LOG_LEVELS, Logging, matching_log_flags};
 use crate::rpc::server::Server;
 use crate::rpc::{self, Methods};
 use crate::start::{Platform, StartConfig, run_on};
@@ -43,6 +44,9 @@ pub struct Args {
     /// JSON configuration file to load at startup.
     #[arg(short = 'c', long = "config", visible_alias = "json")]
     config: Option<PathBuf>,
+    /// Log and skip the entries of the configuration file that fail, instead of exiting.
+    #[arg(long)]
+    json_ignore_init_errors: bool,
     /// Stay in the startup phase until framework_start_init is called.
     #[arg(long)]
     wait_for_rpc: bool,
@@ -59,7 +63,7 @@ pub struct Args {
     /// rebuilds are throttled according to their impact on host I/O.
     #[arg(long, default_value_t = 0, value_name = "MIB", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     rebuild_mib_per_s: u32,
-    /// Enable debug logging for an engine module, such as nvmf. Can be repeated.
+    /// Enable debug logging for a log flag or an engine module, such as nvmf or all. Can be repeated.
     #[arg(short = 'L', long = "logflag")]
     logflag: Vec<String>,
     /// Log level: ERROR, WARNING, NOTICE, INFO or DEBUG.
@@ -84,7 +88,16 @@ fn parse_level(text: &str) -> Result<String, String> {
     Err(format!("invalid log level {text:?}; expected one of: {}", LOG_LEVELS.join(", ")))
 }
 
-fn filter(level: &str, flags: &[String]) -> String {
+/// Expands the patterns of `-L`. A value that selects no log flag is kept as the path of a module.
+fn log_flags(args: &Args) -> BTreeSet<String> {
+    let expand = |value: &String| {
+        let flags = matching_log_flags(value);
+        if flags.is_empty() { vec![value.clone()] } else { flags }
+    };
+    args.logflag.iter().flat_map(expand).collect()
+}
+
+fn filter(level: &str, flags: &BTreeSet<String>) -> String {
     let level = match level {
         "ERROR" => "error",
         "WARNING" | "NOTICE" => "warn",
@@ -93,7 +106,8 @@ fn filter(level: &str, flags: &[String]) -> String {
     };
     let mut text = level.to_owned();
     for flag in flags {
-        text.push_str(&format!(",addax_engine::{flag}=debug"));
+        let module = LOG_FLAGS.iter().find(|(name, _)| name == flag).map_or(flag.as_str(), |(_, module)| module);
+        text.push_str(&format!(",addax_engine::{module}=debug"));
     }
     text
 }
@@ -103,7 +117,7 @@ type Reload = reload::Handle<tracing_subscriber::EnvFilter, tracing_subscriber::
 fn start_logging(args: &Args) -> Reload {
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;
-    let first = tracing_subscriber::EnvFilter::new(filter(&args.log_level, &args.logflag));
+    let first = tracing_subscriber::EnvFilter::new(filter(&args.log_level, &log_flags(args)));
     let (layer, handle) = reload::Layer::new(first);
     let output = || Escaped(std::io::stderr());
     let text = (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(false).with_writer(output));
@@ -219,9 +233,9 @@ fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: 
     }
     let logging = app.module(Logging::default);
     *logging.level.borrow_mut() = args.log_level.clone();
-    let flags = args.logflag.clone();
-    *logging.apply.borrow_mut() = Some(Rc::new(move |level| {
-        let _ = reload.reload(tracing_subscriber::EnvFilter::new(filter(level, &flags)));
+    *logging.flags.borrow_mut() = log_flags(&args);
+    *logging.apply.borrow_mut() = Some(Rc::new(move |level, flags| {
+        let _ = reload.reload(tracing_subscriber::EnvFilter::new(filter(level, flags)));
     }));
     let app_in_task = app.clone();
     app.core().spawn(async move {
@@ -259,14 +273,14 @@ async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Proc
     *process.server.borrow_mut() = Some(server);
     let gate = app.module(InitGate::default);
     if let Some(config) = &config {
-        config.replay(app, &methods).await?;
+        config.replay(app, &methods, args.json_ignore_init_errors).await?;
     }
     if args.wait_for_rpc {
         let _ = gate.wait_for_start().await;
     }
     app.set_phase(Phase::Runtime);
     if let Some(config) = &config {
-        config.replay(app, &methods).await?;
+        config.replay(app, &methods, args.json_ignore_init_errors).await?;
     }
     gate.finished();
     tracing::info!(instance = %app.instance(), "ready");

@@ -4,7 +4,8 @@
 //! started, for the runtime methods. A method that is allowed in both phases runs only in the first pass. An entry that
 //! is an array is a batch.
 //!
-//! *Failures.* The first rejected entry ends the replay with an error that names it.
+//! *Failures.* The first rejected entry ends the replay with an error that names it. With
+//! `--json-ignore-init-errors`, the error is logged and the replay continues.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -122,25 +123,27 @@ impl Config {
         Ok(Self { entries })
     }
 
-    /// Replays the entries of the current phase.
+    /// Replays the entries of the current phase. With `ignore_errors`, an entry that fails is skipped.
     ///
     /// # Errors
     /// A message that names the entry and its error.
-    pub async fn replay(&self, app: &App, methods: &Rc<Methods>) -> Result<(), String> {
+    pub async fn replay(&self, app: &App, methods: &Rc<Methods>, ignore_errors: bool) -> Result<(), String> {
         let phase = app.phase();
         for (subsystem, name, params) in &self.entries {
-            let Some(method) = methods.table.get(name.as_str()) else {
-                return Err(format!("subsystem {subsystem:?}: there is no method {name:?}"));
-            };
-            let here = match method.when {
-                When::Startup | When::Always => phase == Phase::Startup,
-                When::Runtime => phase == Phase::Runtime,
-            };
-            if here {
-                let params = params.clone().filter(|p| !p.is_null());
-                server::call(app, methods, name, params)
+            let when = methods.table.get(name.as_str()).map(|method| method.when);
+            if (when == Some(When::Runtime)) != (phase == Phase::Runtime) {
+                continue;
+            }
+            let outcome = match when {
+                None => Err(format!("subsystem {subsystem:?}: there is no method {name:?}")),
+                Some(_) => server::call(app, methods, name, params.clone().filter(|p| !p.is_null()))
                     .await
-                    .map_err(|e| format!("subsystem {subsystem:?}, method {name:?}: {} ({})", e.message, e.code))?;
+                    .map_err(|e| format!("subsystem {subsystem:?}, method {name:?}: {} ({})", e.message, e.code)),
+            };
+            match outcome {
+                Ok(_) => {}
+                Err(error) if ignore_errors => tracing::warn!(%error, "skipping an entry of the configuration file"),
+                Err(error) => return Err(error),
             }
         }
         Ok(())

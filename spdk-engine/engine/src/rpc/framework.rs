@@ -2,6 +2,7 @@
 //! signals, buffers, and Addax's own `addax_get_info` and `addax_wait_events`.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -244,14 +245,58 @@ struct LogLevel {
     level: String,
 }
 
-/// Changes the log level of the process; set by `main`, which owns the subscriber.
-pub type SetLevel = Rc<dyn Fn(&str)>;
+/// Log flags, with SPDK's names where it has them, and the module whose debug messages each one enables.
+pub const LOG_FLAGS: &[(&str, &str)] = &[
+    ("aio", "bdev::uring"),
+    ("bdev", "bdev"),
+    ("bdev_nvme", "bdev::nvme"),
+    ("bdev_raid", "bdev::raid"),
+    ("keyring", "keyring"),
+    ("lvol", "bdev::lvol"),
+    ("mirror", "bdev::mirror"),
+    ("nbd", "frontend::nbd"),
+    ("nvme", "nvme"),
+    ("nvmf", "nvmf"),
+    ("nvmf_tcp", "nvmf::conn"),
+    ("reactor", "reactor"),
+    ("rpc", "rpc"),
+    ("ublk", "frontend::ublk"),
+    ("uring", "bdev::uring"),
+    ("vhost", "frontend::vhost"),
+];
 
-/// The current log levels.
+/// Returns the log flags that a pattern selects: `all`, a name, or a prefix followed by `*`. Case is ignored.
+#[must_use]
+pub fn matching_log_flags(pattern: &str) -> Vec<String> {
+    let pattern = pattern.to_lowercase();
+    let prefix = if pattern == "all" { Some("") } else { pattern.strip_suffix('*') };
+    let matches = |name: &&str| prefix.map_or(*name == pattern, |prefix| name.starts_with(prefix));
+    LOG_FLAGS.iter().map(|(name, _)| *name).filter(matches).map(str::to_owned).collect()
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LogFlag {
+    flag: String,
+}
+
+/// Changes the log level and the log flags of the process; set by `main`, which owns the subscriber.
+pub type SetFilter = Rc<dyn Fn(&str, &BTreeSet<String>)>;
+
+/// The current log levels and flags.
 pub struct Logging {
     pub level: RefCell<String>,
     pub print_level: RefCell<String>,
-    pub apply: RefCell<Option<SetLevel>>,
+    pub flags: RefCell<BTreeSet<String>>,
+    pub apply: RefCell<Option<SetFilter>>,
+}
+
+impl Logging {
+    fn update_filter(&self) {
+        if let Some(apply) = self.apply.borrow().as_ref() {
+            apply(&self.level.borrow(), &self.flags.borrow());
+        }
+    }
 }
 
 impl Default for Logging {
@@ -259,6 +304,7 @@ impl Default for Logging {
         Self {
             level: RefCell::new("NOTICE".into()),
             print_level: RefCell::new("INFO".into()),
+            flags: RefCell::default(),
             apply: RefCell::default(),
         }
     }
@@ -272,11 +318,33 @@ fn register_logging(m: &mut Methods) {
     m.add("log_set_level", When::Always, |app, params| async move {
         let level = checked(params)?;
         let logging = app.module(Logging::default);
-        if let Some(apply) = logging.apply.borrow().as_ref() {
-            apply(&level);
-        }
         *logging.level.borrow_mut() = level;
+        logging.update_filter();
         Ok(json!(true))
+    });
+    for (method, enable) in [("log_set_flag", true), ("log_clear_flag", false)] {
+        m.add(method, When::Always, move |app, params| async move {
+            let LogFlag { flag } = params::decode(params, params::decode_failed)?;
+            let selected = matching_log_flags(&flag);
+            if selected.is_empty() {
+                return Err(RpcError::invalid_params(format!(
+                    "invalid log flag {flag:?}; log_get_flags lists the flags"
+                )));
+            }
+            let logging = app.module(Logging::default);
+            if enable {
+                logging.flags.borrow_mut().extend(selected);
+            } else {
+                logging.flags.borrow_mut().retain(|flag| !selected.contains(flag));
+            }
+            logging.update_filter();
+            Ok(json!(true))
+        });
+    }
+    m.add("log_get_flags", When::Always, |app, params| async move {
+        params::none(params.as_ref(), "log_get_flags")?;
+        let logging = app.module(Logging::default);
+        Ok(LOG_FLAGS.iter().map(|(name, _)| (*name, logging.flags.borrow().contains(*name))).collect())
     });
     m.add("log_get_level", When::Always, |app, params| async move {
         params::none(params.as_ref(), "log_get_level")?;

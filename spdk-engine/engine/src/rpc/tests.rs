@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::app::Phase;
 use crate::bdev::registry::NOTIFICATIONS_MAX;
 use crate::testing::World;
 
@@ -10,8 +11,8 @@ fn world() -> World {
     let mut world = World::new(2, |methods| {
         super::framework::register(methods, std::rc::Rc::default());
         super::bdev::register(methods);
-        super::bdev::register_examine_entry(methods);
         crate::bdev::rpc::register(methods);
+        super::bdev::register_examine_entry(methods);
     });
     world.ok("bdev_null_create", json!({ "name": "N", "num_blocks": 4096, "block_size": 512 }));
     let delay = json!({ "name": "D", "base_bdev_name": "N", "avg_read_latency": 5000, "p99_read_latency": 5000,
@@ -130,4 +131,35 @@ fn buffer_options_are_validated_and_saved() {
     assert_eq!(world.call("iobuf_set_options", json!({ "small_pool_count": 63 })).unwrap_err().code, -22);
     assert_eq!(world.call("iobuf_set_options", json!({ "other": 1 })).unwrap_err().code, -32602);
     assert_eq!(world.saved("iobuf")[0].1, json!({ "small_pool_count": 64, "enable_numa": true }));
+}
+
+#[test]
+fn log_flags_are_selected_by_name_or_pattern() {
+    let mut world = world();
+    for (method, flag) in [("log_set_flag", "all"), ("log_clear_flag", "BDEV_*"), ("log_clear_flag", "nvmf")] {
+        world.ok(method, json!({ "flag": flag }));
+    }
+    assert_eq!(world.call("log_set_flag", json!({ "flag": "other" })).unwrap_err().code, -32602);
+    let flags = world.ok("log_get_flags", Value::Null);
+    let cleared: Vec<_> = flags.as_object().unwrap().keys().filter(|name| flags[name] == false).collect();
+    assert_eq!(cleared, ["bdev_nvme", "bdev_raid", "nvmf"]);
+}
+
+#[test]
+fn a_replay_continues_after_a_failed_entry_only_on_request() {
+    let create = json!({ "method": "bdev_null_create", "params": { "name": "Z", "num_blocks": 1, "block_size": 512 } });
+    for (failing, ignore_errors) in ["unknown", "bdev_null_delete"].into_iter().flat_map(|m| [(m, false), (m, true)]) {
+        let file = json!({ "subsystems": [{ "subsystem": "bdev", "config": [{ "method": failing }, create] }] });
+        let config = super::config::Config::parse(&file.to_string()).unwrap();
+        let (mut world, mut methods) = (world(), super::Methods::default());
+        crate::bdev::rpc::register(&mut methods);
+        let (app, methods) = (world.app.clone(), std::rc::Rc::new(methods));
+        let outcome = world.run(async move {
+            app.set_phase(Phase::Startup);
+            config.replay(&app, &methods, ignore_errors).await?;
+            app.set_phase(Phase::Runtime);
+            config.replay(&app, &methods, ignore_errors).await
+        });
+        assert_eq!([outcome.is_ok(), world.app.registry().find("Z").is_some()], [ignore_errors; 2], "{failing}");
+    }
 }
