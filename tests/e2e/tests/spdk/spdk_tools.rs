@@ -1,4 +1,4 @@
-//! SPDK's initiator tools, unmodified, against Addax's target.
+//! SPDK's initiator and monitoring tools, unmodified, against `addax-engine`.
 
 use std::process::Command;
 
@@ -52,6 +52,19 @@ fn identify_and_perf_work_and_agree_on_the_numbers() {
     let counted = &statistics["bdevs"][0];
     assert!(counted["num_read_ops"].as_u64().unwrap() > 0 && counted["num_write_ops"].as_u64().unwrap() > 0);
     assert_eq!(counted["io_error"], json!({}));
+}
+
+#[test]
+fn spdk_top_iostat_and_histogram_monitor_the_engine() {
+    let engine = Engine::start(&["-m", "0x1", "--no-pci"]).unwrap();
+    let output = Command::new("timeout")
+        .args(["300", "python3", "-c", include_str!("monitoring.py")])
+        .arg(spdk::tree())
+        .arg(engine.socket())
+        .arg(spdk::free_port().unwrap().to_string())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}\n{}", String::from_utf8_lossy(&output.stderr), engine.log());
 }
 
 #[test]
