@@ -2,6 +2,7 @@
 //! signals, buffers, and Addax's own `addax_get_info` and `addax_wait_events`.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -9,7 +10,7 @@ use engine_rpc::EngineInfo;
 use engine_rpc::request::WaitEvents;
 use futures::channel::oneshot;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{Methods, RpcError, RpcResult, When, params};
 use crate::app::App;
@@ -100,8 +101,22 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
         let threads: Vec<_> = app.core().peers().iter().map(thread).collect();
         Ok(json!({ "tick_rate": TICK_RATE, "threads": threads }))
     });
+    m.add("thread_get_pollers", When::Runtime, |app, params| async move {
+        params::none(params.as_ref(), "'thread_get_pollers'")?;
+        // The reactors are driven by events and have no pollers.
+        let thread = |peer: &Peer| {
+            json!({ "name": thread_name(peer), "id": peer.id.0 + 1,
+                "active_pollers": [], "timed_pollers": [], "paused_pollers": [] })
+        };
+        Ok(json!({ "tick_rate": TICK_RATE, "threads": app.core().peers().iter().map(thread).collect::<Vec<_>>() }))
+    });
     m.add("spdk_kill_instance", When::Runtime, |_, params| async move { kill(params) });
     register_logging(m);
+    m.add("iobuf_set_options", When::Startup, |app, params| async move { set_buffer_options(&app, params) });
+    m.add_config("iobuf", |app| {
+        let options = app.module(BufferOptions::default).0.borrow().clone();
+        if options.is_empty() { Vec::new() } else { vec![("iobuf_set_options".to_owned(), options.into())] }
+    });
     m.add("iobuf_get_stats", When::Runtime, |app, params| async move {
         params::none(params.as_ref(), "iobuf_get_stats")?;
         Ok(buffers(&app))
@@ -170,24 +185,32 @@ fn thread(peer: &Peer) -> Value {
         "active_pollers_count": 0, "timed_pollers_count": 0, "paused_pollers_count": 0 })
 }
 
+/// `spdk_top` identifies a reactor by its CPU and rejects unknown fields in it. The control core, which has no CPU of
+/// its own, is therefore listed as a thread of the first reactor, and further details are in `addax_threads`.
 fn reactors(app: &App) -> Value {
-    let list: Vec<_> = app
-        .core()
-        .peers()
-        .iter()
-        .map(|peer| {
-            let stats = &peer.stats;
-            let busy = stats.busy_ns.load(Ordering::Relaxed);
-            let spin = stats.spin_ns.load(Ordering::Relaxed);
-            let parked = stats.parked_ns.load(Ordering::Relaxed);
-            json!({ "lcore": peer.cpu.unwrap_or(0), "numa_id": 0, "tid": stats.tid.load(Ordering::Relaxed),
-                "busy": busy, "idle": spin + parked, "in_interrupt": spin == 0 || peer.id == CONTROL,
-                "spinning": spin, "blocked": parked, "irq": 0, "sys": 0, "usr": 0,
-                "lw_threads": [{ "name": thread_name(peer), "id": peer.id.0 + 1, "cpumask": cpu_mask(peer),
-                    "elapsed": busy + spin + parked }] })
-        })
-        .collect();
-    json!({ "tick_rate": TICK_RATE, "pid": std::process::id(), "reactors": list })
+    let peers = app.core().peers();
+    let tid = |peer: &Peer| peer.stats.tid.load(Ordering::Relaxed);
+    let times = |Peer { stats, .. }: &Peer| {
+        [&stats.busy_ns, &stats.spin_ns, &stats.parked_ns].map(|time| time.load(Ordering::Relaxed))
+    };
+    let thread = |peer: &Peer| {
+        let elapsed: u64 = times(peer).iter().sum();
+        json!({ "name": thread_name(peer), "id": peer.id.0 + 1, "cpumask": cpu_mask(peer), "elapsed": elapsed })
+    };
+    let reactor = |(index, peer): (u32, &Peer)| {
+        let [busy, spin, parked] = times(peer);
+        let threads = peers.iter().filter(|other| other.id == peer.id || index == 0 && other.id == CONTROL);
+        json!({ "lcore": peer.cpu.unwrap_or(index), "numa_id": 0, "tid": tid(peer), "busy": busy, "idle": spin + parked,
+            "in_interrupt": spin == 0, "irq": 0, "sys": 0, "usr": 0,
+            "lw_threads": threads.map(thread).collect::<Vec<_>>() })
+    };
+    let details = |peer: &Peer| {
+        let [busy, spinning, blocked] = times(peer);
+        json!({ "name": thread_name(peer), "tid": tid(peer), "busy": busy, "spinning": spinning, "blocked": blocked })
+    };
+    let reactors: Vec<_> = (0..).zip(peers.iter().filter(|peer| peer.id != CONTROL)).map(reactor).collect();
+    json!({ "tick_rate": TICK_RATE, "pid": std::process::id(), "reactors": reactors,
+        "addax_threads": peers.iter().map(details).collect::<Vec<_>>() })
 }
 
 #[derive(Deserialize)]
@@ -222,14 +245,58 @@ struct LogLevel {
     level: String,
 }
 
-/// Changes the log level of the process; set by `main`, which owns the subscriber.
-pub type SetLevel = Rc<dyn Fn(&str)>;
+/// Log flags, with SPDK's names where it has them, and the module whose debug messages each one enables.
+pub const LOG_FLAGS: &[(&str, &str)] = &[
+    ("aio", "bdev::uring"),
+    ("bdev", "bdev"),
+    ("bdev_nvme", "bdev::nvme"),
+    ("bdev_raid", "bdev::raid"),
+    ("keyring", "keyring"),
+    ("lvol", "bdev::lvol"),
+    ("mirror", "bdev::mirror"),
+    ("nbd", "frontend::nbd"),
+    ("nvme", "nvme"),
+    ("nvmf", "nvmf"),
+    ("nvmf_tcp", "nvmf::conn"),
+    ("reactor", "reactor"),
+    ("rpc", "rpc"),
+    ("ublk", "frontend::ublk"),
+    ("uring", "bdev::uring"),
+    ("vhost", "frontend::vhost"),
+];
 
-/// The current log levels.
+/// Returns the log flags that a pattern selects: `all`, a name, or a prefix followed by `*`. Case is ignored.
+#[must_use]
+pub fn matching_log_flags(pattern: &str) -> Vec<String> {
+    let pattern = pattern.to_lowercase();
+    let prefix = if pattern == "all" { Some("") } else { pattern.strip_suffix('*') };
+    let matches = |name: &&str| prefix.map_or(*name == pattern, |prefix| name.starts_with(prefix));
+    LOG_FLAGS.iter().map(|(name, _)| *name).filter(matches).map(str::to_owned).collect()
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LogFlag {
+    flag: String,
+}
+
+/// Changes the log level and the log flags of the process; set by `main`, which owns the subscriber.
+pub type SetFilter = Rc<dyn Fn(&str, &BTreeSet<String>)>;
+
+/// The current log levels and flags.
 pub struct Logging {
     pub level: RefCell<String>,
     pub print_level: RefCell<String>,
-    pub apply: RefCell<Option<SetLevel>>,
+    pub flags: RefCell<BTreeSet<String>>,
+    pub apply: RefCell<Option<SetFilter>>,
+}
+
+impl Logging {
+    fn update_filter(&self) {
+        if let Some(apply) = self.apply.borrow().as_ref() {
+            apply(&self.level.borrow(), &self.flags.borrow());
+        }
+    }
 }
 
 impl Default for Logging {
@@ -237,6 +304,7 @@ impl Default for Logging {
         Self {
             level: RefCell::new("NOTICE".into()),
             print_level: RefCell::new("INFO".into()),
+            flags: RefCell::default(),
             apply: RefCell::default(),
         }
     }
@@ -250,11 +318,33 @@ fn register_logging(m: &mut Methods) {
     m.add("log_set_level", When::Always, |app, params| async move {
         let level = checked(params)?;
         let logging = app.module(Logging::default);
-        if let Some(apply) = logging.apply.borrow().as_ref() {
-            apply(&level);
-        }
         *logging.level.borrow_mut() = level;
+        logging.update_filter();
         Ok(json!(true))
+    });
+    for (method, enable) in [("log_set_flag", true), ("log_clear_flag", false)] {
+        m.add(method, When::Always, move |app, params| async move {
+            let LogFlag { flag } = params::decode(params, params::decode_failed)?;
+            let selected = matching_log_flags(&flag);
+            if selected.is_empty() {
+                return Err(RpcError::invalid_params(format!(
+                    "invalid log flag {flag:?}; log_get_flags lists the flags"
+                )));
+            }
+            let logging = app.module(Logging::default);
+            if enable {
+                logging.flags.borrow_mut().extend(selected);
+            } else {
+                logging.flags.borrow_mut().retain(|flag| !selected.contains(flag));
+            }
+            logging.update_filter();
+            Ok(json!(true))
+        });
+    }
+    m.add("log_get_flags", When::Always, |app, params| async move {
+        params::none(params.as_ref(), "log_get_flags")?;
+        let logging = app.module(Logging::default);
+        Ok(LOG_FLAGS.iter().map(|(name, _)| (*name, logging.flags.borrow().contains(*name))).collect())
     });
     m.add("log_get_level", When::Always, |app, params| async move {
         params::none(params.as_ref(), "log_get_level")?;
@@ -269,6 +359,30 @@ fn register_logging(m: &mut Methods) {
         params::none(params.as_ref(), "log_get_print_level")?;
         Ok(json!(*app.module(Logging::default).print_level.borrow()))
     });
+}
+
+/// The options of `iobuf_set_options`, which are only validated and saved. The option `-s` sizes the buffer pool.
+#[derive(Default)]
+struct BufferOptions(RefCell<Map<String, Value>>);
+
+fn set_buffer_options(app: &App, params: Option<Value>) -> RpcResult {
+    let undecodable = || RpcError::invalid_params("spdk_json_decode_object failed");
+    let options: Map<String, Value> = params::decode(params, undecodable)?;
+    for (name, value) in &options {
+        let minimum = match name.as_str() {
+            "small_pool_count" => 64,
+            "large_pool_count" => 8,
+            "small_bufsize" => 4096,
+            "large_bufsize" => 8192,
+            "enable_numa" if value.is_boolean() => continue,
+            _ => return Err(undecodable()),
+        };
+        if value.as_u64().ok_or_else(undecodable)? < minimum {
+            return Err(RpcError::new((-libc::EINVAL).into(), format!("{name} {value}: the minimum is {minimum}")));
+        }
+    }
+    app.module(BufferOptions::default).0.borrow_mut().extend(options);
+    Ok(json!(true))
 }
 
 fn buffers(app: &App) -> Value {
