@@ -6,6 +6,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::Frontend;
 use crate::condition::{self, Condition, ConditionStatus};
 use crate::kubernetes::KubernetesNode;
 use crate::quantity;
@@ -120,6 +121,19 @@ impl Node {
     pub fn zone(&self) -> &str {
         self.kubernetes().filter(|_| self.spec.zone.is_empty()).map_or(&self.spec.zone, |node| &node.zone)
     }
+
+    /// Explains why the node cannot serve a volume with this frontend, if its data plane is known to lack it.
+    pub fn frontend_obstacle(&self, frontend: Frontend) -> Option<String> {
+        let status = self.status.as_ref().filter(|status| !status.data_plane.is_empty())?;
+        (frontend == Frontend::Rdma && !status.capabilities.iter().any(|name| name == "rdma")).then(|| {
+            format!(
+                "the data plane of node {} ({}) does not support frontend rdma; use a node that runs addax-spdk and \
+                 has an RDMA device, or set the volume's frontend to nvmf",
+                self.metadata.name.as_deref().unwrap_or_default(),
+                status.data_plane
+            )
+        })
+    }
 }
 
 impl Default for NodeSpec {
@@ -145,6 +159,8 @@ pub enum DiskType {
     Block,
     /// A namespace reached by NVMe/TCP.
     Nvme,
+    /// An NVMe drive of the node that `addax-spdk` drives from user space.
+    Pci,
 }
 
 impl DiskType {
@@ -154,12 +170,23 @@ impl DiskType {
             Self::File => "file",
             Self::Block => "block",
             Self::Nvme => "nvme",
+            Self::Pci => "pci",
         }
     }
 }
 
-/// A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the disk, so
-/// `type`, `path` and `nvme` can be changed when its location changes.
+/// Describes the form of a PCI address, for error messages.
+pub const PCI_ADDRESS_FORM: &str = "a PCI address as `lspci -D` prints it, such as 0000:5e:00.0";
+
+/// Whether `text` is a PCI address in the form that Linux uses: `DOMAIN:BUS:DEVICE.FUNCTION` in lowercase hexadecimal.
+pub fn is_pci_address(text: &str) -> bool {
+    let numbers: Vec<_> = text.split([':', '.']).map(|part| u32::from_str_radix(part, 16)).collect();
+    matches!(numbers[..], [Ok(domain), Ok(bus @ ..=0xff), Ok(device @ ..=0x1f), Ok(function @ ..=7)]
+        if text == format!("{domain:04x}:{bus:02x}:{device:02x}.{function}"))
+}
+
+/// A disk of a node: an lvstore on a file, a block device, a PCIe drive or a remote namespace. The lvstore identifies
+/// the disk, so `type`, `path` and `nvme` can be changed when its location changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
     validation = Rule::new("self.type == 'nvme' ? has(self.nvme) : has(self.path)").message("path is needed, or nvme for a disk of type nvme"),
@@ -174,7 +201,7 @@ pub struct DiskSpec {
     pub type_: DiskType,
 
     /// Absolute path of the file or block device. For a block device, use a stable path such as one under
-    /// /dev/disk/by-id.
+    /// /dev/disk/by-id. For type `pci`, the PCI address of the drive, such as `0000:5e:00.0`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(min = 1, max = 4096))]
     pub path: String,
@@ -312,6 +339,12 @@ pub struct NodeStatus {
     /// Version of the manager.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
+    /// Name and version of the data plane that runs on the node, or that ran last.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub data_plane: String,
+    /// Capabilities of that data plane, such as `mirror`, `hostTls`, `rdma` and `pci`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub capabilities: Vec<String>,
     /// State of the Kubernetes Node with the same name. Unset if there has never been one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesNode>,
@@ -385,6 +418,10 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system: Option<FileSystemSpace>,
 
+    /// SMART health of an open PCIe drive; absent for other types of disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub smart: Option<SmartHealth>,
+
     /// Space that unmanaged lvols can occupy. These are lvols that do not belong to Addax.
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_unmanaged: i64,
@@ -437,6 +474,32 @@ pub struct FileSystemSpace {
     pub size: i64,
     /// Free space, in bytes.
     pub available: i64,
+}
+
+/// Selected values of an NVMe drive's SMART / Health Information log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SmartHealth {
+    /// Model number of the drive.
+    pub model: String,
+    /// Firmware revision of the drive.
+    pub firmware: String,
+    /// Critical warnings that the drive reports: `SpareLow`, `Temperature`, `ReliabilityDegraded`, `ReadOnly` or
+    /// `VolatileBackupFailed`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    pub critical_warnings: Vec<String>,
+    /// Composite temperature, in degrees Celsius. It is updated when it has changed by 10 degrees, or together with
+    /// another value.
+    pub temperature_celsius: i32,
+    /// Remaining spare capacity, in percent.
+    pub available_spare: i64,
+    /// Consumed part of the drive's rated endurance, in percent. It can exceed 100.
+    pub percentage_used: i64,
+    /// Number of unrecovered data integrity errors.
+    pub media_errors: i64,
+    /// Number of times that the drive lost power without a shutdown notification.
+    pub unsafe_shutdowns: i64,
 }
 
 /// An lvol that does not belong to Addax.

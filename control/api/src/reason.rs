@@ -110,6 +110,8 @@ reasons! {
         DeviceFailed,
         /// The device was truncated or overwritten while in use. The disk is closed.
         DeviceOverwritten,
+        /// The PCIe drive cannot be used from user space: the data plane, the IOMMU or a kernel driver is unsuitable.
+        DriverUnavailable,
         /// The remote NVMe namespace cannot be reached.
         Unreachable,
         /// The data-plane process is not running.

@@ -67,6 +67,8 @@ pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
         ("io_uring", host.io_uring()),
         ("open files", host.open_files()),
         ("hugepages", host.hugepages()),
+        ("iommu", host.iommu()),
+        ("rdma", host.rdma()),
         ("nvme-tcp", host.nvme_tcp()),
         ("multipath", host.multipath()),
     ];
@@ -124,8 +126,67 @@ impl Host<'_> {
     fn hugepages(&self) -> CheckResult {
         let count = |title| self.number("proc/meminfo", title, 0).unwrap_or(0);
         match (count("HugePages_Free:"), count("HugePages_Total:")) {
-            (_, 0) => (Verdict::Ok, "none reserved; they are optional (see addax hugepages reserve)".into()),
-            (free, all) => (Verdict::Ok, format!("{free} of {all} are free")),
+            (_, 0) => (Verdict::Ok, "none reserved; only PCIe disks need them (see addax hugepages reserve)".into()),
+            (free, all) if !self.read("proc/mounts").contains(" hugetlbfs ") => (
+                Verdict::Warning,
+                format!(
+                    "{free} of {all} are free, but addax-spdk needs a mount: mount -t hugetlbfs none /dev/hugepages"
+                ),
+            ),
+            (free, all) => {
+                (Verdict::Ok, format!("{free} of {all} are free ({} MiB)", free * count("Hugepagesize:") / 1024))
+            }
+        }
+    }
+
+    /// Returns the sorted names in a directory.
+    fn list(&self, path: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.0.join(path)).into_iter().flatten().flatten();
+        let mut names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        names.sort();
+        names
+    }
+
+    /// Whether a kernel module is loaded, built in or installed.
+    fn has_module(&self, name: &str) -> bool {
+        let names =
+            |list| self.read(&format!("lib/modules/{}/{list}", self.release())).contains(&format!("/{name}.ko"));
+        self.0.join("sys/module").join(name.replace('-', "_")).exists()
+            || names("modules.builtin")
+            || names("modules.dep")
+    }
+
+    fn iommu(&self) -> CheckResult {
+        match self.list("sys/kernel/iommu_groups").len() {
+            0 => (
+                Verdict::Ok,
+                "disabled; only PCIe disks need it (enable VT-d or AMD-Vi, and on Intel boot with intel_iommu=on)"
+                    .into(),
+            ),
+            _ if !self.has_module("vfio-pci") => {
+                (Verdict::Warning, "enabled, but PCIe disks also need the kernel module vfio-pci; install it".into())
+            }
+            groups => (Verdict::Ok, format!("enabled, with {groups} groups")),
+        }
+    }
+
+    fn rdma(&self) -> CheckResult {
+        let is_active = |device: &String| {
+            let ports = format!("sys/class/infiniband/{device}/ports");
+            self.list(&ports).iter().any(|port| self.read(&format!("{ports}/{port}/state")).ends_with(" ACTIVE"))
+        };
+        let (active, down): (Vec<_>, Vec<_>) = self.list("sys/class/infiniband").into_iter().partition(is_active);
+        let (active, down) = (active.join(", "), down.join(", "));
+        if active.is_empty() && down.is_empty() {
+            (Verdict::Ok, "no devices; only the rdma frontend needs one".into())
+        } else if active.is_empty() {
+            (Verdict::Warning, format!("no active port on {down}; check the output of rdma link"))
+        } else if !self.0.join("dev/infiniband/rdma_cm").exists() {
+            (Verdict::Warning, format!("active: {active}; run modprobe rdma_ucm to serve volumes over RDMA"))
+        } else if !self.has_module("nvme-rdma") {
+            (Verdict::Warning, format!("active: {active}; install the module nvme-rdma to attach volumes over RDMA"))
+        } else {
+            (Verdict::Ok, format!("active: {active}"))
         }
     }
 
@@ -219,6 +280,10 @@ mod tests {
             (&[(GOOD[2].0, "")], "Warning: not available in this kernel"),
             (&as_module, "Warning: not loaded; run modprobe"),
             (&[(GOOD[3].0, "N")], "Warning: disabled"),
+            (&[("proc/meminfo", "HugePages_Total: 8\nHugePages_Free: 4")], "Warning: 4 of 8 are free, but"),
+            (&[("sys/kernel/iommu_groups/0/type", "DMA")], "Warning: enabled, but PCIe disks"),
+            (&[("sys/class/infiniband/rxe0/ports/1/state", "1: DOWN")], "Warning: no active port on rxe0"),
+            (&[("sys/class/infiniband/rxe0/ports/1/state", "4: ACTIVE")], "Warning: active: rxe0; run modprobe"),
         ] {
             let said = complaints(changed, &args);
             assert!(said[0].starts_with(words), "{said:?}");

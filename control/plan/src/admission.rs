@@ -11,7 +11,7 @@
 
 use addax_api::engine_image::CONDITION_IN_USE;
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_api::node::CONDITION_READY;
+use addax_api::node::{CONDITION_READY, DiskType, PCI_ADDRESS_FORM, is_pci_address};
 use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, condition, quantity, setting};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -129,7 +129,11 @@ fn bad_disks(node: &Node) -> Vec<String> {
     let mut faults = Vec::new();
     for (name, disk) in &node.spec.disks {
         let (place, reserved) = (disk.place(), disk.storage_reserved);
-        if disk.nvme.is_none() && !place.starts_with('/') {
+        if disk.type_ == DiskType::Pci {
+            if !is_pci_address(&place) {
+                faults.push(format!("spec.disks[{name}].path: '{place}' must be {PCI_ADDRESS_FORM}"));
+            }
+        } else if disk.nvme.is_none() && !place.starts_with('/') {
             faults.push(format!("spec.disks[{name}].path: '{place}' must be absolute"));
         }
         let mut in_use = node.spec.disks.iter().filter(|(_, twin)| !twin.released && !disk.released);
@@ -193,6 +197,7 @@ mod tests {
             ("Volume", json!({"size": 1}), "at least 2"),
             ("VolumeAttachment", json!({"tickets": {"t": {"parameters": {"allowedHosts": ["nqn."]}}}}), "tickets[t]"),
             ("Node", json!({"disks": {"a": {"path": "a"}}}), "absolute"),
+            ("Node", json!({"disks": {"a": {"type": "pci", "path": "/a"}}}), "a PCI address"),
             ("Node", json!({"disks": {"a": {"path": "/a"}, "b": {"path": "/a"}}}), "also disk a"),
             ("Node", json!({"disks": {"a": {"path": "/a", "size": 1, "storageReserved": 2}}}), "at most 1"),
             ("RecurringJob", json!({"schedule": "@daily", "timeZone": "Moon"}), "Moon"),

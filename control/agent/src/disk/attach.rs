@@ -3,7 +3,7 @@
 //! [`Attach`] inspects the device and the data plane, and [`decide_use`] decides whether to open, format or reject the
 //! device. The agent reads local devices itself, including the lvstore name, and the data plane opens only accepted
 //! devices, because opening an lvstore writes to it. A remote namespace can only be inspected by having the data plane
-//! open it.
+//! open it. A PCIe drive is inspected as a local block device, before it is taken from the kernel (see `pci`).
 //!
 //! *Invariants.*
 //! - [`Step::Form`] is returned only for a disk that has no recorded identity and may be formatted. Its device must be
@@ -23,8 +23,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
+use engine_rpc::Capability;
 use uuid::Uuid;
 
+use super::pci::Drive;
 use super::probe::{self, Content, ProbeError, Store};
 use super::{CLUSTER_BYTES, NotReady, health};
 use crate::error::{AgentError, blocking};
@@ -209,6 +211,7 @@ pub(super) struct Attach<'a> {
     pub(super) record: &'a DiskRecord,
     pub(super) node: &'a str,
     /// An alternative path through which to open a local device. If `None`, the disk's configured path is used.
+    /// A PCIe drive counts as a local device only while this is its block device.
     pub(super) via: Option<PathBuf>,
 }
 
@@ -249,6 +252,22 @@ impl Attach<'_> {
         {
             return (identity.device.clone(), step);
         }
+        let Some(drive) = self.drive() else { return self.inspect(held).await };
+        match drive.inspect().await {
+            // The lock is not kept, because the block device disappears when the drive is opened.
+            Ok(device) => Attach { via: Some(device), ..*self }.inspect(&mut None).await,
+            Err(refusal) => (String::new(), Err(refusal)),
+        }
+    }
+
+    /// Returns the disk's PCIe drive, or `None` for another type of disk.
+    pub(super) fn drive(&self) -> Option<Drive<'_>> {
+        let Place::Pci { address } = &self.record.desired.place else { return None };
+        Some(Drive { plane: self.plane, address, controller: controller(self.record), bdev: base_bdev(self.record) })
+    }
+
+    /// Like [`Self::look`], for the device that is now at the disk's location.
+    async fn inspect(&self, held: &mut Option<Arc<File>>) -> (String, Result<Step, Refusal>) {
         let device = match self.device().await {
             Ok(device) => device,
             Err(refusal) => return (String::new(), Err(refusal)),
@@ -350,6 +369,10 @@ impl Attach<'_> {
                 let path = path.clone();
                 Ok(blocking(move || probe::identity(&path, true)).await??)
             }
+            Place::Pci { .. } => match (self.via.clone(), self.drive()) {
+                (None, Some(drive)) => Ok(drive.info().await?.serial),
+                (path, _) => Ok(blocking(move || probe::identity(&path.unwrap_or_default(), true)).await??),
+            },
             Place::Nvme { .. } => self.connect().await,
         }
     }
@@ -460,11 +483,12 @@ impl Attach<'_> {
         Ok(blocking(move || probe::probe(&path, block)).await??.content)
     }
 
-    /// Returns the device path and whether it is a block device, or `None` for a remote device.
+    /// Returns the device path and whether it is a block device, or `None` if the agent cannot read the device.
     pub(super) fn local(&self) -> Option<(PathBuf, bool)> {
         match &self.record.desired.place {
             Place::File { path, .. } => Some((self.via.as_ref().unwrap_or(path).clone(), false)),
             Place::Block { path } => Some((self.via.as_ref().unwrap_or(path).clone(), true)),
+            Place::Pci { .. } => Some((self.via.clone()?, true)),
             Place::Nvme { .. } => None,
         }
     }
@@ -480,13 +504,16 @@ impl Attach<'_> {
         if self.is_open().await? {
             return Ok(());
         }
+        if let Some(drive) = self.drive() {
+            return drive.open(path).await;
+        }
         let path = path
             .to_str()
             .ok_or_else(|| NotReady::lasting(DiskReason::WrongKind, "the device path is not valid UTF-8"))?;
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
-        if !self.plane.is_own() {
+        if !self.plane.can(Capability::Lvstore) {
             let place = PathBuf::from(path);
             blocking(move || probe::pad_file(&place, block_size)).await??;
         }
@@ -565,6 +592,13 @@ impl Attach<'_> {
 
     /// Creates the lvstore named in the disk record.
     pub(super) async fn form(&self, wipe: bool) -> Result<Lvstore, Refusal> {
+        let Some(drive) = self.drive() else { return self.format(wipe).await };
+        let device = drive.inspect().await?;
+        let _lock = hold(&device).await?;
+        Attach { via: Some(device), ..*self }.format(wipe).await
+    }
+
+    async fn format(&self, wipe: bool) -> Result<Lvstore, Refusal> {
         if let Some((path, _)) = self.local() {
             self.close().await?;
             self.require_permission(wipe).await?;
@@ -592,7 +626,10 @@ impl Attach<'_> {
             name,
             cluster_bytes: CLUSTER_BYTES,
             md_pages_per_100_clusters,
-            max_bytes: self.plane.is_own().then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
+            max_bytes: self
+                .plane
+                .can(Capability::Lvstore)
+                .then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
         made.map_err(|error| {
@@ -621,7 +658,7 @@ impl Attach<'_> {
         }
     }
 
-    /// Reads the first page of a remote namespace; `None` if the data plane has no method for that.
+    /// Reads the first page through the data plane; `None` if the data plane has no method for that.
     pub(super) async fn read_first_page(&self) -> Option<Result<Vec<u8>, RpcError>> {
         let bdev = self.plane.has("addax_mirror_read_metadata").then(|| base_bdev(self.record))?;
         Some(self.plane.client.addax_mirror_read_metadata(&bdev, 0, 1).await)
@@ -632,6 +669,7 @@ impl Attach<'_> {
         let client = &self.plane.client;
         match &self.record.desired.place {
             Place::Nvme { .. } => client.bdev_nvme_detach_controller(&controller(self.record)).await,
+            _ if let Some(drive) = self.drive() => drive.close().await,
             _ => client.delete_base_bdev(self.plane.has_uring(), &base_bdev(self.record)).await,
         }
     }

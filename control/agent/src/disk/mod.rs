@@ -1,4 +1,4 @@
-//! The disks of this node. Each holds one lvstore on a file, a block device or a remote namespace.
+//! The disks of this node. Each holds one lvstore on a file, a block device, a PCIe drive or a remote namespace.
 //!
 //! [`Disks`] runs one owner task (see `owner`) per declared disk. Replicas watch their disk's [`DiskState`] and create
 //! their lvols in its lvstore.
@@ -28,6 +28,7 @@ mod attach;
 mod health;
 mod ledger;
 mod owner;
+mod pci;
 mod probe;
 mod space;
 mod status;
@@ -38,6 +39,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::name;
+use addax_api::node::{PCI_ADDRESS_FORM, is_pci_address};
 use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -82,8 +84,8 @@ pub struct ReadyDisk {
     pub opening: Uuid,
     /// Whether a power failure may lose unflushed writes (acknowledgement, rule 1).
     pub volatile: bool,
-    /// Whether the disk is on another machine, whose power failures this node cannot observe.
-    pub remote: bool,
+    /// For a disk that can lose power while this machine runs, an ID that changes whenever that may have happened.
+    pub power_cycle: Option<String>,
 }
 
 impl ReadyDisk {
@@ -97,12 +99,12 @@ impl ReadyDisk {
     ///
     /// For a local disk, the machine's boot ID is enough, because a crashed data plane has already passed its writes to
     /// the kernel. A power failure of a remote disk shows only as a lost connection, so every reopening counts as a
-    /// loss.
+    /// loss. A PCIe drive keeps its cache through the reset that follows a crash, but not when it is reinserted.
     pub fn instance(&self, machine: &Machine) -> String {
         match machine.boot() {
             "" => String::new(),
             _ if !self.volatile => String::new(),
-            boot if self.remote => format!("{boot}/{}", self.opening.simple()),
+            boot if let Some(cycle) = &self.power_cycle => format!("{boot}/{cycle}"),
             boot => boot.to_owned(),
         }
     }
@@ -542,6 +544,8 @@ fn parse_place(request: &pb::PutDiskRequest) -> Result<Place, AgentError> {
     match request.kind() {
         pb::DiskKind::File => Ok(Place::File { path: path()?, size: request.size_bytes }),
         pb::DiskKind::Block => Ok(Place::Block { path: path()? }),
+        pb::DiskKind::Pci if is_pci_address(&request.path) => Ok(Place::Pci { address: request.path.clone() }),
+        pb::DiskKind::Pci => Err(invalid("path", &request.path, format!("must be {PCI_ADDRESS_FORM}"))),
         pb::DiskKind::Nvme => {
             let address = request.nvme_address.clone().unwrap_or_default();
             let ip = address.traddr.parse::<std::net::IpAddr>();
@@ -553,7 +557,7 @@ fn parse_place(request: &pb::PutDiskRequest) -> Result<Place, AgentError> {
             }
             Ok(Place::Nvme { traddr: address.traddr, trsvcid, subnqn: address.nqn, nsid: request.nsid.max(1) })
         }
-        pb::DiskKind::Unspecified => Err(invalid("kind", "unspecified", "must be file, block or nvme")),
+        pb::DiskKind::Unspecified => Err(invalid("kind", "unspecified", "must be file, block, pci or nvme")),
     }
 }
 

@@ -29,6 +29,7 @@ use uuid::Uuid;
 
 use super::attach::{Attach, Refusal, Step};
 use super::health::{self, Health, Monitor, Report};
+use super::pci::{self, smart};
 use super::space::FileSystem;
 use super::{
     DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, status,
@@ -53,6 +54,8 @@ const FULL_CHECK: Duration = Duration::from_secs(30);
 /// Retry interval for a remote namespace whose contents were rejected. It is long because each probe opens the
 /// namespace.
 const REMOTE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
+/// Retry interval for a PCIe drive that the data plane could not open. Each attempt resets the drive twice.
+const REBIND_INTERVAL: Duration = Duration::from_secs(60);
 /// Consecutive checks that must find the target lost before the disk is unusable, so that a brief reconnect does not
 /// count.
 const LOST_CHECKS: u32 = 2;
@@ -117,6 +120,8 @@ pub(super) struct Owner {
     fault: Option<NotReady>,
     /// The file system under a disk file, as of the last check.
     file_system: Option<FileSystem>,
+    /// The reported health of a PCIe drive.
+    smart: Option<pb::SmartHealth>,
     /// Size of the device in bytes when the lvstore last grew or reached its limit.
     grown_for: u64,
     /// Why the lvstore does not use all of its device; empty if it does.
@@ -167,6 +172,7 @@ impl Owner {
             monitor: None,
             fault: None,
             file_system: None,
+            smart: None,
             grown_for: 0,
             expansion_error: String::new(),
             checked: Instant::now(),
@@ -191,6 +197,10 @@ impl Owner {
                 DiskState::NotReady(away) if self.probe_requires_attach() && away.is_about_content() => {
                     REMOTE_PROBE_INTERVAL
                 }
+                DiskState::NotReady(NotReady {
+                    reason: DiskReason::DriverUnavailable | DiskReason::Corrupted | DiskReason::FormatFailed,
+                    ..
+                }) if self.is_pci() => REBIND_INTERVAL,
                 DiskState::NotReady(_) => RETRY,
             };
             tokio::select! {
@@ -312,7 +322,12 @@ impl Owner {
         match self.plane() {
             Ok(plane) => Ok(self.attach(&plane).close().await?),
             // An exited data plane has nothing open, and its successor will not be given this disk.
-            Err(_) if self.context.plane.borrow().ended => Ok(()),
+            Err(_) if self.context.plane.borrow().ended => {
+                if let Place::Pci { address } = &self.record.desired.place {
+                    pci::release(address).await;
+                }
+                Ok(())
+            }
             Err(away) => {
                 let text = format!("cannot determine whether the disk is still open: {}", away.message);
                 Err(AgentError::Unavailable(text))
@@ -329,6 +344,10 @@ impl Owner {
     /// Returns whether the device can only be inspected by opening it.
     fn probe_requires_attach(&self) -> bool {
         matches!(self.record.desired.place, Place::Nvme { .. })
+    }
+
+    fn is_pci(&self) -> bool {
+        matches!(self.record.desired.place, Place::Pci { .. })
     }
 
     /// Reconciles the disk with its spec as far as currently possible.
@@ -364,6 +383,8 @@ impl Owner {
                 Ok(LvstoreCheck::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
                 Ok(LvstoreCheck::Lost(_)) if self.lost < LOST_CHECKS => return,
                 Ok(LvstoreCheck::Lost(refusal)) => return self.set_not_ready(refusal.away),
+                // Let the kernel finish removing the drive before its driver is changed.
+                Ok(LvstoreCheck::Gone(away)) if self.is_pci() => return self.set_not_ready(away),
                 Ok(LvstoreCheck::Gone(away)) => self.set_not_ready(away),
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
@@ -458,10 +479,19 @@ impl Owner {
         self.found = None;
         let (uuid, name) = (store.uuid, store.name.clone());
         let (cluster_bytes, opening) = (store.cluster_size, Uuid::new_v4());
-        let (volatile, remote) = self.cache().await;
-        let ready =
-            ReadyDisk { plane, store: uuid, store_name: name, cluster_bytes, block_bytes, opening, volatile, remote };
-        (self.fault, self.grown_for) = (None, 0);
+        let (volatile, power_cycle) = self.cache(&plane, opening).await;
+        let ready = ReadyDisk {
+            plane,
+            store: uuid,
+            store_name: name,
+            cluster_bytes,
+            block_bytes,
+            opening,
+            volatile,
+            power_cycle,
+        };
+        (self.fault, self.smart, self.grown_for) = (None, None, 0);
+        self.read_smart(&ready.plane).await;
         if !self.check_device(&ready).await {
             return;
         }
@@ -476,6 +506,9 @@ impl Owner {
     /// The periodic check of an open disk.
     async fn check(&mut self, ready: &ReadyDisk, store: &Lvstore, thorough: bool) {
         let grown_for = self.grown_for;
+        if thorough {
+            self.read_smart(&ready.plane).await;
+        }
         if !self.check_device(ready).await {
             return;
         }
@@ -486,15 +519,25 @@ impl Owner {
         self.publish();
     }
 
+    /// Updates the health of a PCIe drive. The previous values remain if the drive does not respond.
+    async fn read_smart(&mut self, plane: &Plane) {
+        let attach = self.attach(plane);
+        let Some(drive) = attach.drive() else { return };
+        match drive.info().await {
+            Ok(info) => self.smart = Some(info.health(self.smart.take())),
+            Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot read the drive's SMART log"),
+        }
+    }
+
     /// Acts on the health and the size of the device. Returns false if the device was lost.
     async fn check_device(&mut self, ready: &ReadyDisk) -> bool {
         let report = match self.attach(&ready.plane).local() {
             Some((path, _)) => self.check_local(ready, &path).await,
-            None => self.check_remote(ready).await,
+            None => self.check_through_plane(ready).await,
         };
         let Some(Report { health, size, file_system }) = report else { return true };
         let fault = match health {
-            Health::Healthy => None,
+            Health::Healthy => self.smart.as_ref().and_then(smart::fault),
             Health::AtRisk(away) => Some(away),
             Health::Lost(away) => {
                 self.close_lost(&ready.plane, away).await;
@@ -533,8 +576,9 @@ impl Owner {
         self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll().await
     }
 
-    async fn check_remote(&self, ready: &ReadyDisk) -> Option<Report> {
-        let (attach, place) = (self.attach(&ready.plane), Path::new("the remote namespace"));
+    async fn check_through_plane(&self, ready: &ReadyDisk) -> Option<Report> {
+        let attach = self.attach(&ready.plane);
+        let place = Path::new(if self.is_pci() { "the drive" } else { "the remote namespace" });
         let mut health = Health::Healthy;
         // A bad result counts only if the second read confirms it.
         for _ in 0..2 {
@@ -586,16 +630,21 @@ impl Owner {
         };
     }
 
-    /// Returns whether the disk has a volatile cache, and whether it is remote.
-    async fn cache(&self) -> (bool, bool) {
+    /// Returns whether the disk has a volatile cache, and its [`ReadyDisk::power_cycle`].
+    async fn cache(&self, plane: &Plane, opening: Uuid) -> (bool, Option<String>) {
+        if let Some(drive) = self.attach(plane).drive()
+            && let Some((volatile, power_cycle)) = drive.cache().await
+        {
+            return (volatile, Some(power_cycle));
+        }
         match self.record.desired.place.clone() {
             // A file system also caches file metadata in memory.
-            Place::File { .. } => (true, false),
+            Place::File { .. } => (true, None),
             Place::Block { path } => {
                 let read = blocking(move || Ok::<_, AgentError>(probe::has_cache(&path))).await;
-                (read.and_then(|read| read).unwrap_or(true), false)
+                (read.and_then(|read| read).unwrap_or(true), None)
             }
-            Place::Nvme { .. } => (true, true),
+            Place::Nvme { .. } | Place::Pci { .. } => (true, Some(opening.simple().to_string())),
         }
     }
 
@@ -685,6 +734,7 @@ impl Owner {
                 disk.lvstore = ready.store_name.clone();
                 disk.no_overcommit = !ready.plane.reports_out_of_space();
                 disk.expansion_error = self.expansion_error.clone();
+                disk.smart = self.smart.clone();
                 if let Some(fault) = &self.fault {
                     disk.reason = fault.reason.to_string();
                     disk.message = fault.message.clone();

@@ -218,19 +218,27 @@ pub fn block_size(path: &Path) -> Result<u32, ProbeError> {
 pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
     let device = identity(path, block)?;
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
+    let file = open(path, block)?;
+    let ends = ends(&file).map_err(io)?;
+    let content = ends.content(&device, || store(&file, &ends).unwrap_or(Store::Unknown));
+    Ok(Probe { size: ends.size, content, device })
+}
+
+/// Opens a device for reading. A block device cannot be mounted until the returned file is dropped.
+///
+/// # Errors
+/// As [`probe`].
+pub fn open(path: &Path, block: bool) -> Result<File, ProbeError> {
     let mut options = File::options();
     options.read(true);
     if block {
         // On a block device, `O_EXCL` fails if the device is already claimed.
         options.custom_flags(nix::libc::O_EXCL);
     }
-    let file = options.open(path).map_err(|source| match source.raw_os_error() {
+    options.open(path).map_err(|source| match source.raw_os_error() {
         Some(nix::libc::EBUSY) => ProbeError::InUse(path.to_owned()),
-        _ => io(source),
-    })?;
-    let ends = ends(&file).map_err(io)?;
-    let content = ends.content(&device, || store(&file, &ends).unwrap_or(Store::Unknown));
-    Ok(Probe { size: ends.size, content, device })
+        _ => ProbeError::Io { path: path.to_owned(), source },
+    })
 }
 
 /// Identifies the blobstore on a device. Returns `None` if it cannot be read.

@@ -30,6 +30,10 @@ pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
             request.set_kind(pb::DiskKind::Block);
             request.path = path.display().to_string();
         }
+        Place::Pci { address } => {
+            request.set_kind(pb::DiskKind::Pci);
+            request.path = address.clone();
+        }
         Place::Nvme { traddr, trsvcid, subnqn, nsid } => {
             request.set_kind(pb::DiskKind::Nvme);
             let (traddr, nqn) = (traddr.clone(), subnqn.clone());

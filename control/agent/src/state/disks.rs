@@ -33,6 +33,11 @@ pub enum Place {
         /// Its path.
         path: PathBuf,
     },
+    /// An NVMe drive of this machine that the data plane drives from user space.
+    Pci {
+        /// Its PCI address.
+        address: String,
+    },
     /// A namespace reached by NVMe/TCP.
     Nvme {
         /// IP address.

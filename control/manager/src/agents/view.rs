@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
 use addax_api::integrity::{Corruption, CorruptionOutcome};
-use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
+use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, ConsistencyReason, Rollback};
@@ -39,6 +39,7 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
             rebuild_limit: info.rebuild_limit,
             software: Software {
                 version: info.version,
+                capabilities: info.capabilities,
                 program: info.image_state.map(program),
                 images: info.images.into_iter().map(|image| (image.name, (image.sha256, image.version))).collect(),
             },
@@ -110,6 +111,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
             (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
         },
         stale_record: engine.stale_record,
+        unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
@@ -200,6 +202,16 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
             .file_system
             .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
         expansion_error: disk.expansion_error,
+        smart: disk.smart.map(|smart| SmartHealth {
+            model: smart.model,
+            firmware: smart.firmware,
+            critical_warnings: smart.critical_warnings,
+            temperature_celsius: smart.temperature_celsius,
+            available_spare: smart.available_spare_percent.into(),
+            percentage_used: smart.percentage_used.into(),
+            media_errors: bytes(smart.media_errors),
+            unsafe_shutdowns: bytes(smart.unsafe_shutdowns),
+        }),
         unmanaged_bytes: bytes(disk.unmanaged_bytes),
         unmanaged_count: disk.unmanaged_count,
         snapshot_bytes: bytes(disk.snapshot_bytes),
@@ -219,6 +231,7 @@ fn desired(request: pb::PutDiskRequest) -> DesiredDisk {
     let type_ = match request.kind() {
         pb::DiskKind::Block => DiskType::Block,
         pb::DiskKind::Nvme => DiskType::Nvme,
+        pb::DiskKind::Pci => DiskType::Pci,
         pb::DiskKind::File | pb::DiskKind::Unspecified => DiskType::File,
     };
     let nvme = request.nvme_address.and_then(address).map(|at| RemoteNamespace {
@@ -247,6 +260,7 @@ pub(super) fn put_disk(name: String, desired: DesiredDisk) -> pb::PutDiskRequest
         DiskType::File => pb::DiskKind::File,
         DiskType::Block => pb::DiskKind::Block,
         DiskType::Nvme => pb::DiskKind::Nvme,
+        DiskType::Pci => pb::DiskKind::Pci,
     };
     let nsid = desired.nvme.as_ref().map_or(0, |at| at.nsid);
     let nvme_address =

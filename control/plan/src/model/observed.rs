@@ -18,7 +18,7 @@ use addax_api::access::AccessPolicy;
 use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Corruption;
-use addax_api::node::{DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
+use addax_api::node::{DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
@@ -141,6 +141,8 @@ impl AgentView {
 pub struct Software {
     /// Version of the agent.
     pub version: String,
+    /// Capabilities of the data plane; empty while it is down.
+    pub capabilities: Vec<String>,
     /// Image state of the node's data-plane process; `None` if the agent cannot replace that process.
     pub program: Option<Program>,
     /// Digest and version of each deployed image, by name.
@@ -193,7 +195,7 @@ pub struct CallFailure {
 pub struct DesiredDisk {
     /// Type of the backing device.
     pub type_: DiskType,
-    /// Path of the file or the block device.
+    /// Path of the file or the block device, or PCI address of the drive.
     pub path: String,
     /// Address of the remote namespace.
     pub nvme: Option<RemoteNamespace>,
@@ -242,6 +244,8 @@ pub struct AgentDisk {
     pub used_bytes: i64,
     /// The file system under a disk file.
     pub file_system: Option<FileSystemSpace>,
+    /// SMART health of an open PCIe drive.
+    pub smart: Option<SmartHealth>,
     /// Why the lvstore does not use all of its device; empty when it does.
     pub expansion_error: String,
     /// Space that the snapshots of its replicas occupy.
@@ -314,6 +318,8 @@ pub struct AgentEngine {
     pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// The engine cannot open the volume because the membership record is stale.
     pub stale_record: bool,
+    /// The engine cannot open the volume because the data plane lacks a capability.
+    pub unsupported: bool,
     /// The replicas that it has found rolled back.
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The replica count that it was given last; `None` if its agent does not support one.

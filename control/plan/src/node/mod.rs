@@ -72,6 +72,10 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     };
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
     let agent = observed.agent(name);
+    if let Some(agent) = agent.filter(|agent| !agent.data_plane.is_empty()) {
+        status.data_plane.clone_from(&agent.data_plane);
+        status.capabilities.clone_from(&agent.software.capabilities);
+    }
     let is_held = |disk: &str| agent.is_some_and(|agent| agent.disks.contains_key(disk));
     status.disk_status.retain(|disk, _| new.spec.disks.contains_key(disk) || is_held(disk));
     for (disk, leaving) in status.disk_status.iter_mut().filter(|(disk, _)| !new.spec.disks.contains_key(*disk)) {
@@ -278,6 +282,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         status.found_uuid = seen.found_uuid.clone();
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
+        status.smart = seen.smart.clone();
         if refused.is_none() {
             measure(status, seen, now);
             low_space(observed, (node, disk), seen, status, now);

@@ -11,7 +11,10 @@ mod moves;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, RemoteNamespace};
+use addax_api::node::{
+    CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, PCI_ADDRESS_FORM, RemoteNamespace,
+    is_pci_address,
+};
 use addax_api::reason::SchedulingReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, condition, name};
@@ -45,7 +48,7 @@ pub enum DiskCommand {
     /// fingerprint.
     #[command(
         alias = "add",
-        after_help = "Example: addax disk create node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1\n         addax disk create node-1 spare --file /var/lib/addax/spare --size 100GiB"
+        after_help = "Example: addax disk create node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1\n         addax disk create node-1 spare --file /var/lib/addax/spare --size 100GiB\n         addax disk create node-1 fast --pci 0000:5e:00.0"
     )]
     Create {
         #[command(flatten)]
@@ -161,6 +164,10 @@ pub struct DiskLocation {
     /// Absolute path of a block device on the node, preferably under /dev/disk/by-id.
     #[arg(long, value_name = "PATH", group = "place", help_heading = "Device (one is required)")]
     block: Option<String>,
+    /// PCI address of an NVMe drive, such as 0000:5e:00.0. The node must run addax-spdk, which takes the drive from
+    /// the kernel.
+    #[arg(long, value_name = "ADDRESS", group = "place", value_parser = parse_pci, help_heading = "Device (one is required)")]
+    pci: Option<String>,
     /// Remote NVMe/TCP namespace. NSID defaults to 1.
     #[arg(long, value_name = "IP:PORT/NQN[/NSID]", group = "place", value_parser = parse_remote, help_heading = "Device (one is required)")]
     nvme: Option<RemoteNamespace>,
@@ -174,6 +181,12 @@ pub struct AddOptions {
     /// Maximum time to wait until the disk is ready, in seconds.
     #[arg(long, default_value_t = 120)]
     timeout: u64,
+}
+
+/// Accepts an address in either case, and without its domain, as `lspci` prints it by default.
+fn parse_pci(text: &str) -> Result<String, String> {
+    let mut forms = ["", "0000:"].into_iter().map(|domain| format!("{domain}{}", text.to_ascii_lowercase()));
+    forms.find(|address| is_pci_address(address)).ok_or_else(|| format!("{text:?} is not {PCI_ADDRESS_FORM}"))
 }
 
 fn parse_remote(text: &str) -> Result<RemoteNamespace, String> {
@@ -196,9 +209,10 @@ impl DiskLocation {
             ensure!(path.starts_with('/'), "--{option} {path}: an absolute path is needed");
             Ok(DiskSpec { path, ..DiskSpec::of(type_) })
         };
-        match (self.file, self.block, self.nvme) {
+        match (self.file, self.block, self.pci, self.nvme) {
             (Some(path), ..) => local(DiskType::File, "file", path),
-            (_, Some(path), _) => local(DiskType::Block, "block", path),
+            (_, Some(path), ..) => local(DiskType::Block, "block", path),
+            (.., Some(path), _) => Ok(DiskSpec { path, ..DiskSpec::of(DiskType::Pci) }),
             (.., nvme) => Ok(DiskSpec { nvme, ..DiskSpec::of(DiskType::Nvme) }),
         }
     }
@@ -382,6 +396,19 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     }
     if !status.device.is_empty() {
         println!("device: {}", status.device);
+    }
+    if let Some(smart) = &status.smart {
+        println!("model: {}, firmware {}", smart.model, smart.firmware);
+        let warnings = smart.critical_warnings.join(", ");
+        println!("SMART critical warnings: {}", if warnings.is_empty() { "none" } else { &warnings });
+        println!(
+            "SMART: {} °C, {}% of endurance used, {}% spare available, {} media errors, {} unsafe shutdowns",
+            smart.temperature_celsius,
+            smart.percentage_used,
+            smart.available_spare,
+            smart.media_errors,
+            smart.unsafe_shutdowns
+        );
     }
     if !status.fingerprint.is_empty() {
         println!("fingerprint of the contents: {}", status.fingerprint);
@@ -670,6 +697,15 @@ mod tests {
         assert_eq!((at.traddr.as_str(), at.nqn.as_str(), at.nsid), ("fd00::1", "nqn.2016-06.io.spdk:disk", 7));
         for bad in ["10.0.0.1/nqn.x", "host:1/nqn.x", "10.0.0.1:0/nqn.x", "10.0.0.1:1/x", "10.0.0.1:1/nqn.x/0"] {
             assert!(parse_remote(bad).unwrap_err().contains("IP:PORT"), "{bad}");
+        }
+    }
+
+    #[test]
+    fn pci_addresses_are_normalized() {
+        assert_eq!(parse_pci("5E:00.0").unwrap(), "0000:5e:00.0");
+        assert_eq!(parse_pci("10000:01:1f.7").unwrap(), "10000:01:1f.7");
+        for bad in ["", "/dev/nvme0n1", "5e:20.0", "5e:00.8", "5e.00.0", "+e:00.0", "0000:5e:00.0/.."] {
+            assert!(parse_pci(bad).unwrap_err().contains("lspci"), "{bad}");
         }
     }
 

@@ -137,6 +137,9 @@ pub(super) fn with_remedy(
         (Some(DiskReason::DeviceMissing), _) if is_new_file && spec.size == 0 => {
             "to create the file, run `addax disk create` again with --size".to_owned()
         }
+        (Some(DiskReason::DeviceMissing), _) if spec.type_ == DiskType::Pci => {
+            format!("if its address has changed, run `addax disk set-path {node} {disk} --pci ADDRESS`")
+        }
         (Some(DiskReason::DeviceMissing), _) => {
             format!("if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`", spec.type_.as_str())
         }
