@@ -30,12 +30,13 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cluster::layout::{Cluster, DataPlaneChoice, Layout};
+use crate::cluster::layout::{Cluster, Layout};
 use crate::cluster::process::Daemon;
 use crate::cluster::{self, UpOptions};
 use crate::commands::connect::KeyStore;
 use crate::commands::tickets::HostArgs;
 use crate::commands::{api, api_error, volume, wait_until};
+use crate::data_plane::ClusterOptions;
 use crate::output::bytes;
 
 const VOLUME: &str = "demo";
@@ -57,9 +58,8 @@ pub struct DemoArgs {
     /// Amount of data to write.
     #[arg(long, default_value = "512MiB", value_parser = crate::output::parse_size)]
     write: i64,
-    /// Use an upstream spdk_tgt as the data plane of one node, or of all nodes. May be repeated.
-    #[arg(long, value_name = "[NODE=]BINARY")]
-    data_plane: Vec<DataPlaneChoice>,
+    #[command(flatten)]
+    data_planes: ClusterOptions,
     /// Keep the cluster directory after the demo.
     #[arg(long)]
     keep: bool,
@@ -110,13 +110,15 @@ pub async fn run(args: DemoArgs) -> Result<()> {
 }
 
 async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<()> {
-    let data_planes = args.data_plane.clone();
-    let options = UpOptions { nodes: Some(3), data_port: 4420, disk_size: None, data_planes, quiet: true };
+    let data_planes = args.data_planes.clone();
+    let options =
+        UpOptions { nodes: Some(3), address: None, data_port: 4420, disk_size: None, data_planes, quiet: true };
     let cluster = cluster::up(layout, &options).await?;
     let client = cluster::client(layout).await?;
     timeline.print("3 nodes are ready, each with its own address, manager, agent, engine and disk");
-    for node in cluster.nodes.iter().filter(|node| node.data_plane.is_some()) {
-        timeline.print(format!("{} runs upstream SPDK as its data plane", node.name));
+    for node in cluster.nodes.iter().filter(|node| node.data_plane.is_spdk() || node.data_plane.is_upstream()) {
+        let plane = if node.data_plane.is_spdk() { "addax-spdk" } else { "upstream SPDK" };
+        timeline.print(format!("{} runs {plane} as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
     volume::wait_created(&client, VOLUME, WAIT_TIMEOUT).await?;

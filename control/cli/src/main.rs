@@ -5,6 +5,7 @@
 mod cluster;
 mod commands;
 mod csi;
+mod data_plane;
 mod demo;
 mod doctor;
 mod output;
@@ -22,9 +23,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::{Mode, umask};
 
 use crate::cluster::UpOptions;
-use crate::cluster::layout::{DataPlaneChoice, Layout};
+use crate::cluster::layout::Layout;
 use crate::output::Format;
-use crate::serve::{DataPlaneArgs, NodeArgs};
+use crate::serve::NodeArgs;
 
 /// The heading in `--help` of the options that every command accepts.
 const GLOBAL: &str = "Global options";
@@ -58,16 +59,19 @@ enum Command {
         /// the address 127.0.0.n.
         #[arg(long)]
         nodes: Option<u32>,
-        /// First NVMe/TCP port to try.
+        /// Address of the first node of a new cluster, instead of 127.0.0.1; further nodes use the following addresses.
+        /// This machine must have them all. NVMe/RDMA needs the address of an RDMA interface. Other machines can then
+        /// reach the nodes' ports.
+        #[arg(long, value_name = "IP")]
+        address: Option<std::net::Ipv4Addr>,
+        /// First NVMe/TCP port to try. addax-spdk also uses the port below it.
         #[arg(long, default_value_t = 4420)]
         port: u16,
         /// Size of each node's disk, which is a sparse file. Defaults to the free space of the file system.
         #[arg(long, value_parser = output::parse_size)]
         disk_size: Option<i64>,
-        /// Use an upstream spdk_tgt as the data plane of one node, or of all nodes. May be repeated. Volumes served by
-        /// it report their reduced guarantees in their status.
-        #[arg(long, value_name = "[NODE=]BINARY")]
-        data_plane: Vec<DataPlaneChoice>,
+        #[command(flatten)]
+        data_planes: data_plane::ClusterOptions,
     },
     /// Stop the local cluster. Its data is kept by default.
     #[command(after_help = "Example: addax down --delete")]
@@ -221,25 +225,8 @@ enum Command {
 struct AgentArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Path of an upstream spdk_tgt to run as the data plane. Defaults to the addax-engine in the directory of this
-    /// executable.
-    #[arg(long, value_name = "BINARY", help_heading = "Data plane")]
-    data_plane: Option<PathBuf>,
-    /// JSON-RPC socket of an externally managed data plane. The agent uses it, but never starts or stops it.
-    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"], help_heading = "Data plane")]
-    data_plane_socket: Option<PathBuf>,
-    /// Additional argument for the data plane. May be repeated.
-    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true, help_heading = "Data plane")]
-    data_plane_arg: Vec<String>,
-    /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to one CPU.
-    #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
-    cores: Option<String>,
-    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64, or to 1024 for upstream SPDK.
-    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
-    memory_mib: Option<u32>,
-    /// Allocate the data plane's I/O buffers from hugepages.
-    #[arg(long, conflicts_with = "data_plane_socket", help_heading = "Data plane")]
-    hugepages: bool,
+    #[command(flatten)]
+    data_plane: data_plane::AgentOptions,
     /// Run the agent as a child process and restart it whenever it exits. In a container, this prevents an agent crash
     /// from also stopping the data plane.
     #[arg(long)]
@@ -284,9 +271,9 @@ fn main() -> ExitCode {
 async fn run(cli: Cli) -> Result<()> {
     let layout = Layout::new(cli.dir.clone());
     match cli.command {
-        Command::Up { nodes, port, disk_size, data_plane } => {
+        Command::Up { nodes, address, port, disk_size, data_planes } => {
             let layout = layout?;
-            let options = UpOptions { nodes, data_port: port, disk_size, data_planes: data_plane, quiet: cli.quiet };
+            let options = UpOptions { nodes, address, data_port: port, disk_size, data_planes, quiet: cli.quiet };
             let cluster = cluster::up(&layout, &options).await?;
             if !cli.quiet {
                 println!("{} nodes are ready", cluster.nodes.len());
@@ -389,20 +376,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::ClusterController(args) => serve::cluster_controller(args, cli.kubeconfig.as_deref()).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::keep().await,
-        Command::Agent(args) => {
-            let AgentArgs {
-                node,
-                data_plane: program,
-                data_plane_socket: socket,
-                data_plane_arg: args,
-                cores,
-                memory_mib,
-                hugepages,
-                supervise: _,
-            } = args;
-            let given = DataPlaneArgs { program, args, socket, cores, memory_mib, hugepages };
-            serve::agent(&layout?, &node, cli.kubeconfig.as_deref(), given).await
-        }
+        Command::Agent(args) => serve::agent(&layout?, &args.node, cli.kubeconfig.as_deref(), args.data_plane).await,
         Command::Manager { node, metrics, disk_size } => {
             serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, disk_size).await
         }

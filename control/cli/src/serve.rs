@@ -17,33 +17,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster;
-use crate::cluster::layout::Layout;
+use crate::cluster::layout::{Layout, NodeLayout};
 use crate::cluster::pki;
+use crate::data_plane::AgentOptions;
 use crate::restart::Renewal;
-
-/// Memory for I/O buffers of a local cluster's data planes, in MiB.
-const ENGINE_MEMORY_MIB: u32 = 64;
-/// Memory for any other data plane, in MiB. The pools of an upstream `spdk_tgt` need at least this much.
-const UPSTREAM_MEMORY_MIB: u32 = 1024;
-/// The bundled data plane.
-const ENGINE: &str = "addax-engine";
-
-/// Data-plane options of an agent.
-#[derive(Debug, Clone, Default)]
-pub struct DataPlaneArgs {
-    /// Executable to run.
-    pub program: Option<PathBuf>,
-    /// Additional arguments for the executable.
-    pub args: Vec<String>,
-    /// RPC socket of an externally managed data plane.
-    pub socket: Option<PathBuf>,
-    /// CPUs, in the format of the `-m` option.
-    pub cores: Option<String>,
-    /// Memory for I/O buffers, in MiB.
-    pub memory_mib: Option<u32>,
-    /// Whether I/O buffers are allocated from hugepages.
-    pub hugepages: bool,
-}
 
 /// Address on which a manager serves metrics, or `None` if they are disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +108,7 @@ pub struct NodeArgs {
     #[command(flatten)]
     token: TokenArgs,
     /// NVMe/TCP port at the IP address of --address. Volumes with dedicated processes use the ports that follow it.
+    /// addax-spdk serves replicas on the port below it.
     #[arg(long, default_value_t = 4420, requires = "address")]
     data_port: u16,
 }
@@ -143,9 +121,8 @@ struct NodeConfig {
     tls: TlsFiles,
     controller: Option<ControllerClient>,
     client: kube::Client,
-    /// Index of the node among the nodes on this machine.
-    index: usize,
-    data_plane: Option<PathBuf>,
+    /// The node's position and configuration in a local cluster.
+    local: Option<(usize, NodeLayout)>,
     /// Size of the initial disk, in bytes.
     disk_size: Option<i64>,
 }
@@ -167,8 +144,7 @@ impl NodeConfig {
                 tls,
                 controller,
                 client,
-                index: 0,
-                data_plane: None,
+                local: None,
                 disk_size: None,
             });
         }
@@ -182,8 +158,7 @@ impl NodeConfig {
             tls: TlsFiles::named(&layout.pki(), &node.name),
             controller: None,
             client: cluster::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
-            index: cluster.nodes.iter().position(|other| other == node).unwrap_or(0),
-            data_plane: node.data_plane.clone(),
+            local: cluster.nodes.iter().cloned().enumerate().find(|(_, other)| other == node),
             disk_size: Some(cluster.disk_size),
         })
     }
@@ -254,35 +229,25 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
 }
 
 /// Runs a node's agent.
-pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, given: DataPlaneArgs) -> Result<()> {
-    let NodeConfig { agent, data_port, tls, client, index, data_plane, .. } =
-        NodeConfig::of(layout, args, kubeconfig).await?;
+pub async fn agent(
+    layout: &Layout,
+    args: &NodeArgs,
+    kubeconfig: Option<&Path>,
+    mut options: AgentOptions,
+) -> Result<()> {
+    let NodeConfig { agent, data_port, tls, client, local, .. } = NodeConfig::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
     let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
     for directory in [layout.run(), layout.disk_file(name).with_file_name("")] {
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let bundled = std::env::current_exe()?.with_file_name(ENGINE);
-    let chosen = given.program.or(data_plane).unwrap_or(bundled);
-    let is_bundled = chosen.file_name().is_some_and(|name| name == ENGINE);
-    let mut extra_args = given.args;
-    if !is_bundled {
-        // Nodes of a local cluster may have to share cores.
-        extra_args.push("--disable-cpumask-locks".to_owned());
+    if let Some((index, node)) = local {
+        options = options.or_local(index, node);
     }
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let config = addax_agent::AgentConfig {
         node: name.to_owned(),
         listen: agent,
-        data_plane: addax_agent::DataPlaneConfig {
-            program: given.socket.is_none().then_some(chosen),
-            address: SocketAddr::new(agent.ip(), data_port),
-            rpc_socket: given.socket.unwrap_or_else(|| layout.engine_socket(name)),
-            cores: given.cores.unwrap_or_else(|| format!("[{}]", index % cpus)),
-            memory_mib: given.memory_mib.unwrap_or(if is_bundled { ENGINE_MEMORY_MIB } else { UPSTREAM_MEMORY_MIB }),
-            hugepages: given.hugepages,
-            extra_args,
-        },
+        data_plane: options.into_config(SocketAddr::new(agent.ip(), data_port), layout.engine_socket(name))?,
         runtime_dir: layout.node_dir(name).join("agent"),
         tls: Some(tls),
     };

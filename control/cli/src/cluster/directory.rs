@@ -30,7 +30,8 @@ const OWN_PATHS: &[&str] = &[
     "log/{apiserver,@-agent,@-manager}.log",
     "pki/{ca,admin,apiserver,@}.{crt,key,part}",
     "run/{apiserver,@-agent,@-manager}.{pid,part}",
-    "run/{,#-}@.{sock,sock.lock,job,%.nbd,%.vhost}",
+    "run/{,#-}@.{job,%.nbd,%.vhost}",
+    "run/{,#-}@.sock{,.spdk}{,.lock,.addax-key-%}",
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.1}",
@@ -201,10 +202,11 @@ mod tests {
         let (dir, elsewhere) = (temporary.path().join("c"), temporary.path().join("elsewhere"));
         let before = ["log/apiserver.log", "nodes/node-1/disks/disk-1"];
         create(&dir, &before);
-        let mut cluster = Cluster::plan(3, 14420, 1 << 30).unwrap();
+        let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 3, 14420, 1 << 30).unwrap();
         cluster.preexisting = preexisting(&dir, &cluster).unwrap();
         let own =
             [CLUSTER_FILE, "api/objects.log.copy", "nodes/node-2/disks/disk-1", "pki/ca.key", "run/4421-node-1.sock"];
+        create(&dir, &["run/node-1.sock.spdk", "run/node-1.sock.spdk.lock", "run/node-1.sock.spdk.addax-key-1f"]);
         let added = ["api/objects.log.bak", "nodes/node-2/agent/notes", "nodes/node-2/disks/disk-2", "photos/a.jpg"];
         create(&dir, &[&own[..], &added, &["nodes/node-4/disks/disk-1"]].concat());
         create(&elsewhere, &["disks/disk-1"]);
@@ -223,7 +225,10 @@ mod tests {
         let own = [CLUSTER_FILE, "keys/v/nqn.a:b.dhchapKey", "keys/w/nqn.a:b.psk", "keys/w/.tmpAbc123.part"];
         let added = ["keys/id_ed25519", "keys/v/notes"];
         create(dir.path(), &[&own[..], &added].concat());
-        assert_eq!(delete(dir.path(), &Cluster::plan(1, 14420, 1 << 30).unwrap()).unwrap(), added.map(Path::new));
+        assert_eq!(
+            delete(dir.path(), &Cluster::plan([127, 0, 0, 1].into(), 1, 14420, 1 << 30).unwrap()).unwrap(),
+            added.map(Path::new)
+        );
         assert!(own.iter().chain(&["keys/w"]).all(|file| !dir.path().join(file).exists()));
     }
 
@@ -233,7 +238,7 @@ mod tests {
         create(dir.path(), &["nodes/node-1/disks/disk-1"]);
         let point = dir.path().join("nodes/node-1/disks").display().to_string().replace(' ', "\\040");
         let (mounts, mut contents) = (format!("36 35 8:1 /other {point} rw - ext4 /dev/sda1 rw"), Contents::default());
-        let own = own_paths(&Cluster::plan(1, 14420, 1 << 30).unwrap()).unwrap();
+        let own = own_paths(&Cluster::plan([127, 0, 0, 1].into(), 1, 14420, 1 << 30).unwrap()).unwrap();
         contents.add(dir.path(), Path::new(""), &own, &mounts).unwrap();
         assert_eq!(contents.foreign, [Path::new("nodes/node-1/disks")]);
         assert_eq!(contents.own, ["nodes/node-1", "nodes"].map(Path::new));

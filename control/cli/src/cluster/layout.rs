@@ -24,7 +24,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of nodes in a local cluster. Each node has its own address, 127.0.0.n.
+use crate::data_plane::{DataPlane, ReactorMode};
+
+/// Maximum number of nodes in a local cluster. Each node has its own address, by default 127.0.0.n.
 pub const NODES_MAX: u32 = 32;
 
 /// The file that marks a directory as a cluster.
@@ -67,65 +69,55 @@ pub fn metrics_port() -> u16 {
 pub struct NodeLayout {
     /// Name of the node.
     pub name: String,
-    /// Loopback address of the node.
+    /// IP address of the node.
     pub address: IpAddr,
-    /// Data-plane executable, if the node does not use the bundled one.
+    /// Data plane of the node.
+    #[serde(default, skip_serializing_if = "DataPlane::is_default")]
+    pub data_plane: DataPlane,
+    /// CPUs of the data plane, if they were chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub data_plane: Option<PathBuf>,
-}
-
-/// A data-plane executable for one node or for all nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DataPlaneChoice {
-    node: Option<String>,
-    program: PathBuf,
-}
-
-impl std::str::FromStr for DataPlaneChoice {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (node, program) = match text.split_once('=') {
-            Some((node, program)) => (Some(node.to_owned()), program),
-            None => (None, text),
-        };
-        let path = Path::new(program);
-        match path.canonicalize() {
-            Ok(program) if program.is_file() => Ok(Self { node, program }),
-            Ok(_) => Err(format!("{program} is not a regular file")),
-            Err(error) => Err(format!("{program}: {error}; expected [NODE=]BINARY")),
-        }
-    }
+    pub cores: Option<String>,
+    /// Reactor mode of `addax-spdk`, if it was chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reactor_mode: Option<ReactorMode>,
 }
 
 impl Cluster {
-    /// Plans a cluster of `count` nodes on ports that are currently free.
-    pub fn plan(count: u32, data_port: u16, disk_size: i64) -> Result<Self> {
+    /// Plans a cluster of `count` nodes at consecutive addresses, on ports that are currently free.
+    pub fn plan(first: Ipv4Addr, count: u32, data_port: u16, disk_size: i64) -> Result<Self> {
         if !(1..=NODES_MAX).contains(&count) {
             bail!("--nodes {count}: must be in the range 1 to {NODES_MAX}");
         }
         let nodes: Vec<NodeLayout> = (1..=count)
             .map(|n| NodeLayout {
                 name: format!("node-{n}"),
-                address: IpAddr::V4(Ipv4Addr::new(127, 0, 0, u8::try_from(n).unwrap_or(1))),
-                data_plane: None,
+                address: IpAddr::V4(Ipv4Addr::from_bits(first.to_bits().wrapping_add(n - 1))),
+                data_plane: DataPlane::Builtin,
+                cores: None,
+                reactor_mode: None,
             })
             .collect();
-        let api_port = free_port(&nodes[..1], 7443)?;
+        for NodeLayout { name, address, .. } in &nodes {
+            if address.is_unspecified() || address.is_multicast() || std::net::TcpListener::bind((*address, 0)).is_err()
+            {
+                bail!(
+                    "{name} needs the address {address}, which this machine does not have; change --address or --nodes"
+                );
+            }
+        }
+        let api_port = free_port(&[NodeLayout { address: Ipv4Addr::LOCALHOST.into(), ..nodes[0].clone() }], 7443)?;
         let agent_port = free_port(&nodes, 7450)?;
         let data_port = free_port(&nodes, data_port)?;
         let metrics_port = free_port(&nodes, metrics_port())?;
         Ok(Self { api_port, agent_port, data_port, metrics_port, disk_size, nodes, preexisting: BTreeSet::new() })
     }
 
-    /// Assigns the chosen data-plane executables to the nodes.
-    pub fn choose_data_planes(&mut self, choices: &[DataPlaneChoice]) -> Result<()> {
-        for DataPlaneChoice { node, program } in choices {
-            if let Some(name) = node {
-                self.node(name)?;
-            }
-            let chosen = self.nodes.iter_mut().filter(|n| node.as_ref().is_none_or(|name| *name == n.name));
-            chosen.for_each(|n| n.data_plane = Some(program.clone()));
+    /// Raises the data port until the port below it, where `addax-spdk` serves replicas, is also free.
+    pub fn plan_replica_port(&mut self) -> Result<()> {
+        let has_spdk = self.nodes.iter().any(|node| node.data_plane.is_spdk());
+        while has_spdk && (self.data_port < 2 || !is_free(&self.nodes, self.data_port - 1)) {
+            let next = self.data_port.checked_add(1).context("no two adjacent ports are free; pass a lower --port")?;
+            self.data_port = free_port(&self.nodes, next)?;
         }
         Ok(())
     }
@@ -146,11 +138,16 @@ impl Cluster {
     }
 }
 
+fn is_free(nodes: &[NodeLayout], port: u16) -> bool {
+    nodes.iter().all(|n| std::net::TcpListener::bind((n.address, port)).is_ok())
+}
+
 /// Returns the first port, starting at `wanted`, that can be bound on every node's address.
 fn free_port(nodes: &[NodeLayout], wanted: u16) -> Result<u16> {
-    let free = |port: &u16| nodes.iter().all(|n| std::net::TcpListener::bind((n.address, *port)).is_ok());
     let last = wanted.saturating_add(1000);
-    (wanted..=last).find(free).with_context(|| format!("no free port between {wanted} and {last}"))
+    (wanted..=last)
+        .find(|port| is_free(nodes, *port))
+        .with_context(|| format!("no free port between {wanted} and {last}"))
 }
 
 /// Paths in the directory of a local cluster.
@@ -241,7 +238,9 @@ impl Layout {
 
     /// Checks that the directory's path is short enough for the cluster's sockets.
     pub fn check_length(&self, cluster: &Cluster) -> Result<()> {
-        let longest = cluster.nodes.iter().map(|n| self.engine_socket(&n.name).as_os_str().len()).max().unwrap_or(0);
+        let suffix = |node: &NodeLayout| if node.data_plane.is_spdk() { ".spdk".len() } else { 0 };
+        let length = |node: &NodeLayout| self.engine_socket(&node.name).as_os_str().len() + suffix(node);
+        let longest = cluster.nodes.iter().map(length).max().unwrap_or(0);
         if longest > 100 {
             bail!("--dir {}: the path is too long for a Unix socket by {} bytes", self.dir.display(), longest - 100);
         }
@@ -291,15 +290,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
         assert_eq!(layout.load().unwrap(), None);
-        let mut cluster = Cluster::plan(3, 14420, 1 << 30).unwrap();
-        let program = std::env::current_exe().unwrap();
-        let choice = |text: &str| text.parse::<DataPlaneChoice>();
-        cluster.choose_data_planes(&[choice(&format!("node-2={}", program.display())).unwrap()]).unwrap();
-        let chosen: Vec<bool> = cluster.nodes.iter().map(|n| n.data_plane.is_some()).collect();
-        assert_eq!(chosen, [false, true, false]);
-        let absent = choice(&format!("node-9={}", program.display())).unwrap();
-        assert!(cluster.choose_data_planes(&[absent]).unwrap_err().to_string().contains("node-9"));
-        assert!(choice("node-1=/no/such/program").unwrap_err().contains("[NODE=]BINARY"));
+        let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 3, 14420, 1 << 30).unwrap();
+        cluster.nodes[1].data_plane = DataPlane::Binary("/bin/spdk_tgt".into());
+        cluster.nodes[2].data_plane = DataPlane::Spdk;
         layout.save(&cluster).unwrap();
         assert_eq!(layout.load().unwrap(), Some(cluster));
     }
@@ -307,7 +300,12 @@ mod tests {
     #[test]
     fn invalid_node_counts_and_damaged_files_are_rejected() {
         for count in [0, 33] {
-            assert!(Cluster::plan(count, 14420, 1 << 30).unwrap_err().to_string().contains("1 to 32"));
+            assert!(
+                Cluster::plan([127, 0, 0, 1].into(), count, 14420, 1 << 30)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("1 to 32")
+            );
         }
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cluster.json"), "{").unwrap();

@@ -17,6 +17,7 @@ pub mod process;
 pub mod salvage;
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,8 +33,9 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-use self::layout::{Cluster, DataPlaneChoice, Layout};
+use self::layout::{Cluster, Layout};
 use self::process::{Daemon, Role};
+use crate::data_plane::ClusterOptions;
 
 /// How long the API server, and then all nodes, may take to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
@@ -50,11 +52,12 @@ const NODES_DEFAULT: u32 = 3;
 pub struct UpOptions {
     /// Number of nodes. Defaults to the current number, or to [`NODES_DEFAULT`] for a new cluster.
     pub nodes: Option<u32>,
+    /// Address of the first node of a new cluster. Defaults to 127.0.0.1.
+    pub address: Option<Ipv4Addr>,
     pub data_port: u16,
     /// Size of each node's disk in a new cluster, in bytes.
     pub disk_size: Option<i64>,
-    /// Data planes to use instead of the bundled one.
-    pub data_planes: Vec<DataPlaneChoice>,
+    pub data_planes: ClusterOptions,
     pub quiet: bool,
 }
 
@@ -73,8 +76,8 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         }
     };
     directory::make_private(layout.dir())?;
-    let mut cluster = match layout.load()? {
-        Some(cluster) => {
+    let cluster = match layout.load()? {
+        Some(mut cluster) => {
             let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());
             if let Some(wanted) = options.nodes.filter(|wanted| *wanted as usize != nodes) {
                 bail!(
@@ -89,6 +92,20 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
                      allowed for an existing cluster"
                 );
             }
+            if let Some((wanted, first)) = options.address.zip(cluster.nodes.first().map(|node| node.address)) {
+                ensure!(
+                    wanted == first,
+                    "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster"
+                );
+            }
+            let before = cluster.clone();
+            options.data_planes.apply(&mut cluster)?;
+            ensure!(
+                cluster == before || !process::is_serving(layout),
+                "--data-plane, --cores and --reactor-mode cannot change while the cluster is running; run \
+                 `addax down --dir {dir}` first"
+            );
+            check_can_start(layout, &cluster)?;
             cluster
         }
         None => {
@@ -98,8 +115,6 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
             cluster
         }
     };
-    layout.check_length(&cluster)?;
-    cluster.choose_data_planes(&options.data_planes)?;
     layout.save(&cluster)?;
     if ensure_certificates(layout, &cluster)? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
@@ -156,8 +171,17 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     );
     let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
     let last_with_disks = layout.disk_files().into_iter().map(|(number, _)| number).max();
-    let cluster = Cluster::plan(options.nodes.or(last_with_disks).unwrap_or(NODES_DEFAULT), options.data_port, size)?;
-    layout.check_length(&cluster).map(|()| cluster)
+    let first = options.address.unwrap_or(Ipv4Addr::LOCALHOST);
+    let mut cluster =
+        Cluster::plan(first, options.nodes.or(last_with_disks).unwrap_or(NODES_DEFAULT), options.data_port, size)?;
+    options.data_planes.apply_to_new(&mut cluster)?;
+    cluster.plan_replica_port()?;
+    check_can_start(layout, &cluster).map(|()| cluster)
+}
+
+fn check_can_start(layout: &Layout, cluster: &Cluster) -> Result<()> {
+    cluster.nodes.iter().try_for_each(|node| node.data_plane.locate().map(drop))?;
+    layout.check_length(cluster)
 }
 
 /// Salvages the API server's store if necessary, and warns the operator. The API server could do that only in its log.

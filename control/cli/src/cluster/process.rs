@@ -83,6 +83,11 @@ fn running(layout: &Layout) -> Vec<(Role, ProcessId)> {
     all_pids().filter_map(|pid| Some((role_in(layout.dir(), pid)?, ProcessId::of(pid)?))).collect()
 }
 
+/// Whether an agent or a data plane of the cluster is running.
+pub fn is_serving(layout: &Layout) -> bool {
+    running(layout).iter().any(|(role, _)| matches!(role, Role::Agent(_) | Role::DataPlane))
+}
+
 /// Stops the processes whose role matches, concurrently: with SIGTERM, and with SIGKILL after `grace`.
 pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> bool) -> Result<()> {
     let found = running(layout).into_iter().filter(|(role, _)| matches(role));

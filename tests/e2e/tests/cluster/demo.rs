@@ -54,3 +54,12 @@ fn the_demo_passes_with_upstream_data_planes_on_all_nodes() {
     }
     assert!(text.contains(BEST_EFFORT), "{text}");
 }
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn the_demo_passes_on_addax_spdk_and_on_a_mixed_cluster() {
+    for (planes, count) in [("spdk", 3), ("spdk,builtin,spdk", 2)] {
+        let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", planes]);
+        assert!(text.matches("runs addax-spdk").count() == count && !text.contains(BEST_EFFORT), "{text}");
+    }
+}

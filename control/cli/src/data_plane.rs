@@ -1,0 +1,288 @@
+//! The choice of a node's data plane, and the options with which the agent starts it.
+//!
+//! *Invariants.* A flag of `addax agent` overrides the choice stored in `cluster.json`, which overrides the default.
+//! The environment affects only a new cluster, so an exported variable never changes an existing one.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use addax_agent::DataPlaneConfig;
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::layout::{Cluster, NodeLayout};
+
+const BUILTIN_BINARY: &str = "addax-engine";
+const SPDK_BINARY: &str = "addax-spdk";
+/// The environment variable with the default data planes of a new local cluster.
+const DEFAULT_VARIABLE: &str = "ADDAX_DATA_PLANE";
+/// Default memory for I/O buffers, in MiB.
+const MEMORY_MIB: u32 = 64;
+/// Default memory of an upstream `spdk_tgt`, in MiB. Its pools need at least this much.
+const UPSTREAM_MEMORY_MIB: u32 = 1024;
+
+/// The executable that a node runs as its data plane.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DataPlane {
+    /// The `addax-engine` next to this executable.
+    #[default]
+    Builtin,
+    /// The `addax-spdk` next to this executable.
+    Spdk,
+    /// An executable that is treated as upstream SPDK, unless it has one of those two file names.
+    #[serde(untagged)]
+    Binary(PathBuf),
+}
+
+impl FromStr for DataPlane {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "builtin" => Ok(Self::Builtin),
+            "spdk" => Ok(Self::Spdk),
+            path => match Path::new(path).canonicalize() {
+                Ok(binary) if binary.is_file() => Ok(Self::Binary(binary)),
+                Ok(_) => Err(format!("{path} is not a regular file")),
+                Err(error) => Err(format!("{path}: {error}; expected builtin, spdk or the path of an executable")),
+            },
+        }
+    }
+}
+
+impl DataPlane {
+    pub fn is_default(&self) -> bool {
+        *self == Self::Builtin
+    }
+
+    /// Whether the executable is `addax-spdk`.
+    pub fn is_spdk(&self) -> bool {
+        self.path().ends_with(SPDK_BINARY)
+    }
+
+    /// Whether the executable is not part of Addax.
+    pub fn is_upstream(&self) -> bool {
+        !self.is_spdk() && !self.path().ends_with(BUILTIN_BINARY)
+    }
+
+    /// The path of the executable, absolute or relative to the directory of this one.
+    fn path(&self) -> &Path {
+        match self {
+            Self::Builtin => Path::new(BUILTIN_BINARY),
+            Self::Spdk => Path::new(SPDK_BINARY),
+            Self::Binary(path) => path,
+        }
+    }
+
+    /// Returns the absolute path of the executable. Fails if it is `addax-spdk`, which is optional, and is missing.
+    pub fn locate(&self) -> Result<PathBuf> {
+        let path = std::env::current_exe().context("cannot locate the addax binary")?.with_file_name(self.path());
+        ensure!(
+            *self != Self::Spdk || path.exists(),
+            "data plane spdk is not installed: {} does not exist; build it with `make spdk SPDK_DIR=DIR`, install \
+             the package addax-spdk, or pass --data-plane builtin",
+            path.display()
+        );
+        Ok(path)
+    }
+}
+
+/// How the reactors of `addax-spdk` wait for work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum ReactorMode {
+    Polled,
+    Interrupt,
+}
+
+/// The data-plane options of `addax up` and `addax demo`.
+#[derive(Debug, Clone, Args)]
+pub struct ClusterOptions {
+    /// Data plane of one node or of all nodes: builtin (addax-engine), spdk (addax-spdk), or the path of an executable
+    /// such as an upstream spdk_tgt. A comma-separated list has one value per node. May be repeated. A new cluster
+    /// defaults to $ADDAX_DATA_PLANE, or to builtin.
+    #[arg(long, value_name = "[NODE=]PLANE", help_heading = "Data plane")]
+    data_plane: Vec<String>,
+    /// CPUs of the data plane of one node or of all nodes, as a mask (0x3) or a list in brackets ([0,2-3]). May be
+    /// repeated. A new cluster defaults to one CPU per node.
+    #[arg(long, value_name = "[NODE=]MASK", help_heading = "Data plane")]
+    cores: Vec<String>,
+    /// Whether the reactors of addax-spdk poll continuously, which needs dedicated CPUs, or sleep while idle. A new
+    /// cluster defaults to interrupt.
+    #[arg(long, value_name = "MODE", help_heading = "Data plane")]
+    reactor_mode: Option<ReactorMode>,
+}
+
+impl ClusterOptions {
+    /// Applies the options to a new cluster. The environment's list is repeated, so that it fits any number of nodes.
+    pub fn apply_to_new(&self, cluster: &mut Cluster) -> Result<()> {
+        let default = std::env::var(DEFAULT_VARIABLE).unwrap_or_default();
+        if self.data_plane.is_empty() && !default.is_empty() {
+            assign(&mut cluster.nodes, &parse_list(&default).context(DEFAULT_VARIABLE)?);
+        }
+        self.apply(cluster)
+    }
+
+    /// Applies the options that were given, and leaves the others as they are.
+    pub fn apply(&self, cluster: &mut Cluster) -> Result<()> {
+        for text in &self.data_plane {
+            let (nodes, list) = select(cluster, text).context("--data-plane")?;
+            let planes = parse_list(list).context("--data-plane")?;
+            ensure!(
+                planes.len() == 1 || planes.len() == nodes.len(),
+                "--data-plane {text}: expected one value, or one per node ({}), but found {}",
+                nodes.len(),
+                planes.len()
+            );
+            assign(nodes, &planes);
+        }
+        let syntax = regex::Regex::new(r"^((0x)?0*[1-9a-fA-F][0-9a-fA-F]*|\[[0-9]+([,-][0-9]+)*\])$")?;
+        for text in &self.cores {
+            let (nodes, mask) = select(cluster, text).context("--cores")?;
+            ensure!(syntax.is_match(mask), "--cores {text}: expected a mask such as 0x3, or a list such as [0,2-3]");
+            nodes.iter_mut().for_each(|node| node.cores = Some(mask.to_owned()));
+        }
+        cluster.nodes.iter_mut().for_each(|node| node.reactor_mode = self.reactor_mode.or(node.reactor_mode));
+        Ok(())
+    }
+}
+
+/// Splits `[NODE=]VALUE` into the nodes to which it applies and the value.
+fn select<'a>(cluster: &'a mut Cluster, text: &'a str) -> Result<(&'a mut [NodeLayout], &'a str)> {
+    let Some((name, value)) = text.split_once('=') else { return Ok((&mut cluster.nodes, text)) };
+    match cluster.nodes.iter_mut().find(|node| node.name == name) {
+        Some(node) => Ok((std::slice::from_mut(node), value)),
+        None => bail!("node {name:?} is not in this cluster"),
+    }
+}
+
+fn parse_list(text: &str) -> Result<Vec<DataPlane>> {
+    text.split(',').map(|word| word.parse().map_err(anyhow::Error::msg)).collect()
+}
+
+fn assign(nodes: &mut [NodeLayout], planes: &[DataPlane]) {
+    nodes.iter_mut().zip(planes.iter().cycle()).for_each(|(node, plane)| node.data_plane = plane.clone());
+}
+
+/// The data-plane options of `addax agent`.
+#[derive(Debug, Default, Args)]
+pub struct AgentOptions {
+    /// Data plane to run: builtin (addax-engine) or spdk (addax-spdk) from the directory of this executable, or the
+    /// path of an executable such as an upstream spdk_tgt. Defaults to builtin.
+    #[arg(long, value_name = "PLANE", help_heading = "Data plane")]
+    data_plane: Option<DataPlane>,
+    /// JSON-RPC socket of an externally managed data plane. The agent uses it, but never starts or stops it.
+    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"], help_heading = "Data plane")]
+    data_plane_socket: Option<PathBuf>,
+    /// Additional argument for the data plane. May be repeated.
+    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true, help_heading = "Data plane")]
+    data_plane_arg: Vec<String>,
+    /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to one CPU.
+    #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
+    cores: Option<String>,
+    /// Whether the reactors of addax-spdk poll continuously, which needs dedicated CPUs, or sleep while idle. Defaults
+    /// to polled, or to interrupt in a local cluster.
+    #[arg(long, value_name = "MODE", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
+    reactor_mode: Option<ReactorMode>,
+    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64, or to 1024 for upstream SPDK.
+    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
+    memory_mib: Option<u32>,
+    /// Allocate the data plane's I/O buffers from hugepages. addax-spdk does so whenever enough are free.
+    #[arg(long, conflicts_with = "data_plane_socket", help_heading = "Data plane")]
+    hugepages: bool,
+}
+
+impl AgentOptions {
+    /// Takes the options that were not given from a node of a local cluster. `index` is its position there.
+    pub fn or_local(self, index: usize, node: NodeLayout) -> Self {
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        Self {
+            data_plane: self.data_plane.or(Some(node.data_plane)),
+            cores: self.cores.or(node.cores).or_else(|| Some(format!("[{}]", index % cpus))),
+            // The nodes of a local cluster may have to share CPUs.
+            reactor_mode: self.reactor_mode.or(node.reactor_mode).or(Some(ReactorMode::Interrupt)),
+            ..self
+        }
+    }
+
+    /// Returns the configuration of a data plane that serves hosts at `address`.
+    pub fn into_config(self, address: SocketAddr, default_socket: PathBuf) -> Result<DataPlaneConfig> {
+        let (plane, mut extra_args) = (self.data_plane.unwrap_or_default(), self.data_plane_arg);
+        if plane.is_upstream() {
+            // Several processes may have to share CPUs.
+            extra_args.push("--disable-cpumask-locks".to_owned());
+        }
+        if plane.is_spdk() && self.reactor_mode == Some(ReactorMode::Interrupt) {
+            extra_args.push("--interrupt-mode".to_owned());
+        }
+        Ok(DataPlaneConfig {
+            program: self.data_plane_socket.is_none().then(|| plane.locate()).transpose()?,
+            address,
+            rpc_socket: self.data_plane_socket.unwrap_or(default_socket),
+            cores: self.cores.unwrap_or_else(|| "[0]".to_owned()),
+            memory_mib: self.memory_mib.unwrap_or(if plane.is_upstream() { UPSTREAM_MEMORY_MIB } else { MEMORY_MIB }),
+            hugepages: self.hugepages || plane.is_spdk(),
+            extra_args,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    fn apply(cluster: &mut Cluster, line: &str) -> Result<()> {
+        let command = ClusterOptions::augment_args(clap::Command::new("up").no_binary_name(true));
+        ClusterOptions::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)?.apply(cluster)
+    }
+
+    #[test]
+    fn a_choice_applies_to_its_nodes_and_persists_until_it_is_changed() {
+        let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 3, 14420, 1 << 30).unwrap();
+        for (line, expected) in [
+            ("--data-plane spdk", [true; 3]),
+            ("--data-plane spdk,builtin,spdk", [true, false, true]),
+            ("", [true, false, true]),
+            ("--data-plane node-1=builtin", [false, false, true]),
+        ] {
+            apply(&mut cluster, line).unwrap();
+            assert!(cluster.nodes.iter().map(|node| node.data_plane.is_spdk()).eq(expected), "{line}");
+        }
+        for (line, expected) in [
+            ("--data-plane spdk,builtin", "one per node (3)"),
+            ("--data-plane node-9=spdk", "node-9"),
+            ("--data-plane dpdk", "expected builtin, spdk or the path"),
+            ("--cores 0x0", "expected a mask"),
+        ] {
+            assert!(format!("{:#}", apply(&mut cluster, line).unwrap_err()).contains(expected), "{line}");
+        }
+    }
+
+    #[test]
+    fn each_data_plane_gets_its_own_arguments() {
+        for (binary, line, expected) in [
+            ("/addax-engine", "", "[0] -s 64 --no-huge --wait-for-rpc"),
+            ("/spdk_tgt", "", "[0] -s 1024 --no-huge --wait-for-rpc --disable-cpumask-locks"),
+            ("/addax-spdk", "", "[0] -s 64 --wait-for-rpc --interrupt-mode"),
+            ("/addax-spdk", "--reactor-mode polled --cores node-1=[1,2]", "[1,2] -s 64 --wait-for-rpc"),
+        ] {
+            let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 1, 14420, 1 << 30).unwrap();
+            apply(&mut cluster, line).unwrap();
+            let node = NodeLayout { data_plane: DataPlane::Binary(binary.into()), ..cluster.nodes.remove(0) };
+            let options = AgentOptions::default().or_local(0, node);
+            let config = options.into_config(([127, 0, 0, 1], 4420).into(), "s".into()).unwrap();
+            assert_eq!(config.args().join(" "), format!("-r s -m {expected}"));
+            assert_eq!(config.program, Some(binary.into()));
+        }
+    }
+
+    #[test]
+    fn a_missing_addax_spdk_is_reported_with_the_command_that_builds_it() {
+        assert!(DataPlane::Spdk.locate().unwrap_err().to_string().contains("make spdk"));
+    }
+}
