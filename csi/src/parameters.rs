@@ -89,6 +89,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("checksums", Switch, Spec, "false", "store and verify block checksums; takes effect at the next attachment"),
         row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
         row("reservations", Switch, Spec, "false", "enable NVMe reservations; takes effect at the next attachment"),
+        row("frontend", Words(&["nvmf", "rdma"]), Fixed, "nvmf", "rdma connects over [NVMe/RDMA](data-planes.md#nvmerdma); nvmf uses the frontend of the node plugin"),
         row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "keep a replica on the node of the pod"),
         row("replicaAutoBalance", Words(AutoBalance::WORDS), Spec, "cluster setting", "policy for rebalancing replicas"),
         row("replicaSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a node"),

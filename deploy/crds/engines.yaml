@@ -125,6 +125,7 @@ spec:
                 description: Frontend of the volume, copied from the Volume when it was attached.
                 enum:
                 - nvmf
+                - rdma
                 - nbd
                 - ublk
                 - vhost
@@ -422,6 +423,11 @@ spec:
                 description: |-
                   Whether the engine failed to open the volume because the membership record is older than the metadata on a
                   replica.
+                type: boolean
+              unsupported:
+                description: >-
+                  Whether the volume cannot open because the node's data plane lacks a
+                  capability, which `message` names.
                 type: boolean
             type: object
         required:

@@ -46,8 +46,8 @@ spec:
               disks:
                 additionalProperties:
                   description: |-
-                    A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the disk, so
-                    `type`, `path` and `nvme` can be changed when its location changes.
+                    A disk of a node: an lvstore on a file, a block device, a PCIe drive or a remote namespace. The lvstore identifies
+                    the disk, so `type`, `path` and `nvme` can be changed when its location changes.
                   properties:
                     allowScheduling:
                       default: true
@@ -108,7 +108,7 @@ spec:
                     path:
                       description: |-
                         Absolute path of the file or block device. For a block device, use a stable path such as one under
-                        /dev/disk/by-id.
+                        /dev/disk/by-id. For type `pci`, the PCI address of the drive, such as `0000:5e:00.0`.
                       maxLength: 4096
                       minLength: 1
                       type: string
@@ -144,6 +144,7 @@ spec:
                       - file
                       - block
                       - nvme
+                      - pci
                       type: string
                   type: object
                   x-kubernetes-validations:
@@ -188,6 +189,11 @@ spec:
               agentAddress:
                 description: "`ip:port` of the node's agent."
                 type: string
+              capabilities:
+                description: Capabilities of that data plane, such as `mirror`, `hostTls`, `rdma` and `pci`.
+                items:
+                  type: string
+                type: array
               conditions:
                 description: Conditions of the node.
                 items:
@@ -225,6 +231,9 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              dataPlane:
+                description: Name and version of the data plane that runs on the node, or that ran last.
+                type: string
               diskStatus:
                 additionalProperties:
                   description: Observed state of a disk. All sizes are in bytes.
@@ -327,6 +336,55 @@ spec:
                         format: int64
                         type: integer
                       description: Size of each replica scheduled on this disk, by name.
+                      type: object
+                    smart:
+                      description: SMART health of an open PCIe drive; absent for other types of disk.
+                      nullable: true
+                      properties:
+                        availableSpare:
+                          description: Remaining spare capacity, in percent.
+                          format: int64
+                          type: integer
+                        criticalWarnings:
+                          description: |-
+                            Critical warnings that the drive reports: `SpareLow`, `Temperature`, `ReliabilityDegraded`, `ReadOnly` or
+                            `VolatileBackupFailed`.
+                          items:
+                            type: string
+                          maxItems: 8
+                          type: array
+                        firmware:
+                          description: Firmware revision of the drive.
+                          type: string
+                        mediaErrors:
+                          description: Number of unrecovered data integrity errors.
+                          format: int64
+                          type: integer
+                        model:
+                          description: Model number of the drive.
+                          type: string
+                        percentageUsed:
+                          description: Consumed part of the drive's rated endurance, in percent. It can exceed 100.
+                          format: int64
+                          type: integer
+                        temperatureCelsius:
+                          description: |-
+                            Composite temperature, in degrees Celsius. It is updated when it has changed by 10 degrees, or together with
+                            another value.
+                          format: int32
+                          type: integer
+                        unsafeShutdowns:
+                          description: Number of times that the drive lost power without a shutdown notification.
+                          format: int64
+                          type: integer
+                      required:
+                      - availableSpare
+                      - firmware
+                      - mediaErrors
+                      - model
+                      - percentageUsed
+                      - temperatureCelsius
+                      - unsafeShutdowns
                       type: object
                     storageAvailable:
                       default: 0

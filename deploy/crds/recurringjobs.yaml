@@ -58,12 +58,26 @@ spec:
           spec:
             description: Task and schedule of the job.
             properties:
+              backupTarget:
+                description: >-
+                  BackupTarget of the tasks `backup` and `system-backup`. If empty, the target
+                  `default` is used.
+                maxLength: 63
+                type: string
               concurrency:
                 default: 5
                 description: Maximum number of volumes processed concurrently. Defaults to 5.
                 format: int32
                 maximum: 1000.0
                 minimum: 1.0
+                type: integer
+              fullBackupInterval:
+                description: >-
+                  For the task `backup`, makes every Nth run a full backup. With 0, backups are
+                  incremental whenever possible.
+                format: int32
+                maximum: 1000000.0
+                minimum: 0.0
                 type: integer
               groups:
                 description: |-
@@ -79,7 +93,7 @@ spec:
                 x-kubernetes-list-type: set
               retain:
                 description: |-
-                  Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+                  Number of most recent snapshots or backups to keep per volume. 0 means no limit by count. The newest is always
                   kept.
                 format: int32
                 maximum: 500.0
@@ -87,8 +101,8 @@ spec:
                 type: integer
               retainSeconds:
                 description: >-
-                  Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest
-                  snapshot is always kept.
+                  Maximum age of a snapshot or backup, in seconds. 0 means no limit by age. The
+                  newest is always kept.
                 format: int64
                 maximum: 3155760000.0
                 minimum: 0.0
@@ -137,6 +151,8 @@ spec:
                 - snapshot-cleanup
                 - snapshot-delete
                 - filesystem-trim
+                - backup
+                - system-backup
                 type: string
               timeZone:
                 default: UTC
@@ -151,10 +167,14 @@ spec:
             x-kubernetes-validations:
             - message: >-
                 retain or retainSeconds must be given with this task, to specify which
-                snapshots are kept
+                snapshots or backups are kept
               rule: >-
                 self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) &&
                 self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)
+            - message: backupTarget applies only to the tasks backup and system-backup
+              rule: self.task in ['backup', 'system-backup'] || !has(self.backupTarget)
+            - message: fullBackupInterval applies only to the task backup
+              rule: self.task == 'backup' || !has(self.fullBackupInterval)
             - message: >-
                 retain and retainSeconds do not apply to snapshot-cleanup, which deletes only
                 lost snapshots and those of deleted jobs
@@ -296,12 +316,26 @@ spec:
           spec:
             description: Task and schedule of the job.
             properties:
+              backupTarget:
+                description: >-
+                  BackupTarget of the tasks `backup` and `system-backup`. If empty, the target
+                  `default` is used.
+                maxLength: 63
+                type: string
               concurrency:
                 default: 5
                 description: Maximum number of volumes processed concurrently. Defaults to 5.
                 format: int32
                 maximum: 1000.0
                 minimum: 1.0
+                type: integer
+              fullBackupInterval:
+                description: >-
+                  For the task `backup`, makes every Nth run a full backup. With 0, backups are
+                  incremental whenever possible.
+                format: int32
+                maximum: 1000000.0
+                minimum: 0.0
                 type: integer
               groups:
                 description: |-
@@ -320,7 +354,7 @@ spec:
                 properties:
                   count:
                     description: |-
-                      Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+                      Number of most recent snapshots or backups to keep per volume. 0 means no limit by count. The newest is always
                       kept.
                     format: int32
                     maximum: 500.0
@@ -328,8 +362,8 @@ spec:
                     type: integer
                   seconds:
                     description: >-
-                      Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest
-                      snapshot is always kept.
+                      Maximum age of a snapshot or backup, in seconds. 0 means no limit by age. The
+                      newest is always kept.
                     format: int64
                     maximum: 3155760000.0
                     minimum: 0.0
@@ -363,6 +397,8 @@ spec:
                 - snapshot-cleanup
                 - snapshot-delete
                 - filesystem-trim
+                - backup
+                - system-backup
                 type: string
               when:
                 description: Schedule of the job.
@@ -398,11 +434,11 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: >-
-                retention is required for the tasks snapshot and snapshot-delete, and not
-                allowed for other tasks
+                retention is required for the tasks snapshot, snapshot-delete, backup and
+                system-backup, and not allowed for other tasks
               rule: >-
-                (self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) &&
-                ((has(self.retention.count) && self.retention.count > 0) ||
+                (self.task in ['snapshot', 'snapshot-delete', 'backup', 'system-backup']) ==
+                (has(self.retention) && ((has(self.retention.count) && self.retention.count > 0) ||
                 (has(self.retention.seconds) && self.retention.seconds > 0)))
           status:
             description: Observed state of the job.

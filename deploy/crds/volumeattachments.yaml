@@ -68,6 +68,7 @@ spec:
                       - csi-attacher
                       - maintenance
                       - snapshot-revert
+                      - restore
                       type: string
                   required:
                   - nodeID

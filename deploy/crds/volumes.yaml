@@ -129,6 +129,30 @@ spec:
                   An engine that already has a dedicated process is upgraded live.
                 maxLength: 63
                 type: string
+              fromBackup:
+                description: >-
+                  Backup from which the volume is restored. Hosts cannot connect until the
+                  restore is complete. Immutable.
+                nullable: true
+                properties:
+                  backup:
+                    description: Name of the backup in the store. If empty, the newest backup is used.
+                    maxLength: 253
+                    type: string
+                  backupTarget:
+                    default: default
+                    description: Name of the BackupTarget. Defaults to `default`.
+                    maxLength: 63
+                    minLength: 1
+                    type: string
+                  volume:
+                    description: Name of the volume in the store.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                required:
+                - volume
+                type: object
               frontend:
                 default: nvmf
                 description: |-
@@ -136,6 +160,7 @@ spec:
                   attachment.
                 enum:
                 - nvmf
+                - rdma
                 - nbd
                 - ublk
                 - vhost
@@ -327,6 +352,49 @@ spec:
                   attachment. Reservations are stored in the volume's status so that they survive an engine restart; hosts can
                   change them only while the API server is reachable.
                 type: boolean
+              restore:
+                description: |-
+                  One-time request to replace the contents of the detached volume with a backup. The result appears in
+                  `status.restore` with the same ID. Removing the request cancels the restore and brings back the earlier contents.
+                nullable: true
+                properties:
+                  from:
+                    description: Backup to restore.
+                    properties:
+                      backup:
+                        description: Name of the backup in the store. If empty, the newest backup is used.
+                        maxLength: 253
+                        type: string
+                      backupTarget:
+                        default: default
+                        description: Name of the BackupTarget. Defaults to `default`.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                      volume:
+                        description: Name of the volume in the store.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - volume
+                    type: object
+                  id:
+                    description: Unique ID of the request. Use a new ID for each request.
+                    maxLength: 64
+                    minLength: 1
+                    type: string
+                  notAfter:
+                    description: |-
+                      Time after which the restore is no longer started. It is required, so that applying an old manifest cannot
+                      overwrite the volume.
+                    format: date-time
+                    type: string
+                required:
+                - from
+                - id
+                - notAfter
+                type: object
               revert:
                 description: >-
                   One-time request to revert the volume to a snapshot. The result appears in
@@ -403,6 +471,14 @@ spec:
                 required:
                 - snapshot
                 type: object
+              standby:
+                description: Mode of a standby volume.
+                enum:
+                - follow
+                - activate
+                - forceActivate
+                nullable: true
+                type: string
               trim:
                 description: |-
                   Set this to a new value to trim the volume's mounted file systems once. The result appears in `status.trim` with
@@ -447,8 +523,8 @@ spec:
               rule: self.minInSync <= self.numberOfReplicas
             - message: "engineImage requires a dedicated process: isolation cannot be node"
               rule: "!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'"
-            - message: "hostSecrets needs frontend: nvmf; access to a node-local frontend is controlled by file permissions"
-              rule: self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)
+            - message: "hostSecrets needs frontend: nvmf or rdma; access to a node-local frontend is controlled by file permissions"
+              rule: self.frontend in ['nvmf', 'rdma', 'none'] || !has(self.hostSecrets)
             - message: "dataLocality strict-local needs numberOfReplicas: 1"
               rule: self.dataLocality != 'strict-local' || self.numberOfReplicas == 1
             - message: source cannot change after the volume is created
@@ -456,6 +532,18 @@ spec:
                 has(self.source) == has(oldSelf.source) && (!has(self.source) ||
                 self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) ==
                 has(oldSelf.source.full))
+            - message: >-
+                fromBackup cannot be added, changed or removed; use restore to restore an
+                existing volume
+              rule: >-
+                has(self.fromBackup) == has(oldSelf.fromBackup) && (!has(self.fromBackup) ||
+                self.fromBackup == oldSelf.fromBackup)
+            - message: fromBackup and source cannot both be set
+              rule: "!has(self.fromBackup) || !has(self.source) || has(self.adoption)"
+            - message: standby requires fromBackup
+              rule: "!has(self.standby) || has(self.fromBackup)"
+            - message: standby cannot be added or removed; set it to activate to use the volume
+              rule: has(self.standby) == has(oldSelf.standby)
             - message: adoption cannot be added, changed or removed
               rule: >-
                 has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) ||
@@ -714,8 +802,14 @@ spec:
                   traddr:
                     description: IP address of the listener.
                     type: string
+                  transport:
+                    description: Transport of the listener. Defaults to `tcp`.
+                    enum:
+                    - tcp
+                    - rdma
+                    type: string
                   trsvcid:
-                    description: TCP port of the listener.
+                    description: Port of the listener.
                     format: int32
                     maximum: 65535.0
                     minimum: 1.0
@@ -872,6 +966,24 @@ spec:
                       type: string
                     maxItems: 32
                     type: array
+                type: object
+              lastBackup:
+                description: Results of the most recent backups.
+                nullable: true
+                properties:
+                  at:
+                    description: Time of the data in that backup.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  error:
+                    description: >-
+                      Error of a later backup that failed or is being retried. The next completed
+                      backup clears it.
+                    type: string
+                  name:
+                    description: Name of the newest completed Backup.
+                    type: string
                 type: object
               maintenance:
                 description: |-
@@ -1125,6 +1237,10 @@ spec:
                 additionalProperties:
                   description: Progress of a recurring job on one volume.
                   properties:
+                    backup:
+                      description: Name of the backup that the run creates.
+                      maxLength: 63
+                      type: string
                     job:
                       description: "`metadata.uid` of the job. A recreated job with the same name starts again from its first run."
                       maxLength: 64
@@ -1210,6 +1326,60 @@ spec:
                     maximum: 6.0
                     minimum: 0.0
                     type: integer
+                type: object
+              restore:
+                description: Status of the current or most recent restore from a backup.
+                nullable: true
+                properties:
+                  backup:
+                    description: Name in the store of the backup that is being applied.
+                    type: string
+                  downloadedBytes:
+                    description: Compressed bytes that were downloaded for that backup.
+                    format: int64
+                    type: integer
+                  error:
+                    description: Reason why the restore is delayed or failed.
+                    type: string
+                  id:
+                    description: >-
+                      ID of the request in `spec.restore`. Empty for the restore that
+                      `spec.fromBackup` requests.
+                    type: string
+                  incomplete:
+                    description: Whether the volume may hold a mixture of old and new data.
+                    type: boolean
+                  initialized:
+                    description: >-
+                      Whether the restore that `spec.fromBackup` requests has ended successfully.
+                      This never becomes false again.
+                    type: boolean
+                  phase:
+                    default: restoring
+                    description: Phase of the restore.
+                    enum:
+                    - restoring
+                    - standby
+                    - restored
+                    - failed
+                    type: string
+                  progress:
+                    default: 0
+                    description: Progress of that backup in percent.
+                    format: int32
+                    minimum: 0.0
+                    type: integer
+                  restoredAt:
+                    description: Time of the data in that backup.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  restoredBackup:
+                    description: Name in the store of the last backup that was applied completely.
+                    type: string
+                  snapshot:
+                    description: Name of the snapshot that holds the volume's last complete contents.
+                    type: string
                 type: object
               restoreRedundancy:
                 description: |-

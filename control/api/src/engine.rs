@@ -166,6 +166,9 @@ pub struct EngineStatus {
     /// replica.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stale_record: bool,
+    /// Whether the volume cannot open because the node's data plane lacks a capability, which `message` names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unsupported: bool,
 
     /// Replicas that this engine found rolled back, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

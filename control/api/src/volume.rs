@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Time;
-use crate::access::{Frontend, Qos, Reservations, SECRET_NAME};
+use crate::access::{Frontend, Qos, Reservations, SECRET_NAME, Transport};
 use crate::backup::LastBackup;
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
@@ -41,6 +41,8 @@ pub const CONDITION_REPLICAS_READY: &str = "ReplicasReady";
 /// Condition: why the engine is not running; absent while it runs. It stays after a detachment if the engine could not open
 /// the volume although its replicas were healthy.
 pub const CONDITION_ENGINE_READY: &str = "EngineReady";
+/// Reason of [`CONDITION_ENGINE_READY`]: the node's data plane lacks a capability that the volume needs.
+pub const REASON_UNSUPPORTED: &str = "Unsupported";
 /// Condition: whether the volume has the requested number of healthy replicas, and what is wrong with the others. Its
 /// transition time starts the wait for a new replica.
 pub const CONDITION_REDUNDANT: &str = "Redundant";
@@ -98,7 +100,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 #[x_kube(
     validation = Rule::new("self.minInSync <= self.numberOfReplicas").message("minInSync must not be above numberOfReplicas"),
     validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage requires a dedicated process: isolation cannot be node"),
-    validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; access to a node-local frontend is controlled by file permissions"),
+    validation = Rule::new("self.frontend in ['nvmf', 'rdma', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf or rdma; access to a node-local frontend is controlled by file permissions"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change after the volume is created"),
     validation = Rule::new("has(self.fromBackup) == has(oldSelf.fromBackup) && (!has(self.fromBackup) || self.fromBackup == oldSelf.fromBackup)").message("fromBackup cannot be added, changed or removed; use restore to restore an existing volume"),
@@ -690,10 +692,13 @@ pub struct Endpoint {
     /// NVMe qualified name of the volume's subsystem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub nqn: String,
+    /// Transport of the listener. Defaults to `tcp`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub transport: Transport,
     /// IP address of the listener.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub traddr: String,
-    /// TCP port of the listener.
+    /// Port of the listener.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 65535))]
     pub trsvcid: u16,
@@ -706,10 +711,10 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the endpoint of an NVMe/TCP frontend.
-    pub fn new(address: &Address, uuid: &str) -> Self {
+    /// Returns the endpoint of an NVMe over Fabrics frontend.
+    pub fn new(transport: Transport, address: &Address, uuid: &str) -> Self {
         let Address { nqn, traddr, trsvcid } = address.clone();
-        Self { nqn, traddr, trsvcid, path: String::new(), uuid: uuid.to_owned() }
+        Self { nqn, transport, traddr, trsvcid, path: String::new(), uuid: uuid.to_owned() }
     }
 
     /// Returns the endpoint of a node-local frontend.

@@ -116,6 +116,7 @@ impl<'a> Pass<'a> {
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
                 status.stale_record = seen.stale_record;
+                status.unsupported = seen.unsupported;
                 status.rollbacks.clone_from(&seen.rollbacks);
                 status.consistency_reason = seen.best_effort;
                 status.consistency =
@@ -131,6 +132,7 @@ impl<'a> Pass<'a> {
                 status.path = String::new();
                 (status.consistency, status.consistency_reason) = (None, None);
                 status.stale_record = false;
+                status.unsupported = false;
                 status.rollbacks.clear();
                 status.message = String::new();
             }

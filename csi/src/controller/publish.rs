@@ -39,6 +39,25 @@ fn should_admit(engine: &Engine, node: &str) -> bool {
     host(engine, node).is_some_and(|host| engine.spec.allowed_hosts.contains(&host))
 }
 
+/// Returns the frontend through which a node uses a volume: that of its plugin, unless the volume requests RDMA.
+///
+/// Every node that shares a volume must be able to serve it, because the engine moves there when the others leave.
+fn choose_frontend(volume: &Volume, node: &Node, of_plugin: Frontend) -> Result<Frontend> {
+    if volume.spec.frontend != Frontend::Rdma {
+        return Ok(of_plugin);
+    }
+    let lacks_fabrics = (of_plugin != Frontend::Nvmf).then(|| {
+        format!(
+            "frontend rdma needs NVMe over Fabrics, which the CSI plugin of node {} does not use; see its log",
+            node.name_any()
+        )
+    });
+    match node.frontend_obstacle(Frontend::Rdma).or(lacks_fabrics) {
+        Some(why) => Err(Status::failed_precondition(format!("cannot publish volume {}: {why}", volume.name_any()))),
+        None => Ok(Frontend::Rdma),
+    }
+}
+
 impl Controller {
     pub(crate) async fn publish(
         &self,
@@ -48,8 +67,9 @@ impl Controller {
         let how = VolumeAccess::of(request.volume_capability.as_ref())?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;
-        self.objects.get::<Node>(node).await?;
+        let found = self.objects.get::<Node>(node).await?;
         let can = registration::abilities(&self.objects, node).await?;
+        let can = Abilities { frontend: choose_frontend(&volume, &found, can.frontend)?, ..can };
         let read_only = how.read_only || request.readonly;
         let terms = PublishMode { block: how.block, read_only, shared: how.shared, follows: can.multipath };
         self.add_ticket(&volume, node, terms, can).await?;
@@ -104,6 +124,11 @@ impl Controller {
         let told = attachment.status.as_ref().and_then(|status| status.tickets.get(&tickets::ticket_name(node)));
         let engine = self.objects.find::<Engine>(&engine_name(id)).await?;
         match (told, engine) {
+            (_, Some(Engine { spec, status: Some(status), .. })) if status.unsupported && spec.node_id == node => {
+                // Without the ticket the engine stops, so that a retry uses the volume's options at that time.
+                self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+                Err(Status::failed_precondition(format!("node {node} cannot serve volume {id}: {}", status.message)))
+            }
             (Some(told), Some(engine)) if told.satisfied && engine.spec.frontend != frontend => {
                 // The engine was started earlier with another frontend. Remove the ticket, so that it stops and a retry
                 // starts a new one.
@@ -169,5 +194,28 @@ impl Controller {
                 other => return other.map(drop),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::VolumeSpec;
+    use addax_api::node::{NodeSpec, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn an_rdma_volume_never_falls_back_to_another_frontend() {
+        let choose = |frontend, capability: &str, of_plugin| {
+            let capabilities = vec![capability.to_owned()];
+            let status = NodeStatus { data_plane: "addax-spdk".into(), capabilities, ..NodeStatus::default() };
+            let node = Node { status: Some(status), ..Node::new("n", NodeSpec::default()) };
+            let volume = Volume::new("v", VolumeSpec { frontend, ..VolumeSpec::with_size(1) });
+            choose_frontend(&volume, &node, of_plugin).map_err(|status| status.code())
+        };
+        assert_eq!(choose(Frontend::Nvmf, "rdma", Frontend::Ublk), Ok(Frontend::Ublk));
+        assert_eq!(choose(Frontend::Rdma, "rdma", Frontend::Nvmf), Ok(Frontend::Rdma));
+        assert_eq!(choose(Frontend::Rdma, "rdma", Frontend::Ublk), Err(Code::FailedPrecondition));
+        assert_eq!(choose(Frontend::Rdma, "pci", Frontend::Nvmf), Err(Code::FailedPrecondition));
     }
 }

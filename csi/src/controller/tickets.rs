@@ -82,13 +82,13 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, ca
             return refused(format!("is published to node {other} and must be unpublished there first"));
         }
         let Some(ticket) = attachment.spec.tickets.get(&ticket_name(other)) else { continue };
-        if can.frontend != Frontend::Nvmf || ticket.parameters.allowed_hosts.is_empty() {
+        if can.frontend.transport().is_none() || ticket.parameters.allowed_hosts.is_empty() {
             return refused(format!("can be shared by nodes {other} and {node} only if both have NVMe/TCP"));
         }
         place = &ticket.node_id;
     }
     let parameters = match can.frontend {
-        Frontend::Nvmf => TicketParameters {
+        Frontend::Nvmf | Frontend::Rdma => TicketParameters {
             allowed_hosts: vec![csi_host_nqn(node)],
             host_secret: if can.keys { addax_api::kubernetes::csi_object_name(node) } else { String::new() },
         },

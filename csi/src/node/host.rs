@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use addax_api::Address;
+use addax_api::access::Transport;
 use zeroize::Zeroizing;
 
 pub use crate::capability::FileSystem;
@@ -44,13 +44,26 @@ pub struct HostKeys {
     pub controller: Option<Key>,
 }
 
+/// The listener and subsystem to which a controller connects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransportId {
+    /// Transport of the listener.
+    pub transport: Transport,
+    /// IP address of the listener.
+    pub traddr: String,
+    /// Port of the listener.
+    pub trsvcid: u16,
+    /// NQN of the subsystem.
+    pub nqn: String,
+}
+
 /// A kernel NVMe controller that this plugin connected to an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// Name of the controller, such as `nvme0`.
     pub name: String,
     /// Address of the engine.
-    pub to: Address,
+    pub to: TransportId,
     /// Whether the controller is live and the kernel has found the namespace through it.
     pub serves: bool,
     /// Keys for the next reconnect.
@@ -125,7 +138,7 @@ pub enum Change<'a> {
     /// Changes a file or directory.
     File(FileChange<'a>),
     /// Connects to an engine. The kernel reconnects indefinitely.
-    Connect { to: &'a Address, keys: &'a HostKeys },
+    Connect { to: &'a TransportId, keys: &'a HostKeys },
     /// Replaces the keys of a connection.
     Rekey { connection: &'a str, keys: &'a HostKeys },
     /// Rescans the controller, so that the kernel sees the namespace's current size.

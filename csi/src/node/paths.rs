@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use addax_api::Volume;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
-use addax_api::{Address, Volume};
 use tonic::Status;
 
 use super::cluster::Access;
-use super::host::{Change, Connection, Device, HostKeys};
+use super::host::{Change, Connection, Device, HostKeys, TransportId};
 use super::steps::Steps;
 use crate::Result;
 use crate::objects::absent;
@@ -24,7 +24,7 @@ const DEVICE_TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the connections to delete, and whether a new one must be created afterwards.
-fn decide<'a>(present: &'a [Connection], to: &Address, multipath: bool) -> (Vec<&'a Connection>, bool) {
+fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath: bool) -> (Vec<&'a Connection>, bool) {
     let (right, wrong): (Vec<_>, Vec<_>) = present.iter().partition(|one| one.to == *to);
     let can_go = !multipath || right.iter().any(|one| one.serves);
     (if can_go { wrong } else { Vec::new() }, right.is_empty())
@@ -37,14 +37,15 @@ fn invalid(volume: &str, field: &str, value: &str, allowed: &str) -> Status {
 }
 
 /// Validates the endpoint, because any manager can write it and its fields become options of the kernel.
-fn address(volume: &str, endpoint: &Endpoint) -> Result<Address> {
+fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> {
     if endpoint.nqn != volume_nqn(volume) {
         return Err(invalid(volume, "nqn", &endpoint.nqn, "the volume's NQN"));
     }
     if endpoint.traddr.parse::<std::net::IpAddr>().is_err() {
         return Err(invalid(volume, "traddr", &endpoint.traddr, "an IP address"));
     }
-    Ok(Address { traddr: endpoint.traddr.clone(), trsvcid: endpoint.trsvcid, nqn: endpoint.nqn.clone() })
+    let Endpoint { transport, traddr, trsvcid, nqn, .. } = endpoint.clone();
+    Ok(TransportId { transport, traddr, trsvcid, nqn })
 }
 
 impl Steps {
@@ -129,7 +130,7 @@ impl Steps {
     }
 
     /// Takes one step towards having a single connection, to `to`.
-    fn converge_connections(&self, volume: &str, to: &Address, may_connect: bool) -> Result<()> {
+    fn converge_connections(&self, volume: &str, to: &TransportId, may_connect: bool) -> Result<()> {
         let present = self.connections(volume)?;
         let (ending, lacks) = decide(&present, to, self.can.multipath);
         ending.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
 use tonic::Code;
@@ -68,7 +69,7 @@ impl Scene {
             uuid: "uuid".into(),
             traddr: "::1".into(),
             trsvcid: 1,
-            path: String::new(),
+            ..Endpoint::default()
         });
         let access = Access { is_published: true, endpoint, size: SIZE, formatting: None };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
@@ -271,6 +272,21 @@ fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
     assert!(scene.machine.state().connections.is_empty());
     scene.steps.tidy("v").unwrap();
     scene.check(Call::Unstage);
+}
+
+#[test]
+fn the_connection_follows_the_transport_of_the_endpoint() {
+    let scene = Scene::new(true, false);
+    let serve = |transport| scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().transport = transport;
+    let transports = || scene.machine.state().connections.iter().map(|one| one.to.transport).collect::<Vec<_>>();
+    serve(Transport::Rdma);
+    scene.calls(&[Call::Stage]);
+    assert_eq!(transports(), [Transport::Rdma]);
+    serve(Transport::Tcp);
+    scene.steps.reconnect("v").unwrap();
+    assert_eq!(transports(), [Transport::Rdma, Transport::Tcp]);
+    scene.steps.reconnect("v").unwrap();
+    assert_eq!(transports(), [Transport::Tcp]);
 }
 
 #[test]

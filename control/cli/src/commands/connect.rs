@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use addax_api::Volume;
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend};
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::volume::Endpoint;
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Secret;
@@ -73,7 +73,7 @@ impl KeyStore {
             spec.allowed_hosts.contains(host) || own.iter().any(|(_, own)| own.parameters.allowed_hosts.contains(host))
         });
         let mut secrets = BTreeMap::new();
-        for (host, name) in allowed.iter().filter(|_| spec.frontend == Frontend::Nvmf) {
+        for (host, name) in allowed.iter().filter(|_| spec.frontend.transport().is_some()) {
             if let Some(name) = name {
                 secrets.insert(host.as_str(), host_secret::find(client, name).await?);
             }
@@ -89,7 +89,7 @@ impl KeyStore {
                 key_files: files.remove(nqn).unwrap_or_default(),
             }
         };
-        Ok(allowed.keys().filter(|_| spec.frontend == Frontend::Nvmf).map(host).collect())
+        Ok(allowed.keys().filter(|_| spec.frontend.transport().is_some()).map(host).collect())
     }
 
     /// Deletes the key files of a volume.
@@ -160,18 +160,20 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
             quote(&endpoint.path.replace(',', ",,"))
         ),
         Frontend::None => "attached; with frontend none no host can reach it\n".to_owned(),
-        Frontend::Nvmf if hosts.is_empty() => {
+        Frontend::Nvmf | Frontend::Rdma if hosts.is_empty() => {
             "attached; no host may connect yet: allow one with --host-nqn\n".to_owned()
         }
-        Frontend::Nvmf => {
+        Frontend::Nvmf | Frontend::Rdma => {
             hosts.iter().map(|host| nvme_commands(endpoint, host)).collect::<Result<Vec<_>>>()?.join("\n")
         }
     })
 }
 
-fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
+fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
     let (name, secret) = (quote(&host.nqn), host.secret.as_deref().unwrap_or_default());
-    let mut text = format!("To connect host {name}, run these commands in a root shell on it:\n  modprobe nvme-tcp\n");
+    let trtype = transport.as_str();
+    let mut text =
+        format!("To connect host {name}, run these commands in a root shell on it:\n  modprobe nvme-{trtype}\n");
     if !secret.is_empty() && host.key_files.is_empty() {
         writeln!(
             text,
@@ -181,7 +183,7 @@ fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) 
     }
     let target = if traddr.contains(':') { format!("[{traddr}]:{trsvcid}") } else { format!("{traddr}:{trsvcid}") };
     let (traddr, nqn) = (quote(traddr), quote(nqn));
-    let mut connect = format!("nvme connect -t tcp -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
+    let mut connect = format!("nvme connect -t {trtype} -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
     let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));
     for entry in &host.entries {
         let saved = host.key_files.get(entry).map(|file| file.display().to_string());
@@ -205,7 +207,9 @@ fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) 
     if host.entries.contains(&ENTRY_DHCHAP) {
         writeln!(text, "  chmod go= /sys/class/nvme/*/dhchap_*secret    # Linux shows the keys there to all users")?;
     }
-    writeln!(text, "To measure reads without the kernel's driver:\n  {perf}")?;
+    if *transport == Transport::Tcp {
+        writeln!(text, "To measure reads without the kernel's driver:\n  {perf}")?;
+    }
     if secret.is_empty() {
         writeln!(text, "warning: {}", unauthenticated(&name))?;
     }
@@ -239,6 +243,13 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected} is missing in\n{text}");
         }
+    }
+
+    #[test]
+    fn the_commands_use_the_transport_of_the_endpoint() {
+        let endpoint = Endpoint { transport: Transport::Rdma, ..Endpoint::default() };
+        let text = commands(Frontend::Rdma, &endpoint, &[Host::default()]).unwrap();
+        assert!(text.contains("modprobe nvme-rdma\n  nvme connect -t rdma ") && !text.contains("addax-perf"), "{text}");
     }
 
     #[test]

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use super::{api, api_error, disk, given, patch_spec, progress, removal, tags};
 use crate::output::{self, Format};
 
-const HEADER: [&str; 8] = ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone"];
+const HEADER: [&str; 9] =
+    ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone", "data plane"];
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -129,6 +130,7 @@ fn row(node: &Node) -> Vec<String> {
         sum(|d| d.storage_available),
         sum(|d| d.storage_scheduled),
         node.zone().to_owned(),
+        status.data_plane.clone(),
     ]
 }
 
@@ -139,6 +141,9 @@ fn show(node: &Node, format: Format) -> Result<()> {
     output::print(format, &HEADER, std::slice::from_ref(node), row)?;
     let disks: Vec<_> = node.spec.disks.iter().collect();
     let status = node.status.clone().unwrap_or_default();
+    if !status.capabilities.is_empty() {
+        println!("capabilities: {}", output::printable(&status.capabilities.join(", ")));
+    }
     println!();
     output::print(
         format,

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use addax_api::access::{ENTRY_PSK, Frontend};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType, VolumeAttachmentSpec};
 use addax_api::{GROUP, Volume, VolumeAttachment, VolumeSpec};
 use anyhow::{Result, ensure};
@@ -139,6 +140,12 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
             (None, None) => Some(default_secret(client, volume, host, previous).await?),
         };
         if let Some(secret) = &secret {
+            ensure!(
+                volume.spec.frontend != Frontend::Rdma
+                    || !host_secret::entries(&host_secret::find(client, secret).await?).contains(&ENTRY_PSK),
+                "Secret {secret} requires TLS for host {host}, but volume {name} has frontend rdma, which has no TLS; \
+                 use a Secret without the entry {ENTRY_PSK}, or frontend nvmf"
+            );
             annotations.insert(key, json!((*secret != generated_name(volume, host)).then_some(secret)));
         }
         secrets.insert(host.clone(), secret);

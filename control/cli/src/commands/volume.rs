@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
+use addax_api::access::Transport;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::restore::Standby;
-use addax_api::volume::{CONDITION_DELETION_BLOCKED, Endpoint, Robustness, VolumeSource, VolumeState};
+use addax_api::volume::{
+    CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource,
+    VolumeState,
+};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_plan::model::predicates::attachment_obstacle;
@@ -536,13 +540,13 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     let volumes = api::<Volume>(client);
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
-    require_node(client, node).await?;
+    require_node(client, node, &found).await?;
     if found.metadata.deletion_timestamp.is_some() {
         bail!("volume {volume} is being removed");
     }
     restore::require_usable(&found, "attach")?;
     if found.spec.frontend.is_local() && !hosts.host_nqn.is_empty() {
-        bail!("--host-nqn requires frontend nvmf, but volume {volume} has a node-local frontend");
+        bail!("--host-nqn requires frontend nvmf or rdma, but volume {volume} has a node-local frontend");
     }
     let at = found.spec.node_id.as_str();
     if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
@@ -574,10 +578,12 @@ pub(super) async fn is_held(client: &Client, volume: &str, by: fn(TicketType) ->
     Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
 }
 
-async fn require_node(client: &Client, node: &str) -> Result<()> {
-    match api::<addax_api::Node>(client).get_opt(node).await.map_err(api_error)? {
-        Some(_) => Ok(()),
-        None => bail!("node {node:?} does not exist"),
+/// Fails unless the node can serve the volume. Otherwise a move would close an engine that cannot be replaced.
+async fn require_node(client: &Client, node: &str, volume: &Volume) -> Result<()> {
+    let found = api::<addax_api::Node>(client).get_opt(node).await.map_err(api_error)?;
+    match found.with_context(|| format!("node {node:?} does not exist"))?.frontend_obstacle(volume.spec.frontend) {
+        Some(why) => bail!("cannot attach volume {}: {why}", volume.name_any()),
+        None => Ok(()),
     }
 }
 
@@ -585,10 +591,18 @@ async fn require_node(client: &Client, node: &str) -> Result<()> {
 async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration) -> Result<Endpoint> {
     let waited = wait_until(&api::<Volume>(client), volume, limit, "attached", |found| {
         let status = found?.status.as_ref()?;
-        status.endpoint.clone().filter(|_| status.state == VolumeState::Attached && status.current_node_id == node)
+        match addax_api::condition::get(&status.conditions, CONDITION_ENGINE_READY) {
+            _ if status.current_node_id != node => None,
+            Some(ready) if ready.reason == REASON_UNSUPPORTED => Some(Err(ready.message.clone())),
+            _ => status.endpoint.clone().filter(|_| status.state == VolumeState::Attached).map(Ok),
+        }
     })
     .await;
-    let Err(error) = waited else { return waited };
+    let error = match waited {
+        Ok(Ok(endpoint)) => return Ok(endpoint),
+        Ok(Err(why)) => bail!("cannot attach volume {volume}: {}", output::printable(&why)),
+        Err(error) => error,
+    };
     let attachment = api::<VolumeAttachment>(client).get_opt(volume).await.ok().flatten();
     let ticket = attachment.and_then(|found| found.status?.tickets.remove(TICKET_CLI));
     Err(with_reason(error, ticket.as_ref().map(|ticket| ticket.message.as_str())))
@@ -596,7 +610,8 @@ async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration)
 
 /// Requests that another node serve the volume: the engine closes cleanly, and a new one opens the volume there.
 async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
-    require_node(client, node).await?;
+    let found = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
+    require_node(client, node, &found.with_context(|| format!("volume {volume:?} does not exist"))?).await?;
     let attachment = tickets::get(client, volume).await?;
     let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
         bail!("volume {volume} was not attached by `addax volume attach`; move it through the client that attached it");
@@ -684,7 +699,11 @@ fn size(volume: &Volume) -> String {
 fn row(volume: &Volume) -> Vec<String> {
     let status = volume.status.clone().unwrap_or_default();
     let (in_sync, rebuilding) = status.config.as_ref().map_or((0, 0), |c| (c.in_sync.len(), c.rebuilding.len()));
-    let place = |e: &Endpoint| if e.path.is_empty() { format!("{}:{}", e.traddr, e.trsvcid) } else { e.path.clone() };
+    let place = |e: &Endpoint| match e.transport {
+        _ if !e.path.is_empty() => e.path.clone(),
+        Transport::Tcp => format!("{}:{}", e.traddr, e.trsvcid),
+        Transport::Rdma => format!("rdma://{}:{}", e.traddr, e.trsvcid),
+    };
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     let state = if status.maintenance { "maintenance" } else { status.state.as_str() };
     vec![

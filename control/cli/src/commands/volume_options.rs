@@ -23,8 +23,8 @@ pub struct VolumeOptions {
     /// Takes effect at the next attachment.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Data protection")]
     checksums: Option<bool>,
-    /// Frontend that exposes the volume: NVMe/TCP (nvmf), or NBD, ublk or vhost-user on the attached node. Takes effect
-    /// at the next attachment.
+    /// Frontend that exposes the volume: NVMe/TCP (nvmf), NVMe/RDMA (rdma, which needs addax-spdk), or NBD, ublk or
+    /// vhost-user on the attached node. Takes effect at the next attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE", help_heading = "Host access")]
     frontend: Option<String>,
     /// Enable NVMe reservations, with which hosts can fence each other. Takes effect at the next attachment.

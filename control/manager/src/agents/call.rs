@@ -266,6 +266,7 @@ fn frontend_of(frontend: Frontend) -> pb::Frontend {
     match frontend {
         // A subsystem without allowed hosts grants no access.
         Frontend::Nvmf | Frontend::None => pb::Frontend::Nvmf,
+        Frontend::Rdma => pb::Frontend::Rdma,
         Frontend::Nbd => pb::Frontend::Nbd,
         Frontend::Ublk => pb::Frontend::Ublk,
         Frontend::Vhost => pb::Frontend::Vhost,

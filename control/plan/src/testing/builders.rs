@@ -291,6 +291,7 @@ impl AgentBuilder {
             engine_incarnation: format!("e{epoch}"),
             best_effort: None,
             stale_record: false,
+            unsupported: false,
             rollbacks: Default::default(),
             replica_count: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),

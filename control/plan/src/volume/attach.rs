@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
 use addax_api::engine::Mode;
-use addax_api::volume::{CONDITION_ENGINE_READY, CONDITION_REPLICAS_READY, VolumeConfig, VolumeState};
+use addax_api::volume::{
+    CONDITION_ENGINE_READY, CONDITION_REPLICAS_READY, REASON_UNSUPPORTED, VolumeConfig, VolumeState,
+};
 use addax_api::{
     DesiredState, Engine, EngineSpec, InstanceState, Replica, ReplicaAddress, ReplicaStatus, ResourceExt, condition,
     name,
@@ -94,6 +96,10 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
             return;
         }
         InstanceState::Unknown => ("NodeDown", engine_error(engine)),
+        _ if let Some(status) = engine.status.as_ref().filter(|status| status.unsupported) => {
+            let (node, remedy) = (&engine.spec.node_id, "detach the volume, then change it or use another node");
+            (REASON_UNSUPPORTED, format!("node {node}: {}; {remedy}", status.message))
+        }
         _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
             ("NoSource", report::no_source(pass, config))
         }
@@ -154,11 +160,17 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
 
 /// Creates the Engine once its replicas are ready.
 fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
-    forget_engine(pass);
     let types: Vec<_> = hosts::tickets(pass, node).map(|ticket| ticket.type_).collect();
     let is_for_hosts = types.is_empty() || types.iter().any(|type_| type_.is_for_hosts());
     let is_restoring = pass.old.is_restoring();
     let maintenance = !is_for_hosts || is_restoring;
+    // A maintenance engine gets no frontend, because it may run on a node that does not support the volume's frontend.
+    let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
+    let unsupported = pass.observed.nodes.get(node).and_then(|node| node.frontend_obstacle(frontend));
+    match &unsupported {
+        Some(why) => pass.set_condition(CONDITION_ENGINE_READY, false, REASON_UNSUPPORTED, why),
+        None => forget_engine(pass),
+    }
     let status = pass.status();
     status.maintenance = maintenance;
     // A restore changes the data, as hosts do.
@@ -177,8 +189,11 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     if !replicas_ready(pass, config) || process::lacks_image(pass).is_some() {
         return;
     }
-    // A maintenance engine gets no frontend, because it may run on a node that does not support the volume's frontend.
-    let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
+    // An engine keeps its frontend. While none exists, a change of the volume's frontend takes effect without a detach.
+    if unsupported.is_some() {
+        pass.actions.push(Action::RequeueAt(patch::after(pass.now, 2)));
+        return;
+    }
     let (allowed_hosts, access_policy) = hosts::wanted(pass, node, frontend);
     let spec = EngineSpec {
         volume_name: pass.name.to_owned(),

@@ -81,7 +81,9 @@ pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
     let (status, uuid) = (engine.status.as_ref()?, &engine.spec.uuid);
     match engine.spec.frontend.is_local() {
         true => (!status.path.is_empty()).then(|| Endpoint::local(&status.path, uuid)),
-        false => Some(Endpoint::new(status.endpoint.as_ref()?, uuid)),
+        false => {
+            Some(Endpoint::new(engine.spec.frontend.transport().unwrap_or_default(), status.endpoint.as_ref()?, uuid))
+        }
     }
 }
 

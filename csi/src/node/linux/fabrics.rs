@@ -1,4 +1,4 @@
-//! The kernel's NVMe/TCP host, used without nvme-cli. A write to `/dev/nvme-fabrics` creates a controller, and sysfs
+//! The kernel's NVMe-oF host, used without nvme-cli. A write to `/dev/nvme-fabrics` creates a controller, and sysfs
 //! manages it.
 //!
 //! *Invariants.* Only controllers with this plugin's host NQN are listed, so other controllers are never modified.
@@ -8,13 +8,13 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use addax_api::Address;
+use addax_api::access::Transport;
 use addax_api::nqn::csi_host_nqn;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use super::{attribute, entries};
-use crate::node::host::{Connection, FileChange, HostKeys, Key};
+use crate::node::host::{Connection, FileChange, HostKeys, Key, TransportId};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
@@ -87,17 +87,18 @@ impl Fabrics {
         Ok(id)
     }
 
-    pub fn connect(&self, Address { traddr, trsvcid, nqn }: &Address, keys: &HostKeys) -> io::Result<()> {
-        let (host, id) = (&self.host, self.host_id()?);
+    pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
+        let TransportId { transport, traddr, trsvcid, nqn } = to;
+        let (transport, host, id) = (transport.as_str(), &self.host, self.host_id()?);
         let mut options = Zeroizing::new(String::with_capacity(4096));
         options.push_str(&format!(
-            "transport=tcp,traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
+            "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
         named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
             Err(error) if error.raw_os_error() != Some(nix::libc::EALREADY) => Err(io::Error::new(
                 io::ErrorKind::ConnectionRefused,
-                format!("cannot connect to {traddr}:{trsvcid}: {error}"),
+                format!("cannot connect to {traddr}:{trsvcid} over {transport}: {error}"),
             )),
             _ => Ok(()),
         }
@@ -114,7 +115,8 @@ impl Fabrics {
                 read(file).map(Zeroizing::new).filter(|text| text.as_str() != "none").map(|text| Key::new(&text))
             };
             Some(Connection {
-                to: Address {
+                to: TransportId {
+                    transport: if read("transport")? == "rdma" { Transport::Rdma } else { Transport::Tcp },
                     traddr: part("traddr=")?.to_owned(),
                     trsvcid: part("trsvcid=")?.parse().ok()?,
                     nqn: read("subsysnqn")?,

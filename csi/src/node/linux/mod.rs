@@ -18,13 +18,13 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use addax_api::access::Frontend;
+use addax_api::access::{Frontend, Transport};
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
 use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use self::programs::Program;
-use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted};
+use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, HostKeys, Key, Mounted, TransportId};
 use crate::Abilities;
 use crate::pb::VolumeUsage;
 use crate::pb::volume_usage::Unit;
@@ -102,17 +102,14 @@ impl Linux {
     /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP must support
     /// authentication only if `keys` is set. This call blocks.
     pub fn abilities(&self, allowed: &[Frontend], keys: bool) -> Abilities {
-        let has = |module: &str, sign: &str| {
-            // A modprobe failure is not fatal: the module may be built in or already loaded.
-            let loaded = self.program("modprobe").arg(module).run();
-            let why = loaded.err().map_or_else(|| format!("{sign} does not exist"), |error| error.to_string());
-            Path::new(sign).exists().then_some(()).ok_or(why)
-        };
         let works = |frontend: &Frontend| {
             let found = match frontend {
-                Frontend::Nvmf => has("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| fabrics::check(keys)),
-                Frontend::Ublk => has("ublk_drv", "/dev/ublk-control"),
-                Frontend::Nbd => has("nbd", "/sys/block/nbd0"),
+                Frontend::Nvmf => {
+                    self.load_module("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| fabrics::check(keys))
+                }
+                Frontend::Ublk => self.load_module("ublk_drv", "/dev/ublk-control"),
+                Frontend::Nbd => self.load_module("nbd", "/sys/block/nbd0"),
+                Frontend::Rdma => Err("it is selected per volume".to_owned()),
                 Frontend::Vhost | Frontend::None => Err("it does not provide a block device".to_owned()),
             };
             found.inspect_err(|why| tracing::warn!(?frontend, "frontend is unavailable: {why}")).is_ok()
@@ -122,6 +119,23 @@ impl Linux {
         let multipath = is_nvmf && attribute("/sys/module/nvme_core/parameters/multipath").is_some_and(|on| on == "Y");
         tracing::info!(?frontend, multipath, "selected the frontend for volumes");
         Abilities { frontend, multipath, keys: keys && is_nvmf, max_volumes: 0 }
+    }
+
+    /// Loads a kernel module, and checks that the path `sign` exists afterwards.
+    fn load_module(&self, module: &str, sign: &str) -> Result<(), String> {
+        // A modprobe failure is not fatal: the module may be built in or already loaded.
+        let loaded = self.program("modprobe").arg(module).run();
+        let why = loaded.err().map_or_else(|| format!("{sign} does not exist"), |error| error.to_string());
+        Path::new(sign).exists().then_some(()).ok_or(why)
+    }
+
+    /// Connects to an engine. The RDMA stack is loaded only on nodes that use it.
+    fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
+        if to.transport == Transport::Rdma {
+            self.load_module("nvme-rdma", "/sys/module/nvme_rdma")
+                .map_err(|why| io::Error::other(format!("cannot load the kernel module nvme-rdma: {why}")))?;
+        }
+        self.fabrics.connect(to, keys)
     }
 
     fn program(&self, name: &str) -> Program<'_> {
@@ -171,7 +185,7 @@ impl Host for Linux {
     fn apply(&self, change: Change<'_>) -> io::Result<()> {
         match change {
             Change::File(change) => change.apply(),
-            Change::Connect { to, keys } => self.fabrics.connect(to, keys),
+            Change::Connect { to, keys } => self.connect(to, keys),
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
             Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
             Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),

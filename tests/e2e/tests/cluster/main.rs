@@ -9,6 +9,7 @@ mod bad_input;
 mod chains;
 mod cli;
 mod clone;
+mod data_planes;
 mod demo;
 mod disk_moves;
 mod disks;

@@ -105,7 +105,10 @@ fn manifests() -> Vec<(Value, &'static str)> {
         (with("numberOfReplicas", json!(0)), "numberOfReplicas in body should be greater than or equal to 1"),
         (with("numberOfReplicas", json!(21)), "numberOfReplicas in body should be less than or equal to 20"),
         (with("minInSync", json!(4)), "minInSync must not be above numberOfReplicas"),
-        (with("frontend", json!("iscsi")), "supported values: \"nvmf\", \"nbd\", \"ublk\", \"vhost\", \"none\""),
+        (
+            with("frontend", json!("iscsi")),
+            "supported values: \"nvmf\", \"rdma\", \"nbd\", \"ublk\", \"vhost\", \"none\"",
+        ),
         (with("colour", json!("red")), "unknown field \"spec.colour\""),
         (unknown, "unknown field \"speck\""),
         (volume("data", &json!({ "size": MIB })), "volumes.addax.io \"data\" already exists"),

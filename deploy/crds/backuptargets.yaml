@@ -1,0 +1,169 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: backuptargets.addax.io
+spec:
+  group: addax.io
+  names:
+    categories:
+    - addax
+    kind: BackupTarget
+    plural: backuptargets
+    shortNames:
+    - axbt
+    singular: backuptarget
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .spec.url
+      name: URL
+      type: string
+    - jsonPath: .status.conditions[?(@.type=='Available')].status
+      name: Available
+      type: string
+    - jsonPath: .status.lastSyncedAt
+      name: Last Sync
+      type: date
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: A server or directory that holds backups.
+        properties:
+          spec:
+            description: Location of the backup store, and settings for new backups.
+            properties:
+              compression:
+                default: lz4
+                description: >-
+                  Compression of blocks. The first backup of a volume determines the method for
+                  all later ones. Defaults to `lz4`.
+                enum:
+                - lz4
+                - gzip
+                - none
+                type: string
+              credentialSecret:
+                description: |-
+                  Name of the Secret with the credentials. The Secret has the same keys as in Longhorn, such as
+                  `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_ENDPOINTS`.
+                maxLength: 253
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
+              mibPerSecond:
+                description: >-
+                  Bandwidth limit of each backup, restore and verification, in MiB per second. 0
+                  means no limit.
+                format: int32
+                maximum: 1000000.0
+                minimum: 0.0
+                type: integer
+              pollIntervalSeconds:
+                default: 300
+                description: >-
+                  Interval between listings of the store, in seconds. With 0, the store is listed
+                  only on request. Defaults to 300.
+                format: int32
+                maximum: 604800.0
+                minimum: 0.0
+                type: integer
+              readOnly:
+                description: >-
+                  Whether this cluster only lists and restores backups, and never creates,
+                  repairs or deletes them.
+                type: boolean
+              sync:
+                description: |-
+                  Set this to a new value to list the store now. The value is copied to `status.lastSync` when the listing has
+                  ended.
+                maxLength: 64
+                type: string
+              url:
+                description: |-
+                  URL of the store: `s3://bucket@region/path`, `azblob://container@core.windows.net/path`, `nfs://host:/export`, or
+                  `vfs:///directory` for a directory that every agent shares.
+                maxLength: 1024
+                minLength: 1
+                type: string
+                x-kubernetes-validations:
+                - message: url must begin with s3://, azblob://, nfs:// or vfs://
+                  rule: self.matches('^(s3|azblob|nfs|vfs)://')
+            required:
+            - url
+            type: object
+          status:
+            description: Observed state of the target.
+            nullable: true
+            properties:
+              conditions:
+                description: Conditions of the target.
+                items:
+                  description: One aspect of the object's current state.
+                  properties:
+                    lastTransitionTime:
+                      description: Time at which the status last changed.
+                      format: date-time
+                      type: string
+                    message:
+                      description: Human-readable explanation of the status.
+                      type: string
+                    reason:
+                      description: Machine-readable reason for the status, in CamelCase.
+                      type: string
+                    status:
+                      description: "Status of the condition: True, False or Unknown."
+                      enum:
+                      - "True"
+                      - "False"
+                      - Unknown
+                      type: string
+                    type:
+                      description: Type of the condition, in CamelCase.
+                      maxLength: 64
+                      minLength: 1
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - status
+                  - type
+                  type: object
+                maxItems: 32
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+              lastSync:
+                description: Latest value of `spec.sync` for which a listing has ended.
+                type: string
+              lastSyncedAt:
+                description: Time at which the latest successful listing began.
+                format: date-time
+                nullable: true
+                type: string
+              observedGeneration:
+                description: >-
+                  Value of `metadata.generation` at the start of the latest listing that has
+                  ended.
+                format: int64
+                type: integer
+              ownerID:
+                description: Node whose agent last listed the store.
+                type: string
+            type: object
+        required:
+        - spec
+        title: BackupTarget
+        type: object
+        x-kubernetes-validations:
+        - message: >-
+            metadata.name must be at most 63 lower-case letters, digits and '-', beginning
+            and ending with a letter or digit
+          rule: >-
+            self.metadata.name.size() <= 63 &&
+            self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
+    served: true
+    storage: true
+    subresources:
+      status: {}
