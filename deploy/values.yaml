@@ -38,6 +38,15 @@ agent:
   diskDirs: []
   resources: { requests: { cpu: 250m, memory: 256Mi } }
 
+spdk:
+  enabled: false
+  cores: ""
+  reactorMode: polled
+  memoryMiB: 64
+  spdkMemoryMiB: 512
+  hugepagesMiB: 1024
+  resources: { requests: { cpu: "1", memory: 512Mi } }
+
 manager:
   resources: { requests: { cpu: 50m, memory: 128Mi } }
 

@@ -1,8 +1,8 @@
 #!/bin/sh
-# Usage: roots.sh BINARY_DIR OUT
+# Usage: roots.sh BINARY_DIR OUT [SPDK_DIR]
 # Builds OUT/addax and OUT/addax-node, the root file systems of the images, from the Addax binaries and this Debian
 # machine's tools. Each tool comes with its libraries, its copyright file and its package record for vulnerability
-# scanners.
+# scanners. With SPDK_DIR, the tree from which addax-spdk was built, it also builds OUT/addax-spdk.
 set -eu
 programs=$1 out=$2
 PATH="$PATH:/usr/sbin:/sbin"
@@ -51,3 +51,20 @@ take /etc/mke2fs.conf
 # The C library loads libgcc_s with dlopen when a cryptsetup thread exits.
 take "$(ldconfig -p | sed -n 's/.*libgcc_s\.so\.1 .*=> //p' | head -n 1)"
 ln -s /proc/self/mounts "$root/etc/mtab"
+
+[ $# -gt 2 ] || exit 0
+cp -a "$root" "$out/addax-spdk"
+root=$out/addax-spdk
+ours addax-spdk
+"$(dirname "$0")/spdk-notices.sh" "$3" "$root/usr/share/doc/addax-spdk/spdk"
+mkdir -p "$root/usr/lib/ssl" "$root/var/run" "$root/var/tmp"
+# SPDK does not start without OpenSSL's configuration file. An empty one selects the defaults, not this machine's settings.
+install -m 644 /dev/null "$root/usr/lib/ssl/openssl.cnf"
+# libibverbs loads the drivers of RDMA devices with dlopen.
+if ldd "$programs/addax-spdk" | grep -q libibverbs; then
+	providers=$(dpkg-query -L ibverbs-providers) || { echo "SPDK was built with RDMA; install ibverbs-providers" >&2 && exit 1; }
+	for provider in $(echo "$providers" | grep -E '\.driver$|-rdmav[0-9]+\.so$'); do
+		take "$provider"
+		libraries "$provider"
+	done
+fi

@@ -15,18 +15,33 @@ rules:
   # An incremental backup needs a base snapshot that the replica is known to hold.
   - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   {{- include "addax.readCA" . | nindent 2 }}
+{{- range $spdk := ternary (list false true) (list false) .Values.spdk.enabled }}
+{{- $name := ternary "addax-agent-spdk" "addax-agent" $spdk }}
+{{- $plane := ternary $.Values.spdk $.Values.agent $spdk }}
+{{- $hugepagesMiB := ternary $plane.hugepagesMiB (ternary $plane.memoryMiB 0 $.Values.agent.hugepages) $spdk | int }}
+{{- if and $spdk $hugepagesMiB (lt $hugepagesMiB (add $plane.memoryMiB $plane.spdkMemoryMiB)) }}
+{{- fail (printf "spdk.hugepagesMiB: %d must be 0, or at least the sum of spdk.memoryMiB and spdk.spdkMemoryMiB" $hugepagesMiB) }}
+{{- end }}
+{{- with $ }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
+metadata: {{- include "addax.metadata" $name | nindent 2 }}
 spec:
-  selector: { matchLabels: { app.kubernetes.io/name: addax-agent } }
+  selector: { matchLabels: { app.kubernetes.io/name: {{ $name }} } }
   updateStrategy: { type: {{ .Values.agent.updateStrategy }} }
   template:
-    metadata: { labels: {{ include "addax.podLabels" "addax-agent" }} }
+    metadata: { labels: {{ include "addax.podLabels" $name }} }
     spec:
       serviceAccountName: addax-agent
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
+      {{- if .Values.spdk.enabled }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{ key: addax.io/data-plane, operator: {{ ternary "In" "NotIn" $spdk }}, values: [spdk] }]
+      {{- end }}
       # Hosts and other nodes must reach the volumes at the same address after the pod is replaced.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -34,26 +49,34 @@ spec:
       hostPID: true
       containers:
         - name: agent
-          {{- include "addax.image" (list . "addax-node") | nindent 10 }}
+          {{- include "addax.image" (list . (ternary "addax-spdk" "addax-node" $spdk)) | nindent 10 }}
           args:
             - agent
             - --supervise
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --tls-dir={{ .Values.stateDir }}/tls
-            - --memory-mib={{ .Values.agent.memoryMiB }}
-            {{- with .Values.agent.cores }}
+            - --memory-mib={{ $plane.memoryMiB }}
+            {{- with $plane.cores }}
             - --cores={{ . }}
             {{- end }}
-            {{- if .Values.agent.hugepages }}
+            {{- if $spdk }}
+            - --data-plane=spdk
+            - --reactor-mode={{ $plane.reactorMode }}
+            - --data-plane-arg=--spdk-mem-size={{ $plane.spdkMemoryMiB }}
+            {{- if not $hugepagesMiB }}
+            # The node may have free hugepages, which this container is not allowed to use.
+            - --data-plane-arg=--no-huge
+            {{- end }}
+            {{- else if $hugepagesMiB }}
             - --hugepages
             {{- end }}
           env: {{- include "addax.env" . | nindent 12 }}
           # The agent and its data plane open the node's block devices, use io_uring (which default seccomp profiles
           # block), lock buffers in memory, and trim file systems.
           securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
-          {{- $resources := deepCopy .Values.agent.resources }}
-          {{- if .Values.agent.hugepages }}
-          {{- $resources = merge $resources (dict "limits" (dict "hugepages-2Mi" (printf "%vMi" .Values.agent.memoryMiB))) }}
+          {{- $resources := deepCopy $plane.resources }}
+          {{- if $hugepagesMiB }}
+          {{- $resources = merge $resources (dict "limits" (dict "hugepages-2Mi" (printf "%vMi" $hugepagesMiB))) }}
           {{- end }}
           resources: {{ toJson $resources }}
           # There is no liveness probe, because a failed probe would kill a data plane that is serving I/O.
@@ -66,6 +89,17 @@ spec:
             {{- range $place, $directory := .Values.agent.diskDirs }}
             - { name: disks-{{ $place }}, mountPath: {{ quote $directory }}, mountPropagation: HostToContainer }
             {{- end }}
+            {{- if $spdk }}
+            # The agent loads vfio-pci and binds PCIe drives to it. /dev contains the VFIO and RDMA devices.
+            - { name: sys, mountPath: /sys }
+            - { name: modules, mountPath: /lib/modules, readOnly: true }
+            # SPDK and DPDK keep runtime files in these directories.
+            - { name: scratch, mountPath: /var/run/dpdk }
+            - { name: scratch, mountPath: /var/tmp }
+            {{- if $hugepagesMiB }}
+            - { name: hugepages, mountPath: /hugepages }
+            {{- end }}
+            {{- end }}
       volumes:
         {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
@@ -75,3 +109,13 @@ spec:
         {{- range $place, $directory := .Values.agent.diskDirs }}
         - { name: disks-{{ $place }}, hostPath: { path: {{ quote $directory }}, type: DirectoryOrCreate } }
         {{- end }}
+        {{- if $spdk }}
+        - { name: sys, hostPath: { path: /sys, type: Directory } }
+        - { name: modules, hostPath: { path: /lib/modules } }
+        - { name: scratch, emptyDir: {} }
+        {{- if $hugepagesMiB }}
+        - { name: hugepages, emptyDir: { medium: HugePages-2Mi } }
+        {{- end }}
+        {{- end }}
+{{- end }}
+{{- end }}

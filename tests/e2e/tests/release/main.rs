@@ -1,5 +1,6 @@
 //! Checks of what is released: generated files, documentation links and the Debian package.
 #![allow(clippy::unwrap_used)]
 
+mod chart;
 mod generated;
 mod package;

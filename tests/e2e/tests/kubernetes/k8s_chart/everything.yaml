@@ -7,6 +7,7 @@ settings: { node-down-pod-deletion-policy: both, node-down-out-of-service-taint:
 log: { filter: "info,addax_agent=debug", format: json, otlpEndpoint: "http://192.0.2.1:4317" }
 hosts: [store-1]
 agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskDirs: [/mnt/a, /mnt/b] }
+spdk: { enabled: true, cores: "[4-5]", reactorMode: interrupt, memoryMiB: 128, spdkMemoryMiB: 1024, hugepagesMiB: 2048 }
 csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, groupSnapshots: true, frontend: nbd, hostKeys: false, secretNamespaces: [keys], maxVolumes: 50, ephemeralMaxSize: 10GiB }
 storageClass: { isDefault: true, reclaimPolicy: Retain, parameters: { numberOfReplicas: 2, checksums: true } }
 networkPolicy: { metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }
