@@ -57,7 +57,7 @@ assert float(iostat()["KB_wrtn"]) == 0
 
 # spdk_top exits with status 0 even if it cannot decode a response, so only its screen shows whether it works.
 terminal, device = pty.openpty()
-environment = dict(os.environ, TERM="vt100", LINES="40", COLUMNS="200")
+environment = dict(os.environ, TERM="linux", LINES="40", COLUMNS="200")
 command = [f"{tree}/build/bin/spdk_top", "-r", socket]
 top = subprocess.Popen(command, stdin=device, stdout=device, stderr=device, env=environment)
 try:
