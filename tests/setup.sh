@@ -21,6 +21,7 @@ python3 -m pip --version >/dev/null 2>&1 || missing="$missing python3-pip"
 need xz xz-utils
 need zstd zstd
 need mkfs.xfs xfsprogs
+need modprobe kmod
 need qemu-img qemu-utils
 need jq jq
 need nbdinfo libnbd-bin
@@ -36,6 +37,12 @@ need curl curl
 need ganesha.nfsd nfs-ganesha
 dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing nfs-ganesha-vfs"
+[ -e /etc/libibverbs.d/rxe.driver ] || missing="$missing ibverbs-providers"
+if [ -n "${SPDK_DIR:-}" ]; then
+	for package in libclang-dev ibverbs-providers; do
+		dpkg-query -W -f '${Status}' $package 2>/dev/null | grep -q 'ok installed' || missing="$missing $package"
+	done
+fi
 # The guest's shell must be statically linked, so the regular busybox package is not sufficient.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"
@@ -63,6 +70,11 @@ from_conda() {
 from_conda helm kubernetes-helm=4.2
 from_conda kubectl 'kubernetes-client>=1.31'
 from_conda minio minio-server
+# Under Debian 12's valgrind, a thread that waits in io_uring blocks all other threads of addax-spdk.
+if [ -n "${SPDK_DIR:-}" ] && [ ! -x /opt/addax-valgrind/bin/valgrind ]; then
+	micromamba create -q -y -p /opt/addax-valgrind -c conda-forge 'valgrind>=3.27' >/dev/null ||
+		echo "cannot install valgrind 3.27 with micromamba; install it yourself, or one SPDK test will fail" >&2
+fi
 # Unpack the package instead of installing it, because on older releases it would start a server.
 if ! command -v promtool >/dev/null; then
 	folder=$(mktemp -d)

@@ -15,26 +15,26 @@ fn an_rdma_volume_is_rejected_by_the_builtin_data_plane_except_for_maintenance()
     let run = |line: &str| run(&cluster, line);
     let node = run("node show node-1").unwrap();
     assert!(node.contains("addax-engine") && node.contains("hostTls") && !node.contains("rdma"), "{node}");
-    run("volume create v --size 16MiB --replicas 2 --frontend rdma").unwrap();
-    let why = run("volume attach v --node node-1").unwrap_err();
+    run("volume create data --size 16MiB --replicas 2 --frontend rdma").unwrap();
+    let why = run("volume attach data --node node-1").unwrap_err();
     assert!(why.contains(REASON) && !why.contains("not attached within"), "{why}");
 
     // Each of these commands attaches a volume without its frontend.
     let store = tempfile::tempdir().unwrap();
-    run("snapshot create v --name s").unwrap();
+    run("snapshot create data --name s").unwrap();
     run(&format!("backup-target create default vfs://{}", store.path().display())).unwrap();
-    run("backup create v --name b1").unwrap();
+    run("backup create data --name b1").unwrap();
     run("volume create restored --from-backup b1 --replicas 2 --frontend rdma").unwrap();
 
     // Another client's ticket waits with the same reason, until the frontend changes.
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
-    objects.patch("volumeattachments/v", json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "node-1"}}}}));
-    wait(|| objects.get("volumeattachments/v")["status"].to_string(), |status| status.contains(REASON));
-    run("volume set v --frontend nvmf").unwrap();
-    cluster.wait("v", "attached", |found| found["status"]["endpoint"].is_object()).unwrap();
+    objects.patch("volumeattachments/data", json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "node-1"}}}}));
+    wait(|| objects.get("volumeattachments/data")["status"].to_string(), |status| status.contains(REASON));
+    run("volume set data --frontend nvmf").unwrap();
+    cluster.wait("data", "attached", |found| found["status"]["endpoint"].is_object()).unwrap();
 
-    run("volume set v --frontend rdma").unwrap();
-    assert!(run("volume move v --node node-2").unwrap_err().contains(REASON));
+    run("volume set data --frontend rdma").unwrap();
+    assert!(run("volume move data --node node-2").unwrap_err().contains(REASON));
     assert!(run("up --data-plane spdk").unwrap_err().contains("cannot change while the cluster is running"));
 }
 
@@ -44,17 +44,17 @@ fn nodes_keep_their_data_planes_until_others_are_chosen() {
     let cluster = LocalCluster::up_with(2, &["--data-plane", "spdk,builtin"]).unwrap();
     let run = |line: &str| run(&cluster, line).unwrap();
     let is_spdk = || ["node-1", "node-2"].map(|node| run(&format!("node show {node}")).contains("addax-spdk"));
-    run("volume create v --size 16MiB --replicas 2");
-    cluster.attach("v", "node-1", 60).unwrap();
+    run("volume create data --size 16MiB --replicas 2");
+    cluster.attach("data", "node-1", 60).unwrap();
     for (up, expected) in [("up", [true, false]), ("up --data-plane builtin,spdk", [false, true])] {
-        let epoch = cluster.epoch("v").unwrap();
+        let epoch = cluster.epoch("data").unwrap();
         run("down");
         run(up);
         assert_eq!(is_spdk(), expected);
-        wait(|| cluster.epoch("v").unwrap(), |now| *now > epoch);
+        wait(|| cluster.epoch("data").unwrap(), |now| *now > epoch);
         // A snapshot needs a working engine, whereas the status may date from before the restart.
-        run("snapshot create v");
-        cluster.wait_healthy("v", 2).unwrap();
+        run("snapshot create data");
+        cluster.wait_healthy("data", 2).unwrap();
     }
     run("volume create reserved --size 16MiB --replicas 1 --reservations");
     let why = format!("{:#}", cluster.attach("reserved", "node-2", 60).err().unwrap());
