@@ -39,9 +39,7 @@ dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed
 	missing="$missing nfs-ganesha-vfs"
 [ -e /etc/libibverbs.d/rxe.driver ] || missing="$missing ibverbs-providers"
 if [ -n "${SPDK_DIR:-}" ]; then
-	for package in libclang-dev ibverbs-providers; do
-		dpkg-query -W -f '${Status}' $package 2>/dev/null | grep -q 'ok installed' || missing="$missing $package"
-	done
+	dpkg-query -W -f '${Status}' libclang-dev 2>/dev/null | grep -q 'ok installed' || missing="$missing libclang-dev"
 fi
 # The guest's shell must be statically linked, so the regular busybox package is not sufficient.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||

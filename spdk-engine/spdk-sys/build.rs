@@ -80,11 +80,11 @@ mod link {
         bindgen::Builder::default()
             .header_contents("addax.h", &(includes + rdma))
             .clang_arg(format!("-I{dir}/build/include"))
-            .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|io_channel|dma|mem)_.*")
+            .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|dma|mem)_.*")
             .allowlist_function("spdk_(get|put|set)_(io_channel|thread)|spdk_cpuset_set_cpu")
             .allowlist_function("spdk_nvmf_(get_first_tgt|qpair_disconnect|request_get_bdev|ns_get_bdev)")
             .allowlist_function("spdk_nvmf_subsystem_get_(first|next)(_ns)?")
-            .allowlist_var("HAS_RDMA")
+            .allowlist_var("HAS_RDMA|SPDK_IO_CHANNEL_STRUCT_SIZE")
             // Rust cannot express the layout of the first two, and the others are only passed by pointer.
             .opaque_type("spdk_bdev_ext_io_opts|spdk_nvme_feat_async_event_configuration.*")
             .opaque_type("spdk_nvmf_(request|transport|transport_poll_group)")

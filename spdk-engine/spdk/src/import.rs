@@ -22,7 +22,8 @@ use addax_engine::reactor::{CONTROL, Core, CoreId};
 use futures::StreamExt;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{FutureExt, Shared};
-use nvme_wire::{Status, StatusCodeType};
+use nvme_wire::Status;
+use nvme_wire::status::StatusCodeType;
 use serde_json::Value;
 use uuid::Uuid;
 

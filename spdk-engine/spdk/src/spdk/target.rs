@@ -52,7 +52,8 @@ pub(super) unsafe fn disconnect_queues(bdev: *mut sys::spdk_bdev) {
         let Some(channel) = NonNull::new(sys::spdk_get_io_channel(sys::spdk_nvmf_get_first_tgt().cast())) else {
             return;
         };
-        let group = sys::spdk_io_channel_get_ctx(channel.as_ptr()).cast::<sys::spdk_nvmf_poll_group>();
+        // A channel's context follows the channel. SPDK's accessor is an inline function, which has no binding.
+        let group = channel.as_ptr().byte_add(sys::SPDK_IO_CHANNEL_STRUCT_SIZE as usize).cast::<sys::spdk_nvmf_poll_group>();
         for queue in list((*group).qpairs.tqh_first, |queue| (*queue).link.tqe_next) {
             let command = (*queue).outstanding.tqh_first;
             if (*queue).qid == 0 || (*queue).ctrlr.is_null() || command.is_null() {

@@ -137,10 +137,14 @@ fn a_mirror_runs_on_several_reactors_in_interrupt_mode() {
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_adapters_make_no_invalid_memory_access() {
-    life_cycle(
-        Some("valgrind -q --error-exitcode=9 --fair-sched=yes --undef-value-errors=no"),
-        &["-m", "0x3", "--interrupt-mode"],
+    // `tests/setup.sh` installs this valgrind. It cannot see that io_uring initializes buffers.
+    let valgrind = concat!(
+        "env PATH=/opt/addax-valgrind/bin:\"$PATH\" valgrind -q --error-exitcode=9 --fair-sched=yes ",
+        "--undef-value-errors=no --suppressions='",
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/spdk/valgrind.supp'"
     );
+    life_cycle(Some(valgrind), &["-m", "0x3", "--interrupt-mode"]);
 }
 
 /// SPDK passes the flag to a bdev module only as an unnamed bit, so a new version could drop it unnoticed.
