@@ -74,10 +74,11 @@ fn startup_config(reactors: usize) -> Value {
     let bdev = [
         // Examination would open lvstores and arrays that a guest has written to its volume.
         call("bdev_set_options", json!({"bdev_auto_examine": false, "bdev_io_pool_size": 16383 + 1024 * reactors})),
-        // By default, SPDK drops flushes (rule 28) and waits for a hung drive for ever.
+        // By default, SPDK drops flushes (rule 28) and waits for a hung drive for ever. With retries, I/O to a
+        // hot-removed drive never completes, because SPDK does not count the attempts that its driver rejects.
         call(
             "bdev_nvme_set_options",
-            json!({"enable_flush": true, "timeout_us": 30_000_000, "action_on_timeout": "reset"}),
+            json!({"enable_flush": true, "bdev_retry_count": 0, "timeout_us": 30_000_000, "action_on_timeout": "reset"}),
         ),
     ];
     let nvmf = [
@@ -100,6 +101,15 @@ fn check_hugepages(mib: i32) -> io::Result<()> {
     if is_mounted { Ok(()) } else { Err(io::Error::other("hugetlbfs is not mounted")) }
 }
 
+/// Loads VFIO if the machine has an IOMMU, and returns whether VFIO is usable. SPDK sets up DMA only at startup, so it
+/// could not use modules that are loaded together with the first drive.
+fn load_vfio() -> bool {
+    let has_iommu = fs::read_dir("/sys/kernel/iommu_groups").is_ok_and(|mut groups| groups.next().is_some());
+    let is_loaded = |module| std::path::Path::new("/sys/module").join(module).exists();
+    let load = |module| std::process::Command::new("modprobe").arg(module).status().is_ok() && is_loaded(module);
+    has_iommu && ["vfio_iommu_type1", "vfio_pci"].into_iter().all(|module| is_loaded(module) || load(module))
+}
+
 impl Platform for Spdk {
     fn name(&self) -> &'static str {
         "addax-spdk"
@@ -109,7 +119,7 @@ impl Platform for Spdk {
         let warn = |error: &io::Error| tracing::warn!(%error, "SPDK uses plain pages, so PCIe disks are unavailable");
         let hugepages = self.hugepages && check_hugepages(self.memory_mib).inspect_err(warn).is_ok();
         // VFIO limits the number of mappings, and DPDK needs one for each page.
-        self.pci.set(self.pci.get() && hugepages);
+        self.pci.set(self.pci.get() && hugepages && load_vfio());
         let options = app::Options {
             cpus: config.cpus.clone(),
             memory_mib: self.memory_mib,

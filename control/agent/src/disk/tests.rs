@@ -314,7 +314,7 @@ async fn bad_requests_name_field_value_and_rule() {
     let relative = pb::PutDiskRequest { path: "disk".to_owned(), ..node.desired("d", true) };
     assert!(refused(relative).await.contains("an absolute path"));
     let no_kind = pb::PutDiskRequest { kind: 0, ..node.desired("d", true) };
-    assert!(refused(no_kind).await.contains("file, block or nvme"));
+    assert!(refused(no_kind).await.contains("file, block, pci or nvme"));
     let remote = pb::PutDiskRequest { kind: pb::DiskKind::Nvme.into(), ..node.desired("d", true) };
     assert!(refused(remote).await.contains("nvme_address.traddr"));
     node.disks.put(node.desired("d", true)).await.unwrap();

@@ -85,10 +85,7 @@ impl Drive<'_> {
         let failed = |error: RpcError| match error.code() {
             None => Refusal::from(error),
             Some(_) => {
-                let problem = format!(
-                    "cannot be opened by SPDK: {error}; check the data plane's log, and that hugepages were \
-                     available when it started (see `addax doctor`)"
-                );
+                let problem = format!("cannot be opened by SPDK: {error}; check the data plane's log");
                 Slot::new(self.address).error(DiskReason::DriverUnavailable, problem).into()
             }
         };
@@ -113,6 +110,11 @@ impl Drive<'_> {
 
     async fn detach(&self) -> Result<(), RpcError> {
         let Ok(spdk) = self.spdk() else { return Ok(()) };
+        // SPDK logs an error for an unknown controller, which would repeat with every retry of a missing drive.
+        let is_attached = spdk.nvme_controller_names().await?.contains(&self.controller);
+        if !is_attached && self.plane.client.find_bdev(&self.bdev).await?.is_none() {
+            return Ok(());
+        }
         for (client, method, name) in [
             (&self.plane.client, "addax_spdk_release_bdev", &self.bdev),
             (spdk, "bdev_nvme_detach_controller", &self.controller),
