@@ -129,6 +129,7 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
 
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[
+    "spdk::guest_pci",
     "faults::crash_table",
     "controllers::real",
     "guest::guest_nvme",

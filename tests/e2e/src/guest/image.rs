@@ -37,6 +37,14 @@ const MODULES: &[&str] = &[
     "xts",
     "algif_skcipher",
     "nbd",
+    "nvme",
+    "vfio-pci",
+    "vfio_iommu_type1",
+    "nvme-rdma",
+    "rdma_rxe",
+    "rdma_ucm",
+    "crc32_generic",
+    "dummy",
 ];
 
 /// Host binaries included in every image.
@@ -259,7 +267,7 @@ fn add_modules<W: Write>(image: &mut cpio::Writer<W>, package: &Path, release: &
     let staged = staging.path().join(&root);
     let index = fs::read_to_string(source.join("modules.dep"))?;
     // Later kernels have these built in.
-    let is_wanted = |name: &&str| !name.starts_with("crc32c") || index.contains(&format!("/{name}.ko"));
+    let is_wanted = |name: &&str| !name.starts_with("crc32") || index.contains(&format!("/{name}.ko"));
     let chosen = module_closure(&index, &MODULES.iter().copied().filter(is_wanted).collect::<Vec<_>>())?;
     for module in &chosen {
         let target = staged.join(module);

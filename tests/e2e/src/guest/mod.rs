@@ -12,11 +12,13 @@
 pub mod archive;
 pub mod channel;
 mod cpio;
+pub mod fio;
 pub mod forward;
 pub mod image;
 mod kernel;
 pub mod newer;
 pub mod nvme;
+mod qmp;
 pub mod scenario;
 
 use std::fs::{self, File};
@@ -52,6 +54,8 @@ pub struct GuestConfig {
     pub memory_mib: u32,
     /// Number of virtual CPUs.
     pub cpus: u32,
+    /// Whether the clock is the time stamp counter, which is faster to read than the HPET. Use it with one CPU only.
+    pub use_tsc: bool,
     /// Files the guest sees as read-only disks, `/dev/vda` first.
     pub drives: Vec<PathBuf>,
     /// Host binaries to add to the guest's `/sbin`, in addition to `nvme`, `mke2fs`, `e2fsck` and BusyBox.
@@ -69,6 +73,7 @@ impl Default for GuestConfig {
         Self {
             memory_mib: 1024,
             cpus: 2,
+            use_tsc: false,
             drives: Vec::new(),
             extra_tools: Vec::new(),
             qemu_options: Vec::new(),
@@ -147,6 +152,14 @@ impl Guest {
     /// When the log cannot be read.
     pub fn console(&self) -> Result<String> {
         self.machine.console()
+    }
+
+    /// Runs a command of the QEMU Machine Protocol and returns its result.
+    ///
+    /// # Errors
+    /// QEMU rejects the command or does not respond.
+    pub fn qmp(&self, command: &str, arguments: serde_json::Value) -> Result<serde_json::Value> {
+        qmp::execute(&self.machine.directory.path().join("qmp"), command, arguments)
     }
 
     /// Runs a shell script to its end. Any exit code is a success of this call.
@@ -320,9 +333,11 @@ fn arguments(config: &GuestConfig, image: &Image, directory: &Path) -> Vec<Strin
     add("-smp", config.cpus.to_string());
     add("-kernel", image.kernel.display().to_string());
     add("-initrd", image.initrd.display().to_string());
+    let tsc = if config.use_tsc { "reliable" } else { "unstable" };
     let root = config.root.as_ref().map_or(String::new(), |device| format!(" volume={device}"));
-    add("-append", format!("console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc=unstable{root}"));
+    add("-append", format!("console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc={tsc} intel_iommu=on{root}"));
     add("-serial", format!("file:{}", file("console.log")));
+    add("-qmp", format!("unix:{},server=on,wait=off", file("qmp")));
     add("-netdev", "user,id=net,net=10.0.2.0/24,restrict=off".into());
     add("-device", "virtio-net-pci,netdev=net".into());
     add("-device", "virtio-rng-pci".into());
