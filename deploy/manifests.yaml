@@ -121,7 +121,6 @@ metadata:
 provisioner: csi.addax.io
 allowVolumeExpansion: true
 reclaimPolicy: Delete
-parameters: { }
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -8,7 +8,10 @@ metadata:
 provisioner: csi.addax.io
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy }}
-parameters: {{ include "addax.texts" .parameters }}
+{{- /* Kubernetes 1.34 rejects an empty map in an upgrade as a change of this immutable field. */}}
+{{- with .parameters }}
+parameters: {{ include "addax.texts" . }}
+{{- end }}
 {{- if $.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" | and (include "addax.snapshots" $) }}
 ---
 apiVersion: snapshot.storage.k8s.io/v1
