@@ -155,7 +155,9 @@ impl Plane {
         }
         let (feature, alternative) = match capability {
             Capability::Rdma => ("NVMe/RDMA", "addax-spdk, built from an SPDK with RDMA support"),
-            Capability::Pci => ("PCIe disks", "addax-spdk, started with hugepages, an IOMMU and vfio-pci (see `addax doctor`)"),
+            Capability::Pci => {
+                ("PCIe disks", "addax-spdk, started with hugepages, an IOMMU and vfio-pci (see `addax doctor`)")
+            }
             Capability::Reservations => ("reservations that survive a move of the engine", "addax-engine"),
             Capability::LocalFrontends => {
                 ("backups, restores or the nbd, ublk and vhost frontends", "addax-engine or addax-spdk")

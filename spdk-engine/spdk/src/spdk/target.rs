@@ -53,7 +53,8 @@ pub(super) unsafe fn disconnect_queues(bdev: *mut sys::spdk_bdev) {
             return;
         };
         // A channel's context follows the channel. SPDK's accessor is an inline function, which has no binding.
-        let group = channel.as_ptr().byte_add(sys::SPDK_IO_CHANNEL_STRUCT_SIZE as usize).cast::<sys::spdk_nvmf_poll_group>();
+        let group =
+            channel.as_ptr().byte_add(sys::SPDK_IO_CHANNEL_STRUCT_SIZE as usize).cast::<sys::spdk_nvmf_poll_group>();
         for queue in list((*group).qpairs.tqh_first, |queue| (*queue).link.tqe_next) {
             let command = (*queue).outstanding.tqh_first;
             if (*queue).qid == 0 || (*queue).ctrlr.is_null() || command.is_null() {

@@ -51,6 +51,8 @@ fn use_the_end(cluster: &LocalCluster, target: &Target, size: u64) {
     let log = cluster.dir().join(format!("end-{size}.log"));
     let offset = format!("{}M", size - 1);
     let args = ["--offset", &offset, "--range", "1M", "--size", "4M", "--unwritten", "zero", "--bs", "16k"];
+    // The background load is still connected, and SPDK's target admits one controller per host ID (rule 17).
+    let args = [&args[..], &["--host-id", "6f1d7c52-3b0e-4c57-9a44-0d5e8b7a2c19"]].concat();
     let until = Instant::now() + Duration::from_secs(90);
     loop {
         let done = target.verify(&log, &args).unwrap().finish().unwrap();

@@ -203,6 +203,8 @@ fn dry_runs(site: &Site) {
         let metadata = json!({"annotations": {"api-approved.kubernetes.io": "unapproved, a stand-in"}});
         site.objects.create(&format!("crds/{plural}.{group}"), json!({"metadata": metadata, "spec": spec}));
     }
+    // The chart can render an object of this kind, and Helm has not installed the CRDs yet.
+    site.kubectl(&format!("create -f {ROOT}/deploy/crds/backuptargets.yaml"));
     site.kubectl("create serviceaccount default");
     let everything = site.helm(&format!("template addax ./deploy {EVERYTHING} -a snapshot.storage.k8s.io/v1"));
     let apply = "apply -n addax-system --server-side --dry-run=server --validate=strict --warnings-as-errors";
