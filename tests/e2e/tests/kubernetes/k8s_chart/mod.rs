@@ -140,9 +140,9 @@ impl Site {
 
     /// Opens the volume on a node, which requires the other node's agent, and closes it again.
     fn serves(&self, node: &str) {
-        self.cli(&format!("volume attach v --node {node} --host-nqn {HOST}"));
-        self.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
-        self.cli("volume detach v");
+        self.cli(&format!("volume attach vol --node {node} --host-nqn {HOST}"));
+        self.objects.status("volumes/vol", json!({"state": "attached", "robustness": "healthy"}));
+        self.cli("volume detach vol");
     }
 
     /// All objects with "addax" in their kind, namespace or name. Events expire by themselves.
@@ -228,13 +228,13 @@ fn dry_runs(site: &Site) {
 
 /// With all credentials of a node, a caller gets neither the keys of another node nor an undeclared path on any host.
 fn credentials_are_limited(site: &Site) {
-    site.cli(&format!("volume attach v --node a --host-nqn {HOST}"));
-    let tickets = site.objects.get("volumeattachments/v")["spec"]["tickets"].take();
+    site.cli(&format!("volume attach vol --node a --host-nqn {HOST}"));
+    let tickets = site.objects.get("volumeattachments/vol")["spec"]["tickets"].take();
     let secret =
         tickets.as_object().unwrap().values().find_map(|ticket| ticket["parameters"]["hostSecret"].as_str()).unwrap();
     let may_read = |node: &str, token: &str, name: &str| {
         let controller = ControllerClient::new(site.objects.client.clone(), site.root(node).join(token), None);
-        site.objects.runtime.block_on(KeySource::Controller(controller).get(name, "v", None)).is_ok()
+        site.objects.runtime.block_on(KeySource::Controller(controller).get(name, "vol", None)).is_ok()
     };
     site.cli(&format!("host-secret export {secret} --to {}", site.root("admin").display()));
     let exported = site.root("admin").join(format!("{secret}.dhchapKey"));
@@ -272,7 +272,7 @@ fn credentials_are_limited(site: &Site) {
 ///
 /// Returns the ID of the first process of the second agent's container.
 fn recovery_without_the_cluster_controller(site: &mut Site) -> u32 {
-    let epoch = |site: &Site| site.objects.get("volumes/v")["status"]["config"]["epoch"].as_u64();
+    let epoch = |site: &Site| site.objects.get("volumes/vol")["status"]["config"]["epoch"].as_u64();
     let before = epoch(site);
     site.stop();
     for (node, _) in NODES {
@@ -281,13 +281,15 @@ fn recovery_without_the_cluster_controller(site: &mut Site) -> u32 {
     }
     let [_, keeper] = NODES.map(|node| site.start_node(node));
     wait(|| epoch(site), |now| *now > before);
-    let line =
-        format!("run --target {}:4420 --nqn nqn.2026-11.io.addax:volume:v --host-nqn {HOST} --size 4k -q", NODES[0].1);
+    let line = format!(
+        "run --target {}:4420 --nqn nqn.2026-11.io.addax:volume:vol --host-nqn {HOST} --size 4k -q",
+        NODES[0].1
+    );
     let line = format!("{line} --dhchap-secret-file {}", site.root("admin").join("host.key").display());
     let mut perf = Command::new(e2e::programs::program("addax-perf").unwrap());
     let perf = std::cell::RefCell::new(perf.args(line.split(' ')));
     wait(|| perf.borrow_mut().output().unwrap(), |output| output.status.success());
-    site.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
+    site.objects.status("volumes/vol", json!({"state": "attached", "robustness": "healthy"}));
     keeper
 }
 
@@ -297,8 +299,8 @@ fn rotation(site: &Site) {
     let (before, planes) = (site.objects.get(SECRET)["data"].take(), NODES.map(|(node, _)| site.data_plane(node)));
     let top =
         format!("top -n 1 --interval 1 --metrics-ca {}", site.root("a").join("etc/addax/metrics/ca.crt").display());
-    assert!(site.cli(&top).contains("\nv "), "metrics are not served over TLS");
-    site.cli("volume detach v");
+    assert!(site.cli(&top).contains("\nvol "), "metrics are not served over TLS");
+    site.cli("volume detach vol");
     site.objects.patch(SECRET, json!({"stringData": {"rotate-at": jiff::Timestamp::now().to_string()}}));
     site.objects.until(SECRET, json!({"data": {"tls.crt": before["next.crt"]}}));
     for (node, _) in NODES {
@@ -382,8 +384,8 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
         site.kubectl(&format!("wait --for=create --timeout=120s nodes.addax.io/{node}"));
     }
     site.kubectl("wait --for=condition=Schedulable --timeout=120s nodes.addax.io --all");
-    site.cli("volume create v --size 64MiB --replicas 2");
-    site.cli("snapshot create v --name s --no-wait");
+    site.cli("volume create vol --size 64MiB --replicas 2");
+    site.cli("snapshot create vol --name s --no-wait");
     site.serves("a");
     site.cli(&format!("support-bundle --file {}", site.directory.path().join("bundle.tar.gz").display()));
     system_restore::restores_a_bound_claim(&site);

@@ -43,7 +43,7 @@ pub fn restores_a_bound_claim(site: &Site) {
     kubectl(site, "get storageclass/fast", "");
     site.objects.until("pvs/claimed", json!({"spec": {"claimRef": {"name": "data"}}, "status": {"phase": "Bound"}}));
     site.objects.status("volumes/claimed", json!({"restore": {"phase": "restored"}}));
-    let skipped = json!(["Volume v: it already exists, and is not replaced"]);
+    let skipped = json!(["Volume vol: it already exists, and is not replaced"]);
     site.objects.count(
         "systemrestores",
         json!({"status": {"state": "completed", "volumes": 1, "skipped": skipped}}),
