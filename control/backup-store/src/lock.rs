@@ -90,7 +90,14 @@ impl Lock {
         let key = format!("{}/lock-{:016x}.lck", dir.locks(), fastrand::u64(..));
         let (sender, state) = watch::channel(State::Starting);
         let stop = CancellationToken::new();
-        let owner = Owner { store: store.clone(), directory: dir.locks(), key: key.clone(), kind, state: sender };
+        let owner = Owner {
+            store: store.clone(),
+            directory: dir.locks(),
+            key: key.clone(),
+            kind,
+            state: sender,
+            is_writing: watch::Sender::new(false),
+        };
         let task = tokio::spawn(owner.run(stop.clone()));
         Self { key, volume: dir.name.clone(), state, stop: stop.drop_guard(), task }
     }
@@ -153,6 +160,7 @@ struct Owner {
     key: String,
     kind: Kind,
     state: watch::Sender<State>,
+    is_writing: watch::Sender<bool>,
 }
 
 /// The interval in which the server dated a write of the lock file.
@@ -171,30 +179,28 @@ enum Survey {
 
 impl Owner {
     async fn run(self, stop: CancellationToken) {
-        let work = async {
-            // A write that is abandoned could create the file after its removal, so the first one gets time to finish.
-            let mut first = std::pin::pin!(self.write(false));
-            let written = match stop.run_until_cancelled(&mut first).await {
-                Some(written) => written,
-                None => return timeout(RELEASE_TIMEOUT, first).await.ok().map(|_| State::Lost),
-            };
-            let end = match written {
-                Ok(written) => stop.run_until_cancelled(self.acquire_and_hold(written)).await?,
-                Err(error) => Err(error),
-            };
-            Some(end.unwrap_or_else(|error| match error {
-                Error::Target(error) => State::Failed(error),
-                error => State::TimedOut(error.to_string()),
-            }))
+        let stopped = async {
+            stop.cancelled().await;
+            // An abandoned write could create the file after its removal, or leave a temporary file behind.
+            let _ = timeout(RELEASE_TIMEOUT, self.is_writing.subscribe().wait_for(|is_writing| !is_writing)).await;
         };
-        self.state.send_replace(work.await.unwrap_or(State::Lost));
+        let end = tokio::select! {
+            biased;
+            () = stopped => Ok(State::Lost),
+            end = self.acquire_and_hold() => end,
+        };
+        self.state.send_replace(end.unwrap_or_else(|error| match error {
+            Error::Target(error) => State::Failed(error),
+            error => State::TimedOut(error.to_string()),
+        }));
         if !matches!(timeout(RELEASE_TIMEOUT, self.store.delete(&self.key)).await, Ok(Ok(()))) {
             tracing::debug!(key = self.key, "the lock file was not removed");
         }
     }
 
     /// Returns the state in which the lock ends.
-    async fn acquire_and_hold(&self, mut written: Written) -> Result<State> {
+    async fn acquire_and_hold(&self) -> Result<State> {
+        let mut written = self.write(false).await?;
         let options = &self.store.options;
         let give_up = Instant::now() + options.lock_wait;
         let mut blind = 0;
@@ -254,7 +260,11 @@ impl Owner {
     async fn write(&self, acquired: bool) -> Result<Written> {
         let name = file_name(&self.key).trim_end_matches(".lck").to_owned();
         let started = Instant::now();
-        self.store.put(&self.key, to_json(&LockFile { name, r#type: self.kind as i64, acquired })?).await?;
+        let file = to_json(&LockFile { name, r#type: self.kind as i64, acquired })?;
+        self.is_writing.send_replace(true);
+        let result = self.store.put(&self.key, file).await;
+        self.is_writing.send_replace(false);
+        result?;
         Ok(Written { started, finished: Instant::now() })
     }
 

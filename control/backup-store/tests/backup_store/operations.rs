@@ -278,6 +278,24 @@ async fn a_cancelled_backup_releases_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_lock_is_removed_only_after_its_write_has_finished() {
+    let (target, volume) = chain(&["a"]).await;
+    advance(&volume, "b2", "b");
+    let (store, request) = (store(&slow(&target, Method::Put, ".lck", 4 * SECOND)), request("b2"));
+    // The second write begins after the settle time of two seconds.
+    for (cancelled, written) in [(1, 4), (7, 10)] {
+        let (transfer, start) = (Transfer::default(), Instant::now());
+        let cancel = async {
+            sleep(cancelled * SECOND).await;
+            transfer.cancel.cancel();
+        };
+        assert!(matches!(tokio::join!(store.backup(&request, &volume, &transfer), cancel).0, Err(Error::Cancelled)));
+        assert!(start.elapsed() >= written * SECOND);
+        assert_eq!(target.keys(".lck"), names(&[]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn transfers_keep_the_bandwidth_limit() {
     let (store, volume) = (store(&MemoryTarget::new()), MemoryVolume::new(content("abcdefghij")));
     let (transfer, start) = (Transfer { bandwidth: Some(BLOCK as u64), ..Transfer::default() }, Instant::now());
