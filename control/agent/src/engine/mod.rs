@@ -45,7 +45,7 @@ use uuid::Uuid;
 
 use crate::backup::JobExport;
 use crate::error::{AgentError, blocking};
-use crate::hub::{Hub, Key};
+use crate::hub::Hub;
 use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::membership_store::MembershipStore;
@@ -296,10 +296,7 @@ impl Engines {
             ..pb::Engine::default()
         };
         let Some(handle) = self.handle(volume) else { return Ok(stopped(0)) };
-        let epoch = self.ask(&handle, |reply| Command::Stop { reply }).await?;
-        self.lock().remove(volume);
-        self.context.hub.remove(Key::Engine(volume.to_owned()));
-        Ok(stopped(epoch))
+        self.ask(&handle, |reply| Command::Stop { reply }).await.map(stopped)
     }
 
     /// Starts a rebuild of a replica.
@@ -425,8 +422,10 @@ impl Engines {
             Handle { commands, uuid: desired.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
         owners.insert(desired.volume.clone(), handle.clone());
         let owner = Owner::new(desired, asked, context, self.requests.clone(), handle.signals.clone(), image);
+        let engines = self.clone();
         tokio::spawn(async move {
             let is_closed = owner.run(queue).await;
+            engines.lock().retain(|_, handle| !handle.commands.is_closed());
             stop.cancel();
             if let Some((port, isolator)) = own.filter(|_| is_closed) {
                 // Wait for the supervisor to exit first, or it would restart the process.

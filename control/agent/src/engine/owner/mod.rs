@@ -236,6 +236,11 @@ impl Owner {
                 Wake::Command(Some(Command::Stop { reply })) => {
                     let result = self.stop().await;
                     let stopped = result.is_ok();
+                    if stopped {
+                        // The caller cannot do this, because it may have timed out or been killed meanwhile.
+                        self.context.hub.remove(crate::hub::Key::Engine(self.desired.volume.clone()));
+                        commands.close();
+                    }
                     let _ = reply.send(result);
                     if stopped {
                         return true;

@@ -874,3 +874,19 @@ async fn bad_requests_are_refused_and_change_nothing() {
     assert!(engines.list().is_empty());
     assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 0);
 }
+
+#[tokio::test]
+async fn a_stop_whose_caller_is_gone_still_removes_the_engine() {
+    let cluster = cluster(1).await;
+    let engines = &cluster.nodes[0].services.engines;
+    engines.start(cluster.request()).await.unwrap();
+    cluster.nodes[0].running().await;
+    // The first poll sends the command, and the call is then dropped.
+    assert!(futures::FutureExt::now_or_never(tokio::task::unconstrained(engines.stop("v"))).is_none());
+    let removed = async {
+        while !engines.list().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), removed).await.unwrap();
+}
