@@ -14,7 +14,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, fallocate};
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::unistd::{Whence, lseek};
 
 /// A snapshot to back up. Its content must not change.
@@ -97,7 +97,14 @@ impl FileSink {
 #[async_trait]
 impl Sink for FileSink {
     async fn write(&self, offset: u64, data: Bytes) -> io::Result<()> {
-        self.0.run(move |file| file.write_all_at(&data, offset)).await
+        let write = move |file: &File| {
+            file.write_all_at(&data, offset)?;
+            // The advice starts the writeback, which would otherwise delay the final flush. Its failure is harmless.
+            let _ =
+                posix_fadvise(file, offset.cast_signed(), data.len() as i64, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+            Ok(())
+        };
+        self.0.run(write).await
     }
 
     async fn zero(&self, range: Range<u64>) -> io::Result<()> {
