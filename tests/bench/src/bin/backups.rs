@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 const RUNS: usize = 3;
 const HOST: &str = "nqn.2026-11.io.addax:host:bench";
-const WORKLOAD: &str = "--offset 1G --size 32M --rw randrw --mix 70 --bs 4k --qd 4";
+const WORKLOAD: &str = "--offset 1G --range 32M --rw randrw --mix 70 --bs 4k --qd 4";
 
 struct Bench {
     cluster: LocalCluster,
