@@ -122,8 +122,8 @@ fn main() -> Result<()> {
     report("Host p99 during an unlimited backup", bench.disturbance(0)?);
     report("Host p99 during a backup at 25 MiB/s", bench.disturbance(25)?);
     bench.cli("backup-target set default --limit 0")?;
-    bench.cli("volume expand data 128GiB")?;
-    report("Increment of 32 MiB, volume of 128 GiB", seconds(&increment)?);
+    bench.cli("volume expand data 32GiB")?;
+    report("Increment of 32 MiB, volume of 32 GiB", seconds(&increment)?);
     report("Peak memory of an agent", format!("{} MiB", bench.agent_memory().context("no agent runs")?));
     println!("{text}");
     Ok(fs::write(built("bench", "backups.md"), text)?)
