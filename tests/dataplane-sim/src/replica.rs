@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::disk::{BLOCK_BYTES, SimDisk};
 use crate::net::address;
+use crate::run::Broken;
 use crate::site::{CallError, Site};
 
 /// Size of a replica's disk in bytes.
@@ -58,25 +59,16 @@ pub struct Replica {
     promoted: RefCell<(u64, String)>,
     formatted: Cell<bool>,
     one_at_a_time: Mutex<()>,
-    reports_power_loss: bool,
+    broken: Option<Broken>,
 }
 
 impl Replica {
-    /// Creates the agent for a replica of `mib` MiB. Without `reports_power_loss`, its boot ID does not change after a
-    /// power loss.
+    /// Creates the agent for a replica of `mib` MiB.
     #[must_use]
-    pub fn new(machine: usize, mib: u64, reports_power_loss: bool) -> Self {
+    pub fn new(machine: usize, mib: u64, broken: Option<Broken>) -> Self {
         let promoted = RefCell::new((0, String::new()));
         let one_at_a_time = Mutex::new(());
-        Self {
-            machine,
-            mib,
-            exported: Cell::new(0),
-            promoted,
-            formatted: Cell::new(false),
-            one_at_a_time,
-            reports_power_loss,
-        }
+        Self { machine, mib, exported: Cell::new(0), promoted, formatted: Cell::new(false), one_at_a_time, broken }
     }
 
     /// Returns whether the disk has been formatted.
@@ -149,7 +141,7 @@ impl Replica {
     /// Returns the boot ID, which changes whenever unflushed data may have been lost.
     #[must_use]
     pub fn instance(&self, site: &Site) -> String {
-        format!("boot{}", if self.reports_power_loss { site.boot(self.machine) } else { 1 })
+        format!("boot{}", if self.broken == Some(Broken::Power) { 1 } else { site.boot(self.machine) })
     }
 
     /// Fences all other engines and admits this one.
@@ -175,22 +167,25 @@ impl Replica {
             return Err(PromoteError::Unreachable);
         }
         *self.promoted.borrow_mut() = (epoch, instance.to_owned());
-        self.admit(core, site, &host_nqn(epoch, instance)).await.map_err(|error| {
+        let idle_ns = self.admit(core, site, &host_nqn(epoch, instance)).await.map_err(|error| {
             site.log_event(|| format!("{} is not promoted: {error:?}", name(self.machine)));
             PromoteError::Unreachable
         })?;
         site.log_event(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
-        Ok(ReplicaFacts { meta: true, volatile: true, instance: self.instance(site) })
+        Ok(ReplicaFacts { meta: true, volatile: true, instance: self.instance(site), idle_ns })
     }
 
-    async fn admit(&self, core: &Core, site: &Site, host: &str) -> Result<(), CallError> {
+    /// Replaces the allowed host, and returns the replica's idle time.
+    async fn admit(&self, core: &Core, site: &Site, host: &str) -> Result<Nanos, CallError> {
         let list = self.call(core, site, "nvmf_get_subsystems", json!({ "nqn": nqn(self.machine) })).await?;
         for old in list[0]["hosts"].as_array().into_iter().flatten() {
             let old = json!({ "nqn": nqn(self.machine), "host": old["nqn"], "timeout_ms": DRAIN_MS });
             self.call(core, site, "nvmf_subsystem_remove_host", old).await?;
         }
+        let idle = self.call(core, site, "addax_nvmf_get_idle_ns", json!({ "nqn": nqn(self.machine) })).await?;
         self.call(core, site, "nvmf_subsystem_add_host", json!({ "nqn": nqn(self.machine), "host": host })).await?;
-        Ok(())
+        let excess = if self.broken == Some(Broken::Idle) { 8 * NANOS_PER_S } else { 0 };
+        Ok(idle.as_u64().unwrap_or(0) + excess)
     }
 
     /// Returns the parameters with which an engine attaches the replica.

@@ -6,6 +6,7 @@
 //! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
 //! sync again within [`RECOVERY_TIMEOUT_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
 //! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost power.
+//! Every fourth seed begins with the loss of the engine's node, and the failover must end within [`FAILOVER_NS`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,10 @@ const CLIENTS: u64 = 6;
 const MIB: u64 = 8;
 /// Duration of the fault phase.
 const FAULTS_NS: Nanos = 10 * NANOS_PER_S;
+/// The default time after which the control plane considers a node down.
+const NODE_LEASE_NS: Nanos = 12 * NANOS_PER_S;
+/// Maximum time from the loss of the engine's node until hosts use another one.
+const FAILOVER_NS: Nanos = 15 * NANOS_PER_S;
 
 /// Statistics of a run.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +115,8 @@ pub enum Broken {
     Flush,
     /// Replicas do not report that their machine lost power (acknowledgement, rule 1).
     Power,
+    /// Fenced replicas overstate their idle time (read lease, rule 16).
+    Idle,
 }
 
 /// Runs one seed.
@@ -119,7 +126,7 @@ pub enum Broken {
 pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
     let mut fleet = Fleet::new(MACHINES, seed, trace);
     let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
-    let replica = |machine| (machine, Replica::new(machine, MIB, broken != Some(Broken::Power)));
+    let replica = |machine| (machine, Replica::new(machine, MIB, broken));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
     if broken == Some(Broken::Flush) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
@@ -148,7 +155,7 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
     core.spawn(Rc::clone(&run).manage());
     core.spawn(Rc::clone(&run).play(seed));
     let ended = Rc::clone(&run);
-    fleet.run(FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
+    fleet.run(FAILOVER_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
     let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
     let took_ns = site.network.now();
     for machine in 1..MACHINES {
@@ -233,6 +240,11 @@ impl Run {
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
         }
+        match seed % 8 {
+            2 => self.fail_over(NODE_LEASE_NS).await?,
+            6 => self.fail_over(NANOS_PER_S).await?,
+            _ => {}
+        }
         let until = self.core.now() + FAULTS_NS;
         while self.core.now() < until {
             self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
@@ -250,6 +262,32 @@ impl Run {
         }
         self.verify_hosts().await?;
         self.equal().await
+    }
+
+    /// Partitions the engine's machine from everything except the hosts, and moves the volume after `delay`. The old
+    /// engine can read from its local replica until its read lease expires. The random faults are too short for that.
+    async fn fail_over(&self, delay: Nanos) -> Result<(), String> {
+        self.core.sleep(NANOS_PER_S).await;
+        let old = self.wanted.replace(self.wanted.get() % 3 + 1);
+        let partition = |apart| {
+            for other in REPLICAS.chain([MEMBERSHIP_STORE]).filter(|other| *other != old) {
+                self.site.network.cut(old, other, apart);
+            }
+        };
+        self.site.log_event(|| format!("machine {old} is partitioned"));
+        partition(true);
+        let deadline = self.core.now() + FAILOVER_NS;
+        self.core.sleep(delay).await;
+        self.moves.set(true);
+        while self.serving.borrow().as_ref().is_none_or(|serving| serving.machine == old) {
+            if self.core.now() > deadline {
+                return Err(format!("the failover from machine {old} took more than {} s", FAILOVER_NS / NANOS_PER_S));
+            }
+            self.core.sleep(10 * NANOS_PER_MS).await;
+        }
+        self.core.sleep(NANOS_PER_S).await;
+        partition(false);
+        Ok(())
     }
 
     async fn inject(self: Rc<Self>, fault: Fault, lasts: Nanos) {

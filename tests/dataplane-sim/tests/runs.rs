@@ -47,3 +47,9 @@ fn disks_that_lie_about_flushes_are_found() {
 fn replicas_that_do_not_tell_of_lost_power_are_found() {
     is_found("power");
 }
+
+#[test]
+#[ignore = "needs a release build"]
+fn replicas_that_overstate_their_idle_time_are_found() {
+    is_found("idle");
+}

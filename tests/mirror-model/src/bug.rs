@@ -50,6 +50,10 @@ pub enum Bug {
     Rule16LeaseOnCommittedSet,
     /// Only the record's last owner is known to be dead, and older engines are ignored.
     Rule16LastOwnerDead,
+    /// The idle time of a rebuild target shortens the wait, although no lease depends on that replica.
+    Rule16IdleRebuildTarget,
+    /// A replica's idle time covers only the commands of the record's last owner, not those of older engines.
+    Rule16IdleForLastOwner,
     /// Dirty regions are read without being resynchronized first.
     Rule18ReadInherited,
     /// Data is sent before the write-intent bit is durable on all of `S`.
@@ -60,7 +64,7 @@ pub enum Bug {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 26] = [
         Self::Rule01AckFirst,
         Self::Rule03ReadsDoNotWait,
         Self::Rule06AckBeforeSwap,
@@ -82,6 +86,8 @@ impl Bug {
         Self::Rule16WaitAfterSwap,
         Self::Rule16LeaseOnCommittedSet,
         Self::Rule16LastOwnerDead,
+        Self::Rule16IdleRebuildTarget,
+        Self::Rule16IdleForLastOwner,
         Self::Rule18ReadInherited,
         Self::Rule18DataBeforeBits,
         Self::Rule18ClearThoughWritten,

@@ -19,7 +19,7 @@
 //! | 10 join | [`Step::StartRebuild`], [`Step::Copy`] from an in-sync replica under the lock, and mirrored writes, all required before [`Step::Join`] |
 //! | 13 one session | [`Step::Promote`] and [`Step::Connect`] end and drain the older session and reject lower epochs; until then, a write of an ended session may still reach the disk ([`Step::Land`]) |
 //! | 15 open | [`Step::Open`] raises the epoch first; [`Step::Decide`] needs a fenced in-sync replica, reads bits only from fenced replicas, and ejects the others before serving |
-//! | 16 lease | [`Step::Read`] needs every required replica to be connected or to have confirmed the engine since the last [`Step::TimePasses`]; [`Step::Decide`] with missing replicas needs that step or [`Step::KnowDead`] |
+//! | 16 lease | [`Step::Read`] needs every required replica to be connected or to have confirmed the engine since the last [`Step::TimePasses`]; [`Step::Decide`] with missing replicas needs that step, [`Step::KnowIdle`] or [`Step::KnowDead`] |
 //! | 18 bits | [`Step::SetBit`] on all replicas before data; [`Step::Resync`] before reads and writes of a dirty region; [`Step::ClearBit`] only when idle |
 //!
 //! `tests/product` explores the product's own opener and mirror state machine in the same way, within smaller bounds.

@@ -153,6 +153,27 @@ impl Mirror {
         })
     }
 
+    /// Rule 16: every lease needs every in-sync replica, so none is valid if a fenced one has been idle for T. A silent
+    /// connection is modeled as a broken one. The opener is stricter, and requires this of all replicas that it fenced.
+    pub(crate) fn know_idle(&self, state: &State, e: usize) -> Option<State> {
+        let engine = &state.engines[e];
+        let fenced = if self.broken(Bug::Rule16IdleRebuildTarget) {
+            engine.promoted
+        } else {
+            engine.promoted.and(engine.config.in_sync)
+        };
+        let counts =
+            |other: &&Engine| other.instance == engine.previous_owner || !self.broken(Bug::Rule16IdleForLastOwner);
+        // The normal form forgets confirmations that no lease needs. Ignoring them only enables this step more often.
+        let confirmations = state.engines.iter().filter(counts).map(|other| other.fresh.and(other.required()));
+        let idle = confirmations.fold(fenced, Set::minus);
+        (engine.phase == Phase::Promoting && !engine.waited && !idle.is_empty()).then(|| {
+            let mut next = *state;
+            next.engines[e].waited = true;
+            next
+        })
+    }
+
     /// Rule 15: a membership update removes the replicas that were not fenced from `S`. Rule 16: this update is sent
     /// only when no older engine can still hold a lease, because the next opener may then fence all of the smaller `S`
     /// and start immediately.

@@ -28,6 +28,8 @@ pub enum Step {
     Decide(usize),
     /// An opening engine learns that no older engine is running (rule 16).
     KnowDead(usize),
+    /// An opening engine learns that a replica that it fenced has confirmed no engine for T plus margin (rule 16).
+    KnowIdle(usize),
     /// More than T plus margin passes (rule 16).
     TimePasses,
     /// A serving engine opens or reopens a session (rule 13).
@@ -87,7 +89,9 @@ impl Step {
                     [Step::Die, Step::Settle, Step::KnowDead].into_iter().for_each(|step| f(step(engine)));
                 }
                 Phase::Promoting => {
-                    [Step::Die, Step::Decide, Step::KnowDead].into_iter().for_each(|step| f(step(engine)));
+                    [Step::Die, Step::Decide, Step::KnowDead, Step::KnowIdle]
+                        .into_iter()
+                        .for_each(|step| f(step(engine)));
                     (0..REPLICAS).for_each(|replica| f(Step::Promote(engine, replica)));
                 }
                 Phase::Serving => Self::each_of_serving(engine, f),
@@ -138,6 +142,7 @@ impl Mirror {
             Step::Promote(e, r) => self.promote(state, e, r),
             Step::Decide(e) => self.decide(state, e),
             Step::KnowDead(e) => self.know_dead(state, e),
+            Step::KnowIdle(e) => self.know_idle(state, e),
             Step::TimePasses => self.time_passes(state),
             Step::Connect(e, r) => self.connect(state, e, r),
             Step::Break(r) => self.break_connection(state, r),

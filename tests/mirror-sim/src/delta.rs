@@ -46,9 +46,16 @@ impl Changes {
 }
 
 impl World {
+    /// Returns the first and last region that a write may activate, which includes the extent in which it starts.
+    fn activated_by(&self, lba: u64, blocks: u32) -> (u32, u32) {
+        let ((first, last), size) = (layout().regions_of(lba, blocks), self.scenario.extent_regions());
+        let first = first - first % size;
+        (first, last.max(first + size - 1))
+    }
+
     /// Records that a host write has arrived at an engine.
     pub(crate) fn note_change(&mut self, lba: u64, blocks: u32) {
-        let (first, last) = layout().regions_of(lba, blocks);
+        let (first, last) = self.activated_by(lba, blocks);
         for region in first..=last.min(layout().regions() - 1) {
             self.changes.changed_at[region as usize] = self.now;
             self.changes.may_differ.iter_mut().for_each(|bits| bits.insert(region));
@@ -137,7 +144,7 @@ impl World {
         (0..geometry.regions()).filter(recent).for_each(|region| set.insert(region));
         // An unacknowledged command may be queued anywhere.
         for op in self.ops.values().filter(|o| o.op.changes_blocks()) {
-            let (first, last) = geometry.regions_of(op.lba, op.blocks);
+            let (first, last) = self.activated_by(op.lba, op.blocks);
             (first..=last).for_each(|region| set.insert(region));
         }
         set

@@ -29,7 +29,7 @@ use crate::world::{
 };
 
 /// Duration of the read lease. It is longer than the grace window, as in the product.
-const LEASE_NS: u64 = 300 * MS;
+pub(crate) const LEASE_NS: u64 = 300 * MS;
 
 /// Grace window that applies when most in-sync replicas appear to fail at the same time (suspicion, rule 12).
 pub(crate) const GRACE_LONG_NS: u64 = 400 * MS;
@@ -214,7 +214,10 @@ impl World {
             lease_hold_ns: 500 * MS,
             region_blocks: REGION_BLOCKS,
             live_regions_max: 4,
-            clear_idle_ns: 30 * MS,
+            extent_regions: self.scenario.extent_regions(),
+            misses_max: u32::from(self.scenario.seed.is_multiple_of(7)),
+            // Extents are rarely idle for long, so a shorter time is needed to clear and reactivate them.
+            clear_idle_ns: if self.scenario.extent_regions() > 1 { 12 * MS } else { 30 * MS },
             // Shorter than the idle time of a region in some runs, longer in others.
             checkpoint_interval_ns: if self.scenario.seed % 5 < 2 { 20 * MS } else { 60 * MS },
             snapshot_hold_max_ns: 250 * MS,
@@ -859,7 +862,9 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &mut process.job else { return };
         let mut actions = Vec::new();
+        let extents = core.active_extents();
         core.apply(now, input, &mut actions);
+        self.outcome.extents += core.active_extents().saturating_sub(extents);
         for action in actions {
             self.core_action(me, action);
         }

@@ -115,10 +115,16 @@ impl World {
         asked: (u64, u64),
         result: Result<Vec<u64>, LegError>,
     ) {
+        let has_extents = self.scenario.extent_regions() > 1;
         let Some(process) = self.process(me) else { return };
+        // A rebuild does not see the hashes that a resync has requested.
+        let may_be_resync =
+            has_extents && matches!(&process.job, Job::Serving(core) if core.status().inherited_regions > 0);
         let input = match result {
             Ok(values) => {
-                process.known_hashes.learn(leg, asked, &values);
+                if !may_be_resync {
+                    process.known_hashes.learn(leg, asked, &values);
+                }
                 self.outcome.hashed += values.len() as u64;
                 let data: Arc<[u8]> = values.iter().flat_map(|value| hash(*value)).collect();
                 Input::Hashes { leg, io, data }

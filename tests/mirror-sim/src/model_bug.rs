@@ -21,6 +21,8 @@ mirror_core::injected_bugs! {
         Rule14EpochForgotten,
         /// An engine's clock stops while its machine is suspended.
         Rule16ClockStops,
+        /// A fenced replica overstates its idle time by a third of the lease, so the new engine's wait is too short.
+        Rule16IdleOverstated,
         /// An agent assumes that all older engines are dead if the last owner in the record is dead.
         Rule16LastOwnerDead,
         /// The target executes commands that arrive late on a connection that the host has replaced.

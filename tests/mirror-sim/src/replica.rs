@@ -82,6 +82,8 @@ pub(crate) struct Replica {
     pub(crate) session: Option<(ConnId, EngineRef)>,
     pub(crate) disk: Vec<DiskIo>,
     pub(crate) attaching: Vec<Attach>,
+    /// Time of the last completed I/O, or of the last start if that is later (rule 16).
+    pub(crate) idle_since: u64,
     pub(crate) hang_until: u64,
     pub(crate) write_errors_until: u64,
     pub(crate) read_errors_until: u64,
@@ -118,6 +120,7 @@ impl Replica {
             session: None,
             disk: Vec::new(),
             attaching: Vec::new(),
+            idle_since: 0,
             hang_until: 0,
             write_errors_until: 0,
             read_errors_until: 0,
@@ -222,9 +225,11 @@ impl Replica {
     }
 
     /// Returns the facts that the replica reports in response to a fencing or session request.
-    pub(crate) fn facts(&self) -> ReplicaFacts {
+    pub(crate) fn facts(&self, now: u64) -> ReplicaFacts {
         let instance = format!("start-{}", self.starts);
-        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance }
+        // Replicas without a metadata area also represent the data planes that cannot report an idle time.
+        let idle_ns = if self.has_meta() { now - self.idle_since } else { 0 };
+        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance, idle_ns }
     }
 
     /// Simulates a power loss: the process crashes, and cached writes may be lost.
@@ -291,6 +296,13 @@ impl Replica {
             if !partly || rng.permille(500) {
                 self.media.write(from + i, *value, durable);
             }
+        }
+    }
+
+    /// Starts the process unless it is running.
+    pub(crate) fn start(&mut self, now: u64) {
+        if !std::mem::replace(&mut self.up, true) {
+            self.idle_since = now;
         }
     }
 

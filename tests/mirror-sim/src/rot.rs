@@ -111,7 +111,9 @@ impl World {
                 return false;
             }
         }
-        self.scenario.model_bug.is_none()
+        // Checksums disable extents, so most runs with extents go without them.
+        let needs_extents = self.scenario.extent_regions() > 1 && !self.scenario.seed.is_multiple_of(3);
+        self.scenario.model_bug.is_none() && !needs_extents
     }
 
     /// Returns whether a block was ever corrupted, so that in-sync replicas may disagree about it.

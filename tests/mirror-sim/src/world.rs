@@ -70,6 +70,15 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// Returns the number of regions per extent. The seeds that tests name as regressions run without extents.
+    pub(crate) fn extent_regions(&self) -> u32 {
+        match self.seed % 31 {
+            0..=3 => 3,
+            21..=25 => 4,
+            _ => 1,
+        }
+    }
+
     /// Returns the default scenario for a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -128,6 +137,8 @@ pub struct Outcome {
     pub reverts: u32,
     /// Expansions that were published to hosts.
     pub expansions: u32,
+    /// Extents of the write-intent bitmap that were activated.
+    pub extents: usize,
     /// Write-intent bits that were cleared.
     pub cleared: u64,
     /// Blocks that were corrupted by bit rot.
@@ -652,7 +663,7 @@ impl World {
             Event::DiskDone { replica, key } => self.disk_done(replica, key),
             Event::ReplicaUp { replica } => {
                 self.trace(|| format!("replica r{replica} is up"));
-                self.replicas[replica].up = true;
+                self.replicas[replica].start(self.now);
             }
             Event::Client { client } => self.client_step(client),
             Event::Resubmit { id } => self.submit(id),
@@ -791,7 +802,8 @@ impl World {
             if let Some(conn) = attach.conn {
                 self.replicas[r].session = Some((conn, attach.from));
             }
-            let admitted = Some(self.replicas[r].facts());
+            let excess = if self.breaks(ModelBug::Rule16IdleOverstated) { crate::engine::LEASE_NS / 3 } else { 0 };
+            let admitted = Some(self.replicas[r].facts(self.now + excess));
             self.send_engine(attach.from, r, ToEngine::Attached { rpc: attach.rpc, admitted });
         }
     }
@@ -803,6 +815,7 @@ impl World {
             return;
         }
         let mut io = self.replicas[r].disk.swap_remove(at);
+        self.replicas[r].idle_since = self.now;
         if self.faults_over {
             clear_corruption(&mut io.data);
         }
@@ -982,7 +995,7 @@ impl World {
         self.membership_store_cut_until = [0; ENGINES];
         self.membership_store_slow_until = 0;
         for replica in &mut self.replicas {
-            replica.up = true;
+            replica.start(self.now);
             replica.hang_until = replica.hang_until.min(self.now);
             replica.write_errors_until = 0;
             replica.read_errors_until = 0;

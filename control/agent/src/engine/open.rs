@@ -371,7 +371,7 @@ async fn promote_and_attach(
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
-    let (volatile, instance) = (promoted.volatile, boot_id_of(&promoted));
+    let (volatile, instance, idle_ns) = (promoted.volatile, boot_id_of(&promoted), promoted.idle_ns);
     let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
@@ -379,7 +379,7 @@ async fn promote_and_attach(
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
-    Ok(ReplicaFacts { meta: has_meta && attempt.plane.can(Capability::Mirror), volatile, instance })
+    Ok(ReplicaFacts { meta: has_meta && attempt.plane.can(Capability::Mirror), volatile, instance, idle_ns })
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).

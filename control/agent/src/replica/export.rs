@@ -98,6 +98,18 @@ pub(super) async fn drain_all(plane: &Plane, replica: &str) -> Result<(), AgentE
     drain(&plane.client, &nqn, found.hosts(), None).await
 }
 
+/// Returns the nanoseconds for which a drained replica has completed no command. Returns 0 if the data plane cannot
+/// tell, in which case the new engine waits for a full read lease (rule 16).
+pub(super) async fn idle_ns(plane: &Plane, replica: &str) -> u64 {
+    if !plane.has("addax_nvmf_get_idle_ns") {
+        return 0;
+    }
+    plane.client.addax_nvmf_get_idle_ns(&replica_nqn(replica)).await.unwrap_or_else(|error| {
+        tracing::warn!(replica, %error, "cannot read the replica's idle time; a failover waits for the full read lease");
+        0
+    })
+}
+
 /// Ends all sessions except those of `keep`. This includes sessions of hosts that were already removed, in case the
 /// agent was killed between removing a host and the end of its sessions.
 async fn drain(client: &Client, nqn: &str, hosts: BTreeSet<String>, keep: Option<&str>) -> Result<(), AgentError> {

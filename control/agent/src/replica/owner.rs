@@ -574,6 +574,8 @@ impl Owner {
         // Drain before persisting the epoch, so that no write of an older engine can land once the new epoch is
         // durable.
         export::drain_all(&plane, &self.name).await?;
+        // Measure while no host is admitted, so that no older engine can renew its read lease afterwards.
+        let idle_ns = export::idle_ns(&plane, &self.name).await;
         if next != record {
             self.save(next).await?;
         }
@@ -586,7 +588,7 @@ impl Owner {
         plane.add_host(&replica_nqn(&self.name), &host, &promotion.keys).await?;
         tracing::info!(replica = %self.name, epoch = promotion.epoch, instance = %promotion.instance, "promoted");
         self.tell();
-        Ok(self.describe())
+        Ok(pb::Replica { idle_ns, ..self.describe() })
     }
 
     /// Recreates the export with the lvol that the record now names.
@@ -887,6 +889,7 @@ impl Owner {
             copying: self.copying_now(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
+            idle_ns: 0,
         }
     }
 }

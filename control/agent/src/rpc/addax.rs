@@ -42,6 +42,15 @@ impl Client {
         self.call_as("addax_get_info", Value::Null, CALL_DEADLINE).await
     }
 
+    /// Returns a lower bound of the nanoseconds since a subsystem last completed an I/O command, or 0 while a host is
+    /// connected.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_nvmf_get_idle_ns(&self, nqn: &str) -> Result<u64, RpcError> {
+        self.call_as("addax_nvmf_get_idle_ns", json!({"nqn": nqn}), CALL_DEADLINE).await
+    }
+
     /// Sets the combined rate limit of all rebuilds, in bytes per second. 0 means no limit.
     ///
     /// # Errors

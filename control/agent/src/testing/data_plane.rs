@@ -135,6 +135,8 @@ pub(crate) struct FakeState {
     pub(crate) controllers: BTreeMap<String, Value>,
     /// The pending reservation change, or null.
     pub(crate) proposed_reservations: Value,
+    /// The idle time of every subsystem.
+    pub(crate) idle_ns: u64,
     /// Paths of keys, by their names.
     pub(crate) keyring: BTreeMap<String, String>,
     pub(crate) mirrors: BTreeMap<String, FakeMirror>,
@@ -523,6 +525,7 @@ const OWN_METHODS: &[&str] = &[
     "addax_mirror_create",
     "addax_wait_events",
     "addax_lvol_set_label",
+    "addax_nvmf_get_idle_ns",
 ];
 
 impl FakeState {
@@ -586,6 +589,7 @@ impl FakeState {
             "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
             "addax_ublk_detach_disk" => yes,
+            "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
             "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
             "addax_nvmf_confirm_reservations" => {
                 assert_eq!(self.proposed_reservations.take(), params["kept"]);

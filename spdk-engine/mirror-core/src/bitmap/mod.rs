@@ -17,6 +17,8 @@
 //! A *cold* region has no table entry. A *cooling* region has been selected to have its bit cleared at the end of the
 //! current round (see [`write_gate`]).
 //!
+//! Under sustained scattered writes, one table entry represents many neighboring regions (see [`extents`]).
+//!
 //! Each bitmap block has a version that increases with every change, and each leg tracks its durable version. A region
 //! is ready when every expected leg has the version in which its bit was set.
 //!
@@ -27,14 +29,17 @@
 //! limit, but not while the table is already over the limit. The table therefore never holds more than its limit plus
 //! the regions of one command.
 
+mod extents;
 pub(crate) mod persist;
 pub(crate) mod resync;
 pub(crate) mod write_gate;
 
+use crate::bitmap::extents::Extents;
 use crate::events::Nanos;
 use crate::format::{BITS_PER_BLOCK, Geometry, RegionBits, STAMPS_PER_BLOCK};
 use crate::integrity::checksums::Sums;
 use crate::membership::record::Epoch;
+use crate::mirror::params::Options;
 use crate::rebuild::generations::Stamps;
 
 /// The region's bit is cleared when the current round ends. A write resets this flag, `COVERING` and `COVERED`.
@@ -44,10 +49,17 @@ const COVERING: u8 = 2;
 /// A confirmed checkpoint covers the region's writes.
 const COVERED: u8 = 4;
 
-/// An active region.
+/// Maximum number of extents that one round clears. It bounds the time for which a round occupies the reactor.
+const EXTENTS_PER_ROUND: u32 = 128;
+
+/// A table entry: one active region, or the active regions of an extent.
 #[derive(Debug, Clone, Copy)]
 struct ActiveRegion {
+    /// The region, or any region of the extent.
     region: u32,
+    /// Number of regions that `Wib::index` maps to this entry, or 0 if the entry is free.
+    members: u16,
+    is_extent: bool,
     /// Number of writes that wait for the region's bit or are in flight.
     writes: u32,
     /// Version of the bitmap block in which the bit was set.
@@ -62,6 +74,12 @@ struct ActiveRegion {
 }
 
 impl ActiveRegion {
+    /// Creates the entry of one region whose bit and generation are durable.
+    fn ready(region: u32, last_write: Nanos) -> Self {
+        let (needs, needs_stamps) = (0, 0);
+        Self { region, members: 1, is_extent: false, writes: 0, needs, needs_stamps, ready: true, flags: 0, last_write }
+    }
+
     fn count(&mut self, now: Nanos, keeps_cooling: bool) {
         self.writes += 1;
         self.last_write = now;
@@ -92,6 +110,11 @@ pub(crate) struct Wib {
     live: Vec<ActiveRegion>,
     free: Vec<u32>,
     live_max: u32,
+    /// Number of active regions. It exceeds the number of entries while extents are active.
+    active: u32,
+    extents: Extents,
+    /// The latest round left idle extents for the next one.
+    pub(crate) has_backlog: bool,
     /// Indices of active regions that are not ready.
     pending: Vec<u32>,
     /// Indices of cooling regions.
@@ -103,7 +126,7 @@ pub(crate) struct Wib {
 }
 
 impl Wib {
-    pub(crate) fn new(geometry: Geometry, inherited: RegionBits, live_max: u32, epoch: Epoch) -> Self {
+    pub(crate) fn new(geometry: Geometry, inherited: RegionBits, options: &Options, epoch: Epoch) -> Self {
         Self {
             stamps: Stamps::new(&geometry, epoch),
             sums: None,
@@ -114,7 +137,10 @@ impl Wib {
             index: vec![0; geometry.regions() as usize],
             live: Vec::new(),
             free: Vec::new(),
-            live_max,
+            live_max: options.live_regions_max,
+            active: 0,
+            extents: Extents::new(geometry.regions(), options),
+            has_backlog: false,
             pending: Vec::new(),
             cooling: Vec::new(),
             geometry,
@@ -144,6 +170,11 @@ impl Wib {
         self.stamps.advance(number, &self.bits);
     }
 
+    pub(crate) fn active_regions(&self) -> u32 {
+        self.active
+    }
+
+    /// Returns the number of table entries.
     pub(crate) fn live_len(&self) -> u32 {
         u32::try_from(self.live.len() - self.free.len()).unwrap_or(u32::MAX)
     }
@@ -235,11 +266,10 @@ impl Wib {
 
     /// Counts a write in all its regions and sets the bits of the cold ones. Requires [`Self::has_room`].
     pub(crate) fn mark(&mut self, range: (u32, u32), now: Nanos) {
+        self.activate_ahead(range, now);
         for region in range.0..=range.1 {
             if self.place(region).is_none() {
-                let block = region / BITS_PER_BLOCK;
                 self.bits.insert(region);
-                self.versions[block as usize] += 1;
                 // The old generation is saved before `stamp` replaces it, because the on-disk checksum page still
                 // carries it.
                 let before = self.stamps.get(region);
@@ -247,17 +277,31 @@ impl Wib {
                 if let Some(sums) = &mut self.sums {
                     sums.heat(region, before, self.stamps.get(region));
                 }
-                let (needs, needs_stamps) = (self.versions[block as usize], self.stamps.version_of(region));
-                let ready = self.skips_bitmap_wait;
-                let fresh = ActiveRegion { region, writes: 0, needs, needs_stamps, ready, flags: 0, last_write: now };
-                let place = self.insert(fresh);
-                if !ready {
-                    self.pending.push(place);
-                }
+                self.insert_pending(region, now);
             }
         }
         // Counted last, because only regions that are already in the table are counted.
         self.count_write(range, now);
+    }
+
+    /// Adds the entry of a region whose bit and generation have just been set in memory.
+    fn insert_pending(&mut self, region: u32, now: Nanos) -> u32 {
+        let version = &mut self.versions[(region / BITS_PER_BLOCK) as usize];
+        *version += 1;
+        let (needs, needs_stamps, ready) = (*version, self.stamps.version_of(region), self.skips_bitmap_wait);
+        let place = self.insert(ActiveRegion { needs, needs_stamps, ready, ..ActiveRegion::ready(region, now) });
+        self.active += 1;
+        if !ready {
+            self.pending.push(place);
+        }
+        place
+    }
+
+    /// Frees an entry. Its flags are reset because `cooling` may still refer to it.
+    fn release(&mut self, place: u32) {
+        let live = &mut self.live[place as usize];
+        (live.members, live.flags) = (0, 0);
+        self.free.push(place);
     }
 
     fn insert(&mut self, fresh: ActiveRegion) -> u32 {
@@ -285,13 +329,17 @@ impl Wib {
     /// became ready.
     pub(crate) fn settle(&mut self, durable: impl Fn(u32) -> u64, stamped: impl Fn(u32) -> u64) -> bool {
         let before = self.pending.len();
-        let live = &mut self.live;
+        let (live, mut extents) = (&mut self.live, Vec::new());
         self.pending.retain(|place| {
             let entry = &mut live[*place as usize];
             entry.ready = durable(entry.region / BITS_PER_BLOCK) >= entry.needs
                 && stamped(entry.region / STAMPS_PER_BLOCK) >= entry.needs_stamps;
+            if entry.ready && entry.is_extent {
+                extents.push(*place);
+            }
             !entry.ready
         });
+        extents.into_iter().for_each(|place| self.merge_into(place));
         self.pending.len() != before
     }
 
@@ -306,6 +354,9 @@ impl Wib {
         for region in first..=last {
             if let Some(live) = self.live_mut(region) {
                 live.writes = live.writes.saturating_sub(1);
+                if live.is_extent {
+                    self.extents.record_write(region);
+                }
             }
         }
     }
@@ -320,20 +371,14 @@ impl Wib {
             }
             // The region need not wait for its generation. The generation was assigned when the region became dirty,
             // and no bit is cleared until it is durable.
-            let (needs, needs_stamps) = (0, 0);
-            match self.live_mut(region) {
-                Some(live) => (live.flags, live.last_write) = (0, now),
-                None => {
-                    self.insert(ActiveRegion {
-                        region,
-                        writes: 0,
-                        needs,
-                        needs_stamps,
-                        ready: true,
-                        flags: 0,
-                        last_write: now,
-                    });
+            if let Some(live) = self.live_mut(region) {
+                (live.flags, live.last_write) = (0, now);
+                if live.is_extent {
+                    self.extents.record_write(region);
                 }
+            } else {
+                self.insert(ActiveRegion::ready(region, now));
+                self.active += 1;
             }
         }
     }
@@ -346,20 +391,27 @@ impl Wib {
     /// Marks the regions without an in-flight write as part of the round that is starting. Returns whether any of them
     /// has writes that no checkpoint covers yet.
     pub(crate) fn begin_covering(&mut self) -> bool {
+        self.extents.begin_covering();
         self.live.iter_mut().filter(|live| live.writes == 0).for_each(|live| live.flags |= COVERING);
         self.entries().any(|live| live.is(COVERING) && !live.is(COVERED))
     }
 
     /// Marks the regions of the round as covered. Call it when the round's checkpoint is confirmed.
     pub(crate) fn end_covering(&mut self) {
+        self.extents.end_covering();
         self.live.iter_mut().filter(|live| live.is(COVERING)).for_each(|live| live.flags |= COVERED);
     }
 
     /// Marks ready regions as dirty if they have writes that no checkpoint covers. They also stay active. Returns
     /// whether there are any.
     pub(crate) fn inherit_uncovered(&mut self) -> bool {
-        let uncovered = self.entries().filter(|live| live.ready && !live.is(COVERED));
-        let regions: Vec<u32> = uncovered.map(|live| live.region).collect();
+        let mut regions = Vec::new();
+        for (place, live) in self.live.iter().enumerate().filter(|(_, live)| live.ready && !live.is(COVERED)) {
+            // An extent does not know which of its regions have writes in flight.
+            let all = !live.is_extent || live.writes > 0;
+            let members = self.span(live).filter(|region| self.place(*region) == Some(place));
+            regions.extend(members.filter(|region| all || self.extents.is_uncovered(*region)));
+        }
         for region in regions.iter().copied() {
             self.inherited_left += u32::from(!self.inherited.contains(region));
             self.inherited.insert(region);
@@ -377,32 +429,38 @@ impl Wib {
     }
 
     fn entries(&self) -> impl Iterator<Item = &ActiveRegion> {
-        let in_use = |(place, live): &(usize, &ActiveRegion)| self.index[live.region as usize] as usize == place + 1;
-        self.live.iter().enumerate().filter(in_use).map(|(_, live)| live)
+        self.live.iter().filter(|live| live.members > 0)
     }
 
     /// Selects regions for clearing, among those that are ready and have no in-flight write. All regions last written
     /// at or before `until` are selected. With `make_room`, the least recently written ones are added until a quarter
     /// of the table would be free. Returns their number.
     pub(crate) fn cool(&mut self, until: Nanos, make_room: bool) -> usize {
-        let mut quiet: Vec<(Nanos, u32)> = self
-            .entries()
-            .filter(|live| live.ready && live.writes == 0)
-            .map(|live| (live.last_write, self.index[live.region as usize] - 1))
+        let mut quiet: Vec<(Nanos, u32)> = (0u32..)
+            .zip(&self.live)
+            .filter(|(_, live)| live.members > 0 && live.ready && live.writes == 0)
+            .map(|(place, live)| (live.last_write, place))
             .collect();
+        let mut extents = 0;
         quiet.sort_unstable();
         let target = if make_room { self.live_len().saturating_sub(self.kept()).max(1) } else { 0 };
         for (at, (last_write, place)) in quiet.into_iter().enumerate() {
             if last_write > until && at >= target as usize {
                 break;
             }
-            self.live[place as usize].flags |= COOLING;
-            self.cooling.push(place);
+            let live = &mut self.live[place as usize];
+            extents += u32::from(live.is_extent);
+            if !live.is_extent || extents <= EXTENTS_PER_ROUND {
+                live.flags |= COOLING;
+                self.cooling.push(place);
+            }
         }
+        self.has_backlog = extents > EXTENTS_PER_ROUND;
         self.cooling.len()
     }
 
-    /// Returns the regions that are still cooling, whose bits will be cleared.
+    /// Returns the regions that are still cooling, whose bits will be cleared. Only volumes with checksums need them,
+    /// and those have no extents.
     pub(crate) fn cooling_regions(&self) -> impl Iterator<Item = u32> + '_ {
         self.cooling.iter().map(|place| self.live[*place as usize].region).filter(|region| self.is_cooling(*region))
     }
@@ -423,22 +481,27 @@ impl Wib {
     pub(crate) fn clear_cooled(&mut self) -> usize {
         let mut cleared = 0;
         for place in std::mem::take(&mut self.cooling) {
-            let ActiveRegion { region, flags, .. } = self.live[place as usize];
-            if flags & COOLING == 0 {
+            let live = self.live[place as usize];
+            if !live.is(COOLING) {
                 continue; // A write has begun since the region was selected.
             }
-            self.live[place as usize].flags = 0;
-            // A dirty region releases its table slot but keeps its bit.
-            if !self.inherited.contains(region) {
-                self.bits.remove(region);
-                self.versions[(region / BITS_PER_BLOCK) as usize] += 1;
+            for region in self.span(&live) {
+                if self.index[region as usize] != place + 1 {
+                    continue;
+                }
+                // A dirty region releases its table slot but keeps its bit.
+                if !self.inherited.contains(region) {
+                    self.bits.remove(region);
+                    self.versions[(region / BITS_PER_BLOCK) as usize] += 1;
+                }
+                self.index[region as usize] = 0;
+                if let Some(sums) = &mut self.sums {
+                    sums.cool(region);
+                }
+                cleared += 1;
             }
-            self.index[region as usize] = 0;
-            self.free.push(place);
-            if let Some(sums) = &mut self.sums {
-                sums.cool(region);
-            }
-            cleared += 1;
+            self.active -= u32::from(live.members);
+            self.release(place);
         }
         cleared
     }
@@ -448,7 +511,7 @@ impl Wib {
         self.cooling.clear();
         for place in 0..u32::try_from(self.live.len()).unwrap_or(u32::MAX) {
             let live = &mut self.live[place as usize];
-            if self.index[live.region as usize] == place + 1 {
+            if live.members > 0 {
                 live.flags |= COOLING;
                 self.cooling.push(place);
             }
@@ -470,7 +533,7 @@ mod tests {
         let geometry = Geometry::new(64, 4).unwrap();
         let mut bits = RegionBits::empty(16);
         inherited.iter().for_each(|r| bits.insert(*r));
-        Wib::new(geometry, bits, max, Epoch(1))
+        Wib::new(geometry, bits, &Options { live_regions_max: max, extent_regions: 1, ..Options::default() }, Epoch(1))
     }
 
     fn regions(wib: &Wib) -> Vec<u32> {

@@ -370,7 +370,7 @@ impl Mirror {
                 // The superblock comes last, because its epoch tells the next engine to trust the bitmap and the
                 // generations.
                 self.send_superblock(id, out);
-                if let Some(meta) = self.meta_of(id).filter(|m| m.is_quiet()) {
+                if let Some(meta) = self.meta_of(id).filter(|m| m.is_full() && m.is_quiet()) {
                     meta.full = None;
                 }
             }

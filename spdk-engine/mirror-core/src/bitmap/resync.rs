@@ -9,6 +9,10 @@
 //! they differ only in unacknowledged writes. The bit stays set until the region is flushed and cleared like any active
 //! region.
 //!
+//! Most regions of an extent are dirty without having been written. If extents are enabled, every expected leg
+//! therefore hashes the window first (`Hashing`, before `Reading`). The window is copied only if a hash differs or is
+//! unavailable, so identical data neither crosses the network nor is copied out of a snapshot.
+//!
 //! A replica that may lack acknowledged writes (rule 1) is not read until all regions are resynchronized. In that case
 //! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
 //!
@@ -28,7 +32,9 @@
 //! remove the last valid source.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
+use crate::HASH_BYTES;
 use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload, StopReason};
 use crate::format::RegionBits;
 use crate::io::range_lock::{LockKey, LockKind};
@@ -39,6 +45,7 @@ use crate::mirror::{Lifecycle, LockOwner, Mirror};
 enum Stage {
     Free,
     Locking,
+    Hashing,
     Reading,
     Writing,
 }
@@ -81,6 +88,8 @@ const FREE: Slot = Slot {
 #[derive(Debug)]
 pub(crate) struct Regions {
     slots: Vec<Slot>,
+    /// For each slot, the first hashes that a leg returned for the window.
+    hashes: Vec<Option<Arc<[u8]>>>,
     urgent: VecDeque<u32>,
     /// The regions in `urgent`, as a set.
     queued: RegionBits,
@@ -91,7 +100,7 @@ pub(crate) struct Regions {
     /// Legs that may lack recent writes, because they have reconnected (rule 24). They are used as sources only as a
     /// last resort.
     pub(crate) reconnected: LegMask,
-    /// All dirty regions were caused by reconnections. Such regions are few, so a close waits for their resync and can
+    /// All dirty regions were caused by reconnections. There are few of them, so a close waits for their resync and can
     /// then mark the record as clean.
     pub(crate) delays_close: bool,
 }
@@ -101,6 +110,7 @@ impl Regions {
         let (urgent, queued) = (VecDeque::new(), RegionBits::empty(regions));
         Self {
             slots: vec![FREE; depth as usize],
+            hashes: vec![None; depth as usize],
             urgent,
             queued,
             cursor: 0,
@@ -145,6 +155,11 @@ impl Regions {
 
     fn is_active(&self, region: u32) -> bool {
         self.slots.iter().any(|s| s.stage != Stage::Free && s.region == region)
+    }
+
+    /// Forgets the hashes of a leg that has reconnected, because its data may have changed.
+    pub(crate) fn forget_hashes(&mut self, leg: LegId) {
+        self.slots.iter_mut().filter(|slot| slot.stage == Stage::Hashing).for_each(|slot| slot.done.remove(leg));
     }
 
     /// Forgets the results of a dropped leg. Its in-flight I/O stays tracked until it completes.
@@ -247,6 +262,49 @@ impl Mirror {
     pub(crate) fn start_region(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(window) = self.regions.slots.get(slot as usize) else { return };
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
+            self.hash_region(slot, out);
+        }
+    }
+
+    /// Requests the hashes of a window from all expected legs, or copies the window if they cannot be compared.
+    fn hash_region(&mut self, slot: u32, out: &mut Vec<Action>) {
+        let legs = self.expected;
+        let enabled = self.options.extent_regions > 1 && self.copies.hash_blocks > 0;
+        let supported = self.legs.mask(|l| l.hashless).and(legs).is_empty();
+        if !enabled || !supported || legs.len() <= 1 || self.opened_single || !self.may_resync() {
+            return self.read_region(slot, None, out);
+        }
+        let window = &mut self.regions.slots[slot as usize];
+        (window.stage, window.sent) = (Stage::Hashing, legs);
+        let Slot { lba, blocks, .. } = *window;
+        let ids = self.record_sent(legs, Owner::Region { slot }, Op::Read, None);
+        out.extend(legs.iter().map(|leg| Action::HashIo { leg, io: ids.on(leg), lba, blocks }));
+    }
+
+    fn region_hashed(&mut self, slot: u32, id: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        let (window, first) = (&mut self.regions.slots[slot as usize], &mut self.regions.hashes[slot as usize]);
+        let bytes = window.blocks.div_ceil(self.copies.hash_blocks.max(1)) as usize * HASH_BYTES;
+        match (result, self.copies.arrived.take().filter(|data| data.len() == bytes), self.legs.get_mut(id)) {
+            (Ok(()), Some(data), Some(leg)) => {
+                // Matching blocks that this engine has not written may exist only in the replica's volatile cache.
+                leg.changes += u64::from(!leg.is_source());
+                if *first.get_or_insert_with(|| Arc::clone(&data)) == data {
+                    window.done.insert(id);
+                }
+            }
+            (Err(LegError::Gone | LegError::Media | LegError::NoSpace), ..) | (.., None) => {}
+            (.., Some(leg)) => leg.hashless = true,
+        }
+        if !window.sent.is_empty() {
+            return;
+        }
+        *first = None;
+        let (matching, blocks) = (std::mem::take(&mut window.done), u64::from(window.blocks));
+        let has_source = !self.legs.mask(Leg::is_source).is_empty();
+        if self.expected.without(matching).is_empty() && has_source && self.may_resync() {
+            self.copies.healed.equal += blocks;
+            self.window_resynced(slot, out);
+        } else {
             self.read_region(slot, None, out);
         }
     }
@@ -321,6 +379,7 @@ impl Mirror {
         let Some(window) = self.regions.slots.get_mut(slot as usize).filter(|w| w.sent.contains(leg)) else { return };
         window.sent.remove(leg);
         match (window.stage, result) {
+            (Stage::Hashing, result) => self.region_hashed(slot, leg, result, out),
             (Stage::Reading, Ok(())) => self.write_region(slot, out),
             (Stage::Reading, Err(LegError::Gone)) => self.requeue_region(slot),
             (Stage::Reading, Err(error)) => {

@@ -234,6 +234,7 @@ impl Mirror {
             return false;
         }
         let idle = self.options.clear_idle_ns;
+        wib.split_extents(self.now);
         if due {
             let next = wib.oldest_idle(idle);
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
@@ -283,7 +284,8 @@ impl Mirror {
             wib.clear_cooled();
             let idle = self.options.clear_idle_ns;
             let next = wib.oldest_idle(idle);
-            self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
+            let pause = if wib.has_backlog { 0 } else { idle / 2 };
+            self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(pause)));
         }
         self.meta.pump = true;
         self.rescan = true;

@@ -6,6 +6,7 @@ use super::{
 };
 
 const BITS_PER_SECTOR: u32 = SECTOR_PAYLOAD as u32 * 8;
+const _: () = assert!(BITS_PER_SECTOR.is_multiple_of(u64::BITS), "a sector holds whole words");
 /// Number of bits in one metadata block.
 pub const BITS_PER_BLOCK: u32 = BITS_PER_SECTOR * SECTORS_PER_BLOCK as u32;
 
@@ -73,9 +74,15 @@ impl RegionBits {
 
     /// Adds all regions of another set of the same volume.
     pub fn union_with(&mut self, other: &Self) {
-        for region in other.iter() {
-            self.insert(region);
+        self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word |= other);
+        if let (Some(last), rest @ 1..) = (self.words.last_mut(), self.len % u64::BITS) {
+            *last &= (1 << rest) - 1;
         }
+    }
+
+    /// Removes all regions.
+    pub fn clear(&mut self) {
+        self.words.fill(0);
     }
 
     /// The first region in the set that is not below `from`.
@@ -129,15 +136,13 @@ pub fn encode_bits(bits: &RegionBits, block: u32, out: &mut Vec<u8>) {
     let base = out.len();
     out.resize(base + META_BLOCK_BYTES, 0);
     let first = block.saturating_mul(BITS_PER_BLOCK);
-    let mut next = bits.next(first);
     for sector in 0..SECTORS_PER_BLOCK as u32 {
         let start = first + sector * BITS_PER_SECTOR;
         let at = base + sector as usize * SECTOR_BYTES;
         let bytes = &mut out[at..at + SECTOR_BYTES];
-        while let Some(region) = next.filter(|r| *r < start + BITS_PER_SECTOR) {
-            let bit = region - start;
-            bytes[SECTOR_HEADER + (bit / 8) as usize] |= 1 << (bit % 8);
-            next = bits.next(region + 1);
+        let words = bits.words.iter().skip((start / u64::BITS) as usize);
+        for (field, word) in bytes[SECTOR_HEADER..].as_chunks_mut().0.iter_mut().zip(words) {
+            *field = word.to_le_bytes();
         }
         seal_sector(bytes, block * SECTORS_PER_BLOCK as u32 + sector);
     }

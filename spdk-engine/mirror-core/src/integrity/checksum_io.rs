@@ -205,7 +205,7 @@ impl Mirror {
         if let Some(entry) = self.io.take(io, leg) {
             // The completion is recorded before the read is verified. Verification may wait for a page, and the leg
             // would otherwise appear hung during that wait.
-            self.legs.record_completed(leg, &entry, Ok(()));
+            self.legs.record_completed(self.now, leg, &entry, Ok(()));
             self.check_read(Unchecked { leg, entry, sums, gone: false }, out);
         }
     }

@@ -7,6 +7,7 @@ pub(crate) mod host;
 mod range_filter;
 pub mod range_lock;
 pub(crate) mod read_lease;
+pub(crate) mod read_policy;
 mod space;
 mod steady_state;
 pub(crate) mod write_repair;

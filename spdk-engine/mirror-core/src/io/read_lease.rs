@@ -3,8 +3,9 @@
 //! Writes need every in-sync replica, so fencing one replica stops them. A read needs only one replica, possibly one
 //! that the new engine could not reach. A read therefore succeeds only while *every* required replica has completed an
 //! I/O that was sent within the last `lease_ns`. This shows that no other engine had been activated on the replica when
-//! the I/O was sent. A new engine that did not activate all of `S` waits for `lease_ns` plus a margin after its first
-//! activation of an in-sync replica (see [`crate::opener`]). The old engine's lease has expired by then.
+//! the I/O was sent. A new engine that did not activate all of `S` waits until `lease_ns` plus a margin have passed
+//! since the replicas that it fenced last completed an I/O (see [`crate::opener`]). The old engine's lease has expired
+//! by then. Nothing but an I/O that the replica itself completed may therefore renew the lease (ADR 44).
 //!
 //! *Renewal.* Every completion renews the lease of its leg. An idle replica receives a probe, which is a one-block
 //! read. Probes are sent once half of the lease has elapsed, so that a steady stream of reads never waits. They are

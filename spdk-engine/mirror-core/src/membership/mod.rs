@@ -104,6 +104,7 @@ impl Mirror {
         leg.link = Link::Up;
         leg.hashless = false; // A different data plane may serve the replica now.
         self.copies.forget_hashes(id);
+        self.regions.forget_hashes(id);
         let Some(leg) = self.legs.get_mut(id) else { return false };
         if leg.eject == Some(DropReason::Lost) && !removal_sent {
             // The grace window expired, but no membership update was sent, so the ejection can be canceled.

@@ -21,6 +21,7 @@
 use crate::LEGS_MAX;
 use crate::bitmap::persist::LegMeta;
 use crate::events::{CopySlot, DropReason, IoId, LegError, LegId, Nanos, Op};
+use crate::io::read_policy::ReadPolicy;
 use crate::membership::record::ReplicaId;
 
 /// A set of legs.
@@ -215,11 +216,12 @@ pub(crate) struct Legs {
     slots: Vec<Option<Leg>>,
     /// Next position of the round robin.
     turn: u32,
+    policy: ReadPolicy,
 }
 
 impl Legs {
     pub(crate) fn new() -> Self {
-        Self { slots: Vec::with_capacity(LEGS_MAX), turn: 0 }
+        Self { slots: Vec::with_capacity(LEGS_MAX), turn: 0, policy: ReadPolicy::default() }
     }
 
     #[inline]
@@ -275,7 +277,7 @@ impl Legs {
 
     /// Updates a leg's counters and lease confirmation for a completed I/O.
     #[inline(always)]
-    pub(crate) fn record_completed(&mut self, id: LegId, entry: &IoEntry, result: Result<(), LegError>) {
+    pub(crate) fn record_completed(&mut self, now: Nanos, id: LegId, entry: &IoEntry, result: Result<(), LegError>) {
         let Some(leg) = self.get_mut(id) else { return };
         leg.inflight = leg.inflight.saturating_sub(1);
         leg.reading = leg.reading.saturating_sub(u32::from(entry.reads));
@@ -286,6 +288,21 @@ impl Legs {
         if matches!(result, Ok(()) | Err(LegError::Media | LegError::NoSpace)) {
             // Uses the send time, because another engine may have been activated before the completion arrived.
             leg.confirmed = Some(leg.confirmed.unwrap_or(0).max(entry.sent));
+        }
+        if entry.reads && now >= self.policy.paused_until && result.is_ok() && matches!(entry.owner, Owner::Host { .. })
+        {
+            self.record_read(now, id, entry.sent);
+        }
+    }
+
+    /// Passes the latency of a host read to the read policy.
+    #[cold]
+    fn record_read(&mut self, now: Nanos, id: LegId, sent: Nanos) {
+        let local = self.get(id).is_some_and(|l| l.local);
+        if self.iter().any(|l| l.is_source() && l.local != local) {
+            self.policy.record(now, local, now.saturating_sub(sent));
+        } else {
+            self.policy.reset(now);
         }
     }
 
@@ -306,14 +323,14 @@ impl Legs {
         mask
     }
 
-    /// Selects the leg to read from: a local one if preferred, otherwise the one with the fewest in-flight reads. Ties
-    /// are broken round-robin.
+    /// Selects the leg with the fewest in-flight reads. Ties are broken round-robin. With `prefer_local`, the side that
+    /// the read policy has chosen comes first (see [`crate::io::read_policy`]).
     pub(crate) fn choose_source(&mut self, prefer_local: bool, not: LegMask) -> Option<LegId> {
         let mut best = (u64::MAX, None);
         for leg in self.iter().filter(|l| l.is_source() && !not.contains(l.id)) {
             // Ranks by locality, then by load, then by round-robin distance.
             let distance = leg.id.0.wrapping_sub(self.turn) % u32::BITS;
-            let far = u64::from(!(prefer_local && leg.local)) << 40;
+            let far = u64::from(prefer_local && leg.local == self.policy.avoids_local) << 40;
             let rank = far | u64::from(leg.reading) << 5 | u64::from(distance);
             if rank < best.0 {
                 best = (rank, Some(leg.id));

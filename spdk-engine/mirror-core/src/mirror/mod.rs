@@ -477,7 +477,7 @@ impl Mirror {
 
     /// Records the completion of an I/O on its leg and notifies its owner.
     pub(crate) fn finish_io(&mut self, id: LegId, entry: IoEntry, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        self.legs.record_completed(id, &entry, result);
+        self.legs.record_completed(self.now, id, &entry, result);
         self.notify_owner(id, entry, result, out);
     }
 

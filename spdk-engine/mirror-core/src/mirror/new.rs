@@ -6,7 +6,7 @@ use crate::LEGS_MAX;
 use crate::bitmap::Wib;
 use crate::bitmap::persist::LegMeta;
 use crate::events::Nanos;
-use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, page_tag};
+use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, STAMPS_PER_BLOCK, page_tag};
 use crate::integrity::checksums::Sums;
 use crate::membership::record::{ConfigError, Lineage, ReplicaId, VolumeId};
 use crate::mirror::legs::{Leg, Legs, Link, Role};
@@ -70,6 +70,9 @@ pub enum CoreError {
     /// Both a full resync and a write-intent bitmap were specified.
     #[error("a full resync from leg {0} cannot be combined with metadata areas")]
     ResyncWithBitmap(u32),
+    /// An extent would span several metadata blocks.
+    #[error("extent_regions is {0}: it must be a divisor of {STAMPS_PER_BLOCK}")]
+    ExtentRegions(u32),
     /// An option is out of range.
     #[error("{name} is {value}: it must be from {min} to {max}")]
     Bound {
@@ -103,6 +106,9 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
     if options.hash_blocks > 0 && !options.copy_window_blocks.is_multiple_of(options.hash_blocks) {
         options.hash_blocks = 0;
     }
+    if !STAMPS_PER_BLOCK.is_multiple_of(options.extent_regions) {
+        return Err(CoreError::ExtentRegions(options.extent_regions));
+    }
     bound("live_regions_max", options.live_regions_max, crate::format::REGIONS_MAX)?;
     bound("max_inflight", options.max_inflight, u64::from(INFLIGHT_MAX))
 }
@@ -122,7 +128,7 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     let changed =
         params.legs.iter().any(|leg| leg.changed || (leg.rolled_back && params.config.in_sync.contains(&leg.replica)));
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
-    let mut wib = Wib::new(geometry, inherited, options.live_regions_max, params.config.epoch);
+    let mut wib = Wib::new(geometry, inherited, options, params.config.epoch);
     wib.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
     #[cfg(feature = "injected-bugs")]
     {

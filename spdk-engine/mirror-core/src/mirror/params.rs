@@ -1,7 +1,7 @@
 //! Open parameters of a mirror: legs, limits and timeouts. [`crate::Mirror::open`] validates these plain values.
 
 use crate::events::{LegId, Nanos};
-use crate::format::RegionBits;
+use crate::format::{RegionBits, STAMPS_PER_BLOCK};
 use crate::integrity::checksums::SumOptions;
 use crate::membership::record::{Config, Epoch, ReplicaId};
 
@@ -69,7 +69,7 @@ pub struct Options {
     pub sums: Option<SumOptions>,
     /// Throttles rebuilds to protect host latency (see [`crate::rebuild::throttle`]).
     pub paced: bool,
-    /// Prefers an in-sync replica on this node for reads.
+    /// Prefers an in-sync replica on this node for reads, unless it is slower than the others.
     pub prefer_local: bool,
     /// Duration of the read lease (rule 16). It must be the same on all engines of a volume.
     pub lease_ns: Nanos,
@@ -78,9 +78,15 @@ pub struct Options {
     /// Region size in blocks, a power of two. 0 selects the default, which depends on the volume's size. All replicas
     /// use the same region size.
     pub region_blocks: u64,
-    /// Maximum number of active regions. It bounds the resync after a crash, not counting regions that were already
-    /// dirty.
+    /// Maximum number of entries in the table of active regions. While no extent is active, it bounds the resync after
+    /// a crash, not counting regions that were already dirty.
     pub live_regions_max: u32,
+    /// Number of neighboring regions that are activated together when scattered writes overrun the table. It must
+    /// divide [`STAMPS_PER_BLOCK`]. 1 disables extents, and with them the comparison of hashes in a resync.
+    pub extent_regions: u32,
+    /// Number of scattered writes to inactive regions that is tolerated per `clear_idle_ns`, and again as a burst,
+    /// before extents are activated.
+    pub misses_max: u32,
     /// Time without writes after which a region stops being active.
     pub clear_idle_ns: Nanos,
     /// Time between two checkpoints while hosts write (rule 24).
@@ -113,8 +119,12 @@ impl Default for Options {
             // The typical command timeout, after which a host resets the path itself.
             lease_hold_ns: 30_000_000_000,
             region_blocks: 0,
-            // 8 GiB in 1 MiB regions: enough to keep random writes in active regions, and resynchronized in seconds.
+            // 8 GiB in 1 MiB regions: enough to hold the working set of most workloads, and resynchronized in seconds.
             live_regions_max: 8192,
+            // The largest volume has 2081 such extents, which take a quarter of the table.
+            extent_regions: STAMPS_PER_BLOCK,
+            // A workload that fits into the table never activates an extent.
+            misses_max: 8192,
             clear_idle_ns: 5_000_000_000,
             // A rollback by up to 10 s may go undetected. This interval takes half of that time, and leaves the other
             // half for the flush and the write to the membership store.

@@ -2,11 +2,11 @@
 
 use super::{Lifecycle, Mirror};
 use crate::bitmap::Wib;
-use crate::events::{IoId, LegId, Nanos};
+use crate::events::{HostId, IoId, LegId, Nanos};
 use crate::integrity::checksum_io::PageSpace;
 use crate::integrity::scrub::ScrubStatus;
 use crate::membership::record::{Config, ReplicaId};
-use crate::mirror::legs::{Leg, Role};
+use crate::mirror::legs::{Leg, Owner, Role};
 use crate::rebuild::CopyProgress;
 
 /// Status report of a mirror.
@@ -78,7 +78,7 @@ pub struct Healed {
     pub copied: u64,
     /// Blocks skipped because their region generations matched.
     pub skipped: u64,
-    /// Blocks skipped because their hashes matched.
+    /// Blocks that a rebuild or a resync skipped because their hashes matched.
     pub equal: u64,
     /// Bytes of hashes received from other nodes.
     pub hash_bytes: u64,
@@ -124,6 +124,14 @@ impl Mirror {
         self.io.get(io, leg).map(|(_, entry)| entry.sent)
     }
 
+    /// Returns the host command whose buffer receives the data of an in-flight read.
+    #[must_use]
+    pub fn host_read(&self, leg: LegId, io: IoId) -> Option<HostId> {
+        let (_, entry) = self.io.get(io, leg).filter(|(_, entry)| entry.reads)?;
+        let Owner::Host { slot, generation } = entry.owner else { return None };
+        self.host.get(slot).filter(|op| op.generation == generation).map(|op| op.id)
+    }
+
     /// Whether a scrub pass is in progress.
     #[must_use]
     pub fn is_scrubbing(&self) -> bool {
@@ -158,7 +166,7 @@ impl Mirror {
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),
             leaving: self.legs.iter().filter(|l| l.role == Role::Member && l.is_failed()).map(|l| l.id).collect(),
             inherited_regions: self.inherited_left(),
-            live_regions: self.wib.as_ref().map_or(0, Wib::live_len),
+            live_regions: self.wib.as_ref().map_or(0, Wib::active_regions),
             scrub: self.scrub.status(),
             keeps_sums: self.keeps_sums(),
             without_sums: self.legs.iter().filter(|l| lacks_room(l)).map(|l| l.id).collect(),

@@ -15,9 +15,18 @@ impl Opener {
         if promoted == members || self.was_clean || self.follows_dead || self.skips_lease() {
             return None;
         }
+        self.old_lease_end
+    }
+
+    /// Records that an in-sync replica was fenced after it had been idle for `idle_ns`.
+    pub(super) fn record_fence(&mut self, now: Nanos, idle_ns: Nanos) {
         let wait = self.params.options.lease_ns.saturating_add(self.params.waits.lease_margin_ns);
         // The lease needs every in-sync replica, so it cannot have been renewed since the first one was fenced.
-        self.first_promoted_at.map(|at| at.saturating_add(wait))
+        let at_latest = self.first_promoted_at.get_or_insert(now).saturating_add(wait);
+        // One correct report would be enough. The least favorable one counts, because a machine that was reverted
+        // together with its memory has forgotten its last commands, and is detected only later (rule 24).
+        let reported = now.saturating_add(wait.saturating_sub(idle_ns));
+        self.old_lease_end = self.old_lease_end.max(Some(reported.min(at_latest)));
     }
 
     /// Injected bug (rule 16): does not wait for the old engine's lease.

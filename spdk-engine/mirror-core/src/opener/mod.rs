@@ -27,8 +27,9 @@
 //! *The old engine's read lease* (rule 16). An old engine may still serve reads from a replica on which it was not
 //! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer confirms that lease.
 //! No wait is needed if all of `S` is activated, after a clean close, or if all older engines are known to have
-//! terminated. Otherwise, the sets are decided only after the lease and a margin have elapsed since the first
-//! activation of an in-sync replica. The wait comes *before* the update of the sets. If a smaller `S` were recorded
+//! terminated. Otherwise, the sets are decided only after the lease and a margin have elapsed since the activated
+//! in-sync replicas last completed a command ([`ReplicaFacts::idle_ns`]), or since the first of them was activated,
+//! whichever is earlier (ADR 44). The wait comes *before* the update of the sets. If a smaller `S` were recorded
 //! first and this engine were then replaced, its successor could activate all of the smaller `S` and skip the wait,
 //! while the old engine's lease is still valid. The wait ends early if the remaining replicas are activated.
 //!
@@ -106,6 +107,8 @@ pub struct Opener {
     follows_dead: bool,
     candidates: BTreeMap<ReplicaId, Candidate>,
     first_promoted_at: Option<Nanos>,
+    /// Time by which every older engine's read lease has expired. Set once an in-sync replica is activated.
+    old_lease_end: Option<Nanos>,
     /// The wait for the old engine's lease has been reported.
     lease_wait_reported: bool,
     resync_from: Option<LegId>,
@@ -136,6 +139,7 @@ impl Opener {
             follows_dead: false,
             candidates: BTreeMap::new(),
             first_promoted_at: None,
+            old_lease_end: None,
             lease_wait_reported: false,
             resync_from: None,
             legs: Vec::new(),
@@ -334,12 +338,13 @@ impl Opener {
         let Some(candidate) = self.candidates.get_mut(replica) else { return };
         match result {
             Ok(facts) => {
+                let idle_ns = facts.idle_ns;
                 candidate.promoted = true;
                 candidate.facts = facts;
                 if member {
                     // Only an in-sync replica starts the wait, because the old engine's lease does not depend on
                     // rebuild targets.
-                    self.first_promoted_at.get_or_insert(now);
+                    self.record_fence(now, idle_ns);
                 }
                 out.push(OpenAction::Event(OpenEvent::Promoted { replica: replica.clone() }));
             }

@@ -123,6 +123,9 @@ pub struct ReplicaFacts {
     /// Boot ID, which changes whenever unflushed writes may have been lost. It identifies the boot of the node and, for
     /// in-process devices, the process. At most [`crate::format::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,
+    /// A lower bound of the time since the replica last completed a command of any engine, measured after the older
+    /// sessions were drained. It shortens the wait for their read lease (rule 16). 0 if it is unknown.
+    pub idle_ns: Nanos,
 }
 
 /// Why opening failed.
@@ -313,7 +316,7 @@ pub enum OpenEvent {
     },
     /// Not all of `S` was activated, so an older engine may serve reads until its lease expires (rule 16).
     LeaseWait {
-        /// Expiry time of the lease.
+        /// Expiry time of the lease. A replica that is activated later can postpone it.
         until: Nanos,
     },
     /// The bitmap of an in-sync replica was read.

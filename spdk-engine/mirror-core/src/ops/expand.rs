@@ -246,12 +246,8 @@ impl Mirror {
         expansion.stage = Stage::Publishing;
         self.num_blocks = expansion.num_blocks;
         if let (Some(wib), Some(geometry)) = (&mut self.wib, expansion.geometry) {
-            let mut fresh = Wib::new(
-                geometry,
-                RegionBits::empty(geometry.regions()),
-                self.options.live_regions_max,
-                self.gate.config.epoch,
-            );
+            let mut fresh =
+                Wib::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
             fresh.copy_injected_bugs(wib);
             fresh.sums = open_sums(&self.options, &self.volume, &self.gate.config.lineage, &geometry);
             *wib = fresh;

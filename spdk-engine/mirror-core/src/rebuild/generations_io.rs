@@ -350,7 +350,7 @@ impl Mirror {
                 mine.todo.insert(block);
             }
         }
-        mine.complete |= mine.settled && mine.blocks.iter().all(|b| b.durable > 0);
+        mine.complete = mine.complete || (mine.settled && mine.blocks.iter().all(|b| b.durable > 0));
     }
 
     /// Determines which blocks a leg must be sent and, for a rebuild target, which regions it lacks.

@@ -30,6 +30,9 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, MetaPart, Role};
 use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 
+/// Maximum number of dirty regions that a close waits for. It exceeds a full table plus one large deallocation.
+const CLOSE_RESYNC_REGIONS_MAX: u32 = 32_768;
+
 /// Values read from a replica's superblock.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
@@ -163,7 +166,9 @@ impl Mirror {
             return;
         }
         self.opened_single = false;
-        self.regions.delays_close |= was_equal;
+        // With extents, the resync can take too long for a close to wait for it.
+        let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
+        self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
         self.regions.reconnected.insert(id);
         // The checksums of these regions are now unknown, and a new generation invalidates those on disk.
         self.advance_stamps();

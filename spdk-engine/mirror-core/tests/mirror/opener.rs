@@ -5,7 +5,7 @@ use crate::common::opening::{Bench, clean};
 use crate::common::{MS, config, replica, set};
 use mirror_core::{
     Config, ConfigNumber, EngineIncarnation, Epoch, LegId, Lineage, OpenAction, OpenError, OpenEvent, OpenInput,
-    PromoteError, RecordError, SwapOutcome,
+    PromoteError, RecordError, ReplicaFacts, SwapOutcome,
 };
 
 #[test]
@@ -150,6 +150,48 @@ fn rule_16_the_old_engines_lease_is_waited_for_when_a_member_was_not_promoted() 
     b.advance(MS);
     assert!(b.connect_all().is_none());
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
+}
+
+/// Activates replicas 100 ms apart, each with its idle time in milliseconds. In-sync replica `c` never responds, and
+/// `r` is a rebuild target. Returns the milliseconds from the first activation until the open proceeds.
+fn wait_after(activations: &[(&str, u64)]) -> u64 {
+    let mut b = Bench::raised(&config(&["a", "b", "c"], &["r"], 1));
+    let began = b.now;
+    for (name, idle_ms) in activations {
+        let facts = ReplicaFacts { idle_ns: idle_ms.saturating_mul(MS), ..ReplicaFacts::default() };
+        b.input(OpenInput::Promoted { replica: replica(name), result: Ok(facts) });
+        b.advance(100 * MS);
+    }
+    let Some(&OpenAction::WakeAt { at }) = b.out.last() else { panic!("the opener set no timer: {:?}", b.out) };
+    b.advance(at - b.now - 1);
+    assert!(!b.goes_on());
+    b.advance(1);
+    assert!(b.goes_on());
+    (at - began) / MS
+}
+
+#[test]
+fn rule_16_idle_time_counts_toward_the_wait() {
+    assert_eq!(wait_after(&[("a", 4_000)]), 7_000);
+    assert_eq!(wait_after(&[("a", 12_000), ("b", u64::MAX)]), 2_000, "only the wait for `c` remains");
+}
+
+#[test]
+fn rule_16_the_most_recently_used_replica_determines_the_wait() {
+    assert_eq!(wait_after(&[("a", 60_000), ("b", 4_000)]), 7_100);
+    assert_eq!(wait_after(&[("a", 4_000), ("b", 60_000)]), 7_000);
+}
+
+#[test]
+fn rule_16_an_unknown_idle_time_causes_the_full_wait_from_the_first_fence() {
+    assert_eq!(wait_after(&[("a", 60_000), ("b", 0)]), 11_000);
+    assert_eq!(wait_after(&[("a", 0), ("b", 60_000)]), 11_000);
+}
+
+#[test]
+fn rule_16_the_idle_time_of_a_rebuild_target_is_ignored() {
+    assert_eq!(wait_after(&[("r", 60_000), ("a", 0)]), 11_100);
+    assert_eq!(wait_after(&[("a", 4_000), ("r", 0)]), 7_000);
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl Opening {
         b.input(OpenInput::RecordRead { result: Ok(record.clone()) });
         b.commit();
         for (name, instance) in instances {
-            let facts = ReplicaFacts { meta: true, volatile, instance: (*instance).to_owned() };
+            let facts = ReplicaFacts { meta: true, volatile, instance: (*instance).to_owned(), idle_ns: 0 };
             b.input(OpenInput::Promoted { replica: replica(name), result: Ok(facts) });
         }
         b
@@ -312,7 +312,7 @@ impl Opening {
         self.now += 250 * MS;
         self.input(OpenInput::Tick);
         let asked = self.out.iter().any(|a| matches!(a, OpenAction::Promote { .. }));
-        let facts = ReplicaFacts { meta: true, volatile: true, instance: instance.to_owned() };
+        let facts = ReplicaFacts { meta: true, volatile: true, instance: instance.to_owned(), idle_ns: 0 };
         self.input(OpenInput::Promoted { replica: replica("a"), result: Ok(facts) });
         asked
     }

@@ -190,8 +190,9 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
         assert!(std::time::Instant::now() < end, "never equal: {}", mirror());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    // The one dirty region is copied to the one other in-sync replica.
-    assert_eq!(mirror()["copied_blocks"], json!((1 << 20) / 4096));
+    // The one dirty region is compared, and is not copied because it is identical on both replicas.
+    assert_eq!(mirror()["healed"]["equal_blocks"], json!((1 << 20) / 4096));
+    assert_eq!(mirror()["copied_blocks"], json!(0));
     let metas: Vec<Value> =
         mirror()["legs"].as_array().unwrap().iter().map(|leg| leg["meta_bdev_name"].clone()).collect();
     assert!(metas.contains(&json!("Ta")) && metas.contains(&json!("Tb")), "{metas:?}");

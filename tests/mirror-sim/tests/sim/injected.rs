@@ -14,6 +14,8 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("Rule09JoinWithoutStamps", 681),
     ("Rule12HungAlone", 990),
     ("Rule13NoDrain", 340),
+    ("Rule16ClockStops", 1384),
+    ("Rule16IdleOverstated", 503),
     ("Rule16LastOwnerDead", 771),
     ("Rule17LateCommands", 593),
     ("Rule18ReadInherited", 472),
@@ -236,6 +238,11 @@ fn rule_16_reading_without_the_members_confirmation_is_found() {
 #[test]
 fn rule_16_starting_before_the_old_lease_is_over_is_found() {
     is_found(InjectedBug::Rule16NoWait, &["a read was stale"]);
+}
+
+#[test]
+fn rule_16_an_overstated_idle_time_is_found() {
+    is_found(ModelBug::Rule16IdleOverstated, &["a read was stale"]);
 }
 
 #[test]

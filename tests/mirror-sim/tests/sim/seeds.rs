@@ -5,7 +5,7 @@ use mirror_sim::{Fault, FaultKind, Scenario, run};
 #[test]
 fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     let (mut opens, mut joins, mut unknown, mut acked, mut hashed, mut copied) = (0, 0, 0, 0, 0, 0);
-    let (mut restores, mut reported, mut escapes) = (0, 0, 0);
+    let (mut restores, mut reported, mut escapes, mut extents) = (0, 0, 0, 0);
     for seed in 0..150 {
         let outcome = run(&Scenario::new(seed));
         assert_eq!(outcome.violation, None, "seed {seed}");
@@ -18,8 +18,10 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
         restores += outcome.restores;
         reported += outcome.rollbacks_reported;
         escapes += outcome.escapes;
+        extents += outcome.extents;
     }
-    println!("{hashed} blocks hashed, {copied} copied");
+    println!("{hashed} blocks hashed, {copied} copied, {extents} extents activated");
+    assert!(extents > 100, "only {extents} extents were activated");
     assert!(hashed > 1000, "only {hashed} blocks hashed");
     assert!(reported > 10 && escapes > 0, "{restores} images restored: {reported} reported, {escapes} escaped");
     assert!(opens > 300, "only {opens} opens: the runs do not fail over");

@@ -652,6 +652,20 @@ async fn rule_16_another_nodes_engine_is_never_presumed_dead() {
 }
 
 #[tokio::test]
+async fn rule_16_a_failover_does_not_wait_if_all_fenced_replicas_report_that_they_were_idle() {
+    for has_upstream_replica in [false, true] {
+        let cluster = if has_upstream_replica { cluster_with(3, |number| number == 2).await } else { cluster(3).await };
+        cluster.open(0).await;
+        cluster.nodes[0].kill_plane();
+        for node in &cluster.nodes[1..] {
+            node.plane.state.lock().unwrap().idle_ns = 12_000_000_000;
+        }
+        cluster.nodes[1].services.engines.start(cluster.request()).await.unwrap();
+        assert_eq!(waits_for_lease(&cluster.nodes[1], 2).await, has_upstream_replica);
+    }
+}
+
+#[tokio::test]
 async fn rule_16_a_failed_attempt_after_a_dead_engine_needs_no_lease_wait() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;

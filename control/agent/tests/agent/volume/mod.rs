@@ -610,7 +610,8 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     let equal = cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;
     let copied = equal["copied_blocks"].as_u64().unwrap() * 4096;
     let most = u64::from(dirty.count()) * REGION * (NODES as u64 - 1);
-    assert!((1..=most).contains(&copied), "{copied} bytes were copied for {} dirty regions", dirty.count());
+    let resynced = copied + equal["healed"]["equal_blocks"].as_u64().unwrap() * 4096;
+    assert!((1..=most).contains(&resynced), "{resynced} bytes were resynchronized for {} regions", dirty.count());
     // The host resumes on its own.
     wait_for_writes(&cluster, 100).await;
     running.kill().await.unwrap();

@@ -114,7 +114,7 @@ impl Mirror {
         // again.
         self.now = now;
         let entry = self.io.answered(place, leg);
-        self.legs.record_completed(leg, entry, Ok(()));
+        self.legs.record_completed(self.now, leg, entry, Ok(()));
         if ends {
             return self.end_alone(slot).map(Answered::Host);
         }

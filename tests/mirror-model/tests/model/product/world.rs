@@ -343,6 +343,8 @@ impl World {
             hung_ns: u64::MAX / 2,
             region_blocks: 0,
             live_regions_max: 1,
+            extent_regions: 1,
+            misses_max: 1,
             clear_idle_ns: STEP / 2,
             checkpoint_interval_ns: STEP / 2,
             snapshot_hold_max_ns: STEP,

@@ -1,0 +1,264 @@
+//! Extents, which keep scattered writes fast when they touch more regions than the table holds (ADR 43).
+//!
+//! An *extent* is an aligned run of regions that lies within one bitmap block and one generation block. Activating all
+//! of it therefore takes the same metadata writes as activating one region, and a single table entry. Extents exist
+//! only in memory.
+//!
+//! - *Growth.* A *miss* is a small, non-sequential write to a cold region. While misses arrive faster than the table
+//!   can absorb them, a miss activates its whole extent if another region of that extent is active.
+//! - *Merging.* Once the bits of the extent are durable, its entry replaces the ready entries within the extent.
+//! - *Shrinking.* An idle extent is cleared like a region. When the regions that are still written fit into the table
+//!   again, they get their own entries, so that the rest of their extents becomes idle.
+//!
+//! *Invariants.* Every active region belongs to exactly one entry, which counts its in-flight writes. Only ready
+//! entries are merged or split, so a region never returns from ready to pending. A volume with checksums has no
+//! extents, because a crash invalidates the checksums of every active region.
+
+use std::ops::Range;
+
+use super::{ActiveRegion, COVERED, Wib};
+use crate::events::Nanos;
+use crate::format::RegionBits;
+use crate::mirror::Mirror;
+use crate::mirror::params::Options;
+
+/// The miss rate, and the regions that were written through the entry of an extent.
+#[derive(Debug)]
+pub(super) struct Extents {
+    /// Number of regions per extent.
+    size: u32,
+    idle_ns: Nanos,
+    /// Time in which the leaky bucket drains one miss.
+    miss_ns: Nanos,
+    /// Time at which the leaky bucket of misses is empty.
+    drained_at: Nanos,
+    /// Misses activate extents until this time.
+    grow_until: Nanos,
+    /// Earliest time of the next attempt to split extents.
+    split_at: Nanos,
+    /// Regions written since the last attempt to split extents.
+    recent: RegionBits,
+    /// Regions written or activated since the latest round began.
+    written: RegionBits,
+    /// Earlier contents of `written`, until a checkpoint covers them.
+    covering: RegionBits,
+}
+
+impl Extents {
+    pub(super) fn new(regions: u32, options: &Options) -> Self {
+        let [recent, written, covering] = [regions; 3].map(RegionBits::empty);
+        let (size, idle_ns) = (options.extent_regions, options.clear_idle_ns);
+        let miss_ns = idle_ns.checked_div(u64::from(options.misses_max)).unwrap_or(Nanos::MAX);
+        Self { size, idle_ns, miss_ns, drained_at: 0, grow_until: 0, split_at: 0, recent, written, covering }
+    }
+
+    /// Counts a miss, and returns whether misses activate extents.
+    fn record_miss(&mut self, now: Nanos) -> bool {
+        let full = now.saturating_add(self.idle_ns);
+        self.drained_at = self.drained_at.max(now).saturating_add(self.miss_ns);
+        if self.drained_at > full {
+            (self.drained_at, self.grow_until, self.split_at) = (full, full, full);
+        }
+        now < self.grow_until
+    }
+
+    /// Records a completed write. It is not inlined, to keep the fast path of ordinary regions short.
+    #[inline(never)]
+    pub(super) fn record_write(&mut self, region: u32) {
+        self.recent.insert(region);
+        self.written.insert(region);
+    }
+
+    pub(super) fn begin_covering(&mut self) {
+        self.covering.union_with(&self.written);
+        self.written.clear();
+    }
+
+    pub(super) fn end_covering(&mut self) {
+        self.covering.clear();
+    }
+
+    /// Whether a region has a completed write or a new bit that no checkpoint covers.
+    pub(super) fn is_uncovered(&self, region: u32) -> bool {
+        self.written.contains(region) || self.covering.contains(region)
+    }
+}
+
+impl Mirror {
+    /// Returns the number of active extents. It scans the table, so it is meant for diagnostics.
+    #[must_use]
+    pub fn active_extents(&self) -> usize {
+        self.wib.iter().flat_map(Wib::entries).filter(|live| live.is_extent).count()
+    }
+}
+
+impl Wib {
+    fn extent_of(&self, region: u32) -> Range<u32> {
+        let first = region - region % self.extents.size;
+        first..self.geometry.regions().min(first + self.extents.size)
+    }
+
+    /// Returns the regions that may belong to an entry.
+    pub(super) fn span(&self, live: &ActiveRegion) -> Range<u32> {
+        if live.is_extent { self.extent_of(live.region) } else { live.region..live.region + 1 }
+    }
+
+    /// Activates the cold regions of a write's extent if the write is one of many misses.
+    pub(super) fn activate_ahead(&mut self, (first, last): (u32, u32), now: Nanos) {
+        let is_cold = |wib: &Self, region: u32| wib.place(region).is_none() && !wib.inherited.contains(region);
+        if self.extents.size == 1 || self.sums.is_some() || last - first > 1 || !is_cold(self, first) {
+            return;
+        }
+        let previous = first.checked_sub(1).and_then(|region| self.place(region));
+        let is_sequential = previous.is_some_and(|place| !self.live[place].is_extent);
+        if is_sequential || !self.extents.record_miss(now) {
+            return;
+        }
+        if self.extent_of(first).all(|region| self.place(region).is_none()) {
+            return;
+        }
+        let cold: Vec<u32> = self.extent_of(first).filter(|region| is_cold(self, *region)).collect();
+        for region in &cold {
+            self.bits.insert(*region);
+            self.stamps.stamp(*region);
+        }
+        // The entry is added after the generations have changed, so that it waits for all of them.
+        let place = self.insert_pending(first, now);
+        let live = &mut self.live[place as usize];
+        live.is_extent = true;
+        for region in cold.into_iter().filter(|region| *region != first) {
+            self.index[region as usize] = place + 1;
+            live.members += 1;
+            self.active += 1;
+        }
+    }
+
+    /// Merges the ready entries within an extent into the extent's entry, which has just become ready.
+    pub(super) fn merge_into(&mut self, place: u32) {
+        let mut merged = self.live[place as usize];
+        if merged.members == 0 {
+            return; // Another entry of the same extent became ready at the same time and has replaced this one.
+        }
+        for region in self.span(&merged) {
+            let Some(from) = self.index[region as usize].checked_sub(1) else { continue };
+            if from == place {
+                // Until the next checkpoint, an undetected rollback could remove the new bit from a replica (rule 24).
+                self.extents.written.insert(region);
+                continue;
+            }
+            let other = &mut self.live[from as usize];
+            if !other.ready {
+                continue;
+            }
+            if !other.is_extent && !other.is(COVERED) {
+                self.extents.record_write(region);
+            }
+            merged.writes += std::mem::take(&mut other.writes);
+            merged.last_write = merged.last_write.max(other.last_write);
+            merged.members += 1;
+            self.index[region as usize] = place + 1;
+            self.remove_member(from);
+        }
+        // The round in progress may not cover the writes of the merged entries.
+        self.live[place as usize] = ActiveRegion { flags: 0, ..merged };
+    }
+
+    fn remove_member(&mut self, place: u32) {
+        self.live[place as usize].members -= 1;
+        if self.live[place as usize].members == 0 {
+            self.release(place);
+        }
+    }
+
+    /// Gives the recently written regions of extents their own entries if all of them fit. Call it between rounds.
+    pub(crate) fn split_extents(&mut self, now: Nanos) {
+        if now < self.extents.split_at {
+            return;
+        }
+        self.extents.split_at = now.saturating_add(self.extents.idle_ns / 2);
+        let mut recent = std::mem::take(&mut self.extents.recent);
+        if recent.count() + self.live_len() <= self.kept() {
+            for region in recent.iter() {
+                let Some(place) = self.index[region as usize].checked_sub(1) else { continue };
+                let live = self.live[place as usize];
+                // In-flight writes cannot be attributed to regions, so a busy extent waits for the next attempt.
+                if live.is_extent && live.ready && live.writes == 0 {
+                    self.remove_member(place);
+                    self.insert(ActiveRegion { region, members: 1, is_extent: false, ..live });
+                }
+            }
+        }
+        recent.clear();
+        self.extents.recent = recent;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::format::Geometry;
+    use crate::membership::record::Epoch;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(256) })]
+        /// Merging and splitting never lose an in-flight or uncovered write, and never make a region ready early.
+        #[test]
+        fn rule_18_extents_agree_with_a_naive_model(steps in proptest::collection::vec((0..12, 0u32..21), 1..300)) {
+            let options =
+                Options { live_regions_max: 24, extent_regions: 6, misses_max: 2, clear_idle_ns: 12, ..Options::default() };
+            let mut w = Wib::new(Geometry::new(22, 1).unwrap(), RegionBits::empty(22), &options, Epoch(1));
+            let (mut writes, mut durable) = (Vec::new(), w.bits.clone());
+            let (mut written, mut round) = (BTreeSet::new(), None::<BTreeSet<u32>>);
+            for (now, (step, region)) in (12u64..).zip(steps) {
+                match step {
+                    0..=2 => {
+                        let range = (region, region + u32::from(step == 0));
+                        if !w.begin_write(range, now) {
+                            w.mark(range, now);
+                        }
+                        writes.push(range);
+                    }
+                    3..=7 => {
+                        if let Some(at) = writes.iter().rposition(|range| w.is_ready(*range)) {
+                            let range = writes.swap_remove(at);
+                            w.end_write(range);
+                            written.extend(range.0..=range.1);
+                        }
+                    }
+                    8..=9 => {
+                        w.settle(|_| u64::MAX, |_| u64::MAX);
+                        durable = w.bits.clone();
+                    }
+                    _ if round.take().is_some() => {
+                        w.end_covering();
+                        w.clear_cooled();
+                        (0..22).filter(|r| !w.bits.contains(*r)).for_each(|r| durable.remove(r));
+                    }
+                    _ => {
+                        w.split_extents(now);
+                        w.cool(now - 12, false);
+                        w.begin_covering();
+                        round = Some(std::mem::take(&mut written));
+                    }
+                }
+                let in_flight = || writes.iter().flat_map(|(first, last)| *first..=*last);
+                prop_assert!(in_flight().chain(written.iter().copied()).all(|r| w.bits.contains(r)));
+                prop_assert!((0..22).all(|r| !w.is_ready((r, r)) || durable.contains(r)));
+                prop_assert_eq!(w.active_regions(), w.bits.count());
+                prop_assert_eq!(w.entries().count(), w.live_len() as usize);
+                for (place, live) in w.live.iter().enumerate() {
+                    let is_member = |r: &u32| w.place(*r) == Some(place);
+                    prop_assert_eq!((0..22).filter(is_member).count(), usize::from(live.members));
+                    prop_assert_eq!(in_flight().filter(is_member).count(), live.writes as usize);
+                }
+            }
+            w.inherit_uncovered();
+            written.extend(writes.iter().filter(|range| w.is_ready(**range)).flat_map(|range| range.0..=range.1));
+            prop_assert!(written.iter().chain(round.iter().flatten()).all(|r| w.inherited.contains(*r)));
+        }
+    }
+}
