@@ -153,6 +153,7 @@ impl Buf {
 
     /// Converts the whole buffer into a [`BufSlice`] without changing the reference count.
     #[must_use]
+    #[inline]
     pub fn into_slice(self) -> BufSlice {
         BufSlice { memory: self.memory.alias(), buf: self }
     }
@@ -195,6 +196,7 @@ impl Buf {
     /// Offset in bytes from the base of [`BufPool::region_iovec`](crate::BufPool::region_iovec); `None` for an
     /// unpooled buffer, which is not part of any registration.
     #[must_use]
+    #[inline]
     pub fn registered_offset(&self) -> Option<usize> {
         match &self.home {
             // SAFETY: this handle's share of the strong count keeps the pool alive.
@@ -203,6 +205,7 @@ impl Buf {
         }
     }
 
+    #[inline]
     pub(crate) fn pool_ptr(&self) -> Option<NonNull<PoolInner>> {
         match &self.home {
             Home::Pool { pool, .. } => Some(*pool),
@@ -210,6 +213,7 @@ impl Buf {
         }
     }
 
+    #[inline]
     fn references(&self) -> Option<&AtomicU32> {
         match &self.home {
             // SAFETY: this handle's share of the strong count keeps the pool alive.
@@ -220,6 +224,7 @@ impl Buf {
 }
 
 impl Clone for Buf {
+    #[inline]
     fn clone(&self) -> Self {
         let home = match &self.home {
             Home::Pool { pool, slot } => {
@@ -239,6 +244,7 @@ impl Clone for Buf {
 }
 
 impl Drop for Buf {
+    #[inline]
     fn drop(&mut self) {
         let Home::Pool { pool, slot } = self.home else {
             return;
@@ -327,6 +333,7 @@ impl BufSlice {
 
     /// Offset in bytes of the first byte from the base of the pool's registration; see [`Buf::registered_offset`].
     #[must_use]
+    #[inline]
     pub fn registered_offset(&self) -> Option<usize> {
         let inside = self.memory.as_ptr() as usize - self.buf.as_ptr() as usize;
         self.buf.registered_offset().map(|offset| offset + inside)
@@ -334,6 +341,7 @@ impl BufSlice {
 }
 
 impl Clone for BufSlice {
+    #[inline]
     fn clone(&self) -> Self {
         Self { memory: self.memory.alias(), buf: self.buf.clone() }
     }

@@ -50,11 +50,13 @@ impl Memory {
     }
 
     /// Same address and length, for a second handle to the same bytes.
+    #[inline]
     pub(crate) fn alias(&self) -> Self {
         Self { ptr: self.ptr, len: self.len }
     }
 
     /// The part from `start` of `len` bytes, if it lies inside.
+    #[inline]
     pub(crate) fn part(&self, start: usize, len: usize) -> Option<Self> {
         if start > self.len || len > self.len - start {
             return None;

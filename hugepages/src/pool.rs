@@ -169,6 +169,7 @@ impl BufPool {
     /// Takes a buffer of length `len`, which still has its previous contents. Returns `None` if the class is exhausted
     /// or no class is large enough. Use [`try_take`](Self::try_take) to distinguish the two cases.
     #[must_use]
+    #[inline]
     pub fn take(&self, len: usize) -> Option<Buf> {
         self.try_take(len).ok()
     }
@@ -185,6 +186,7 @@ impl BufPool {
     ///
     /// # Errors
     /// [`TakeError::Exhausted`] when a later try can succeed, [`TakeError::TooLong`] when none can.
+    #[inline]
     pub fn try_take(&self, len: usize) -> Result<Buf, TakeError> {
         let inner = &self.inner;
         let Some(class) = inner.class_for(len) else {
@@ -197,6 +199,7 @@ impl BufPool {
 
     /// Approximate number of free buffers in the class for `len`, or 0 if no class is large enough.
     #[must_use]
+    #[inline]
     pub fn free(&self, len: usize) -> u32 {
         let free = |class: &Class| class.count - class.taken.load(Ordering::Relaxed).min(class.count);
         self.inner.class_for(len).map_or(0, free)
@@ -233,6 +236,7 @@ impl BufPool {
 
     /// Whether `buf` is from this pool, so that this pool's registration covers it.
     #[must_use]
+    #[inline]
     pub fn owns(&self, buf: &Buf) -> bool {
         buf.pool_ptr() == Some(NonNull::from(&*self.inner))
     }
@@ -292,6 +296,7 @@ pub(crate) struct PoolInner {
 }
 
 impl PoolInner {
+    #[inline]
     pub(crate) fn references(&self, slot: u32) -> &AtomicU32 {
         &self.references[slot as usize]
     }
@@ -319,6 +324,7 @@ impl PoolInner {
         if slot < self.small.count { &self.small } else { &self.large }
     }
 
+    #[inline]
     fn class_for(&self, len: usize) -> Option<&Class> {
         [&self.small, &self.large].into_iter().find(|class| len <= class.bytes && class.count > 0)
     }
@@ -355,6 +361,7 @@ impl Class {
         self.offset + self.bytes * self.count as usize
     }
 
+    #[inline]
     fn take(&self) -> Option<u32> {
         let Some(slot) = self.free.pop() else {
             self.exhausted.fetch_add(1, Ordering::Relaxed);

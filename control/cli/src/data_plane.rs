@@ -10,6 +10,8 @@ use std::str::FromStr;
 use addax_agent::DataPlaneConfig;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
+use nix::sched::{CpuSet, sched_getaffinity};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::layout::{Cluster, NodeLayout};
@@ -198,10 +200,12 @@ pub struct AgentOptions {
 impl AgentOptions {
     /// Takes the options that were not given from a node of a local cluster. `index` is its position there.
     pub fn or_local(self, index: usize, node: NodeLayout) -> Self {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        // A container or `taskset` may exclude the lowest CPUs.
+        let allowed = sched_getaffinity(Pid::this()).unwrap_or_default();
+        let cpu = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).cycle().nth(index);
         Self {
             data_plane: self.data_plane.or(Some(node.data_plane)),
-            cores: self.cores.or(node.cores).or_else(|| Some(format!("[{}]", index % cpus))),
+            cores: self.cores.or(node.cores).or_else(|| cpu.map(|cpu| format!("[{cpu}]"))),
             // The nodes of a local cluster may have to share CPUs.
             reactor_mode: self.reactor_mode.or(node.reactor_mode).or(Some(ReactorMode::Interrupt)),
             ..self

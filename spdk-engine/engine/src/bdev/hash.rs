@@ -42,7 +42,7 @@ impl Hasher {
     }
 
     fn hash(&self, unit: &[u8]) -> [u8; HASH_SIZE] {
-        let is_hole = unit.len() == UNIT && unit.iter().all(|byte| *byte == 0);
+        let is_hole = unit == [0; UNIT];
         if let (true, Some(known)) = (is_hole, self.zeroes.get()) {
             return known;
         }

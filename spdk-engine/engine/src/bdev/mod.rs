@@ -41,6 +41,7 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use addax_hugepages::{Buf, BufSlice};
 use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
@@ -59,6 +60,18 @@ pub fn share(bufs: &Bufs) -> Bufs {
         [one] => smallvec::smallvec![one.clone()],
         _ => bufs.clone(),
     }
+}
+
+/// Copies the buffers into one aligned buffer.
+pub(crate) fn gather(core: &Core, bufs: &Bufs) -> BufSlice {
+    let bytes = bufs.iter().map(|b| b.len()).sum();
+    let whole = core.pool().take(bytes).unwrap_or_else(|| Buf::alloc_unpooled(bytes));
+    let mut at = 0;
+    for buf in bufs {
+        whole.copy_from_memory(buf, at);
+        at += buf.len();
+    }
+    whole.into_slice()
 }
 
 /// Completion status of an I/O, as an NVMe status.
@@ -91,7 +104,11 @@ pub trait IoSink {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus);
     /// Offers the data of an entire read by reference, to avoid copying it into the read's buffers. Returns false if
     /// the data must be copied. Lent data is immutable. [`Self::io_done`] is called in either case.
-    fn lend(&self, _tag: u64, _data: &addax_hugepages::BufSlice) -> bool {
+    fn lend(&self, _tag: u64, _data: &BufSlice) -> bool {
+        false
+    }
+    /// Like [`Self::lend`], but the buffer replaces those of the read, and its new owner may overwrite it.
+    fn exchange(&self, _tag: u64, _data: &BufSlice) -> bool {
         false
     }
     /// Returns the command that an I/O belongs to, if the submitter may abort it with [`Chan::withdraw`].
@@ -192,6 +209,23 @@ impl Io {
             return;
         }
         self.bufs.iter().for_each(|b| b.fill(0));
+    }
+
+    /// Replaces the buffers of a read with `data`, and returns true, if the sink accepts that.
+    pub(crate) fn exchange(&mut self, data: &BufSlice) -> bool {
+        let is_accepted = self.sink.exchange(self.tag, data);
+        if is_accepted {
+            self.bufs = smallvec::smallvec![data.clone()];
+        }
+        is_accepted
+    }
+
+    /// Returns `data` for a read of the same length, without copying it if the sink accepts the buffer.
+    pub(crate) fn deliver(&self, data: &BufSlice) {
+        if !self.sink.exchange(self.tag, data) {
+            let mut rest = data.clone();
+            self.bufs.iter().for_each(|buf| buf.copy_from_memory(&rest.split_to(buf.len()), 0));
+        }
     }
 
     /// Records the I/O's statistics and returns the sink and tag to notify. Called by the core's loop.
@@ -368,6 +402,8 @@ pub trait Channel {
 
     /// Registers `watcher` for changes of the path to the device. Local devices have no path.
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
+    /// Lets I/O bypass the network whenever this process is also the target (see [`crate::nvmf::direct`]).
+    fn allow_direct_io(&self) {}
 }
 
 /// Reachability of a remote device through a channel.
@@ -443,11 +479,11 @@ impl Debug for Chan {
 /// Size of the per-core zero buffer, which emulated write-zeroes writes repeatedly.
 const ZERO_BUFFER_BYTES: usize = 128 << 10;
 
-struct ZeroBuffer(addax_hugepages::BufSlice);
+struct ZeroBuffer(BufSlice);
 
 /// Returns a slice of `bytes` zeroes, at most [`ZERO_BUFFER_BYTES`].
-fn zeroes(core: &Core, bytes: usize) -> addax_hugepages::BufSlice {
-    let zeroes = core.local(|| ZeroBuffer(addax_hugepages::Buf::alloc_unpooled(ZERO_BUFFER_BYTES).into_slice()));
+fn zeroes(core: &Core, bytes: usize) -> BufSlice {
+    let zeroes = core.local(|| ZeroBuffer(Buf::alloc_unpooled(ZERO_BUFFER_BYTES).into_slice()));
     zeroes.0.slice(..bytes)
 }
 
@@ -568,6 +604,11 @@ impl Chan {
         self.channel.watch_path(core, watcher);
     }
 
+    /// See [`Channel::allow_direct_io`].
+    pub fn allow_direct_io(&self) {
+        self.channel.allow_direct_io();
+    }
+
     /// Closes the channel.
     pub fn close(&self, core: &Core) {
         self.release_all(core);
@@ -578,7 +619,7 @@ impl Chan {
 /// An emulated write-zeroes, performed as sequential writes of the zero buffer.
 struct ZeroRun {
     channel: Rc<dyn Channel>,
-    zeroes: addax_hugepages::BufSlice,
+    zeroes: BufSlice,
     block_size: u64,
     io: std::cell::RefCell<Option<Io>>,
     done: std::cell::Cell<u64>,

@@ -15,13 +15,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use addax_hugepages::Buf;
 use nvme_wire::Status;
 use serde_json::{Value, json};
 use slab::Slab;
 use uuid::Uuid;
 
-use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes};
+use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes, gather, share};
 use crate::reactor::disk::{DiskFile, DiskOp, DiskOpKind};
 use crate::reactor::{Core, OnDisk};
 
@@ -207,7 +206,7 @@ impl Channel for FileChannel {
         let (offset, len) = (io.lba * self.0.block_size, io.blocks * self.0.block_size);
         let file = || Arc::clone(&self.0.file);
         let op = match io.op {
-            IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, io.bufs.clone()),
+            IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, share(&io.bufs)),
             IoOp::Write { .. } => DiskOp::transfer(file(), DiskOpKind::Write, offset, self.0.aligned(core, &io.bufs)),
             IoOp::Flush => DiskOp::plain(file(), DiskOpKind::Flush, 0, 0),
             IoOp::Unmap => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
@@ -231,16 +230,10 @@ impl Inner {
     fn aligned(&self, core: &Core, bufs: &Bufs) -> Bufs {
         let alignment = self.file.alignment_bytes as usize;
         if bufs.iter().all(|b| b.is_direct_io(alignment)) {
-            return bufs.clone();
+            share(bufs)
+        } else {
+            smallvec::smallvec![gather(core, bufs)]
         }
-        let bytes = bufs.iter().map(|b| b.len()).sum();
-        let whole = core.pool().take(bytes).unwrap_or_else(|| Buf::alloc_unpooled(bytes));
-        let mut at = 0;
-        for buf in bufs {
-            whole.copy_from_memory(buf, at);
-            at += buf.len();
-        }
-        smallvec::smallvec![whole.into_slice()]
     }
 }
 

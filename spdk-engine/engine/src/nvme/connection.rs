@@ -14,6 +14,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use futures::channel::oneshot;
@@ -137,6 +138,12 @@ impl Conn {
     /// Sets the receiver of completions and of the connection loss.
     pub fn set_owner(&self, owner: Rc<dyn Owner>) {
         *self.owner.borrow_mut() = Some(owner);
+    }
+
+    /// Returns the local and the peer address of an open connection.
+    #[must_use]
+    pub fn addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
+        self.stream.borrow().as_ref().and_then(|stream| stream.local_addr().ok().zip(stream.peer_addr().ok()))
     }
 
     /// Whether commands can be submitted.

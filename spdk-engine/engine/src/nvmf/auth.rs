@@ -117,7 +117,7 @@ impl Gate {
     }
 
     /// Whether commands are executed.
-    fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.state.get() == State::Open
     }
 

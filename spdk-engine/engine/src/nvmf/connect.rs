@@ -27,6 +27,7 @@ use super::address::Address;
 use super::auth::{AUTH_TIMEOUT_NS, ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
+use super::direct::Placement;
 use super::options::TransportOptions;
 use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
@@ -324,8 +325,8 @@ impl PendingConn {
         let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
         session.set_quota(controller.quota.clone());
         self.ticket.take();
-        let queue =
-            QueueRef { key: target.next_queue_key(), core: target.place_queue(subsystem), listen: self.listen.0, peer };
+        let data_core = Placement::find(core, peer).unwrap_or_else(|| target.place_queue(subsystem));
+        let queue = QueueRef { key: target.next_queue_key(), core: data_core, listen: self.listen.0, peer };
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,

@@ -92,6 +92,7 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         oncs: optional_commands(controller),
         // Always reported, regardless of the current namespaces: a host reads this once, and would never flush a
         // namespace that is added later.
+        // Otherwise, initiators would complete flushes themselves, and that would renew a read lease (ADR 44).
         write_cache: true,
         crdt: controller.target.retry_delays(),
         ..IoController::default()

@@ -7,7 +7,8 @@
 //! | [`connect`], `secure`, [`limits`] | pending connections; TLS; connection limits | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`] | admin queues | control |
 //! | [`events`], [`discovery`] | asynchronous events; the discovery log page | control |
-//! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock` | I/O queues | data |
+//! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock`, `activity` | I/O queues | data |
+//! | [`direct`] | I/O of initiators in this process | data |
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`reservation`], [`masking`] | namespace reservations; per-host visibility | both |
@@ -27,6 +28,7 @@
 //! *Failures.* An invalid PDU ends its connection, and an invalid command completes with an error. Neither reaches a
 //! device.
 
+mod activity;
 pub mod address;
 pub mod admin;
 pub mod ana;
@@ -34,6 +36,7 @@ pub mod auth;
 pub mod conn;
 pub mod connect;
 pub mod controller;
+pub mod direct;
 pub mod discovery;
 pub mod errors;
 pub mod events;

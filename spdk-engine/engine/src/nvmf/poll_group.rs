@@ -10,9 +10,10 @@
 //!
 //! *Failures.* If a namespace cannot be opened on this core, the error is logged and its commands fail on this core.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashMap};
-use std::rc::Rc;
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
@@ -20,9 +21,11 @@ use futures::channel::oneshot;
 use nvme_wire::{Sqe, Status};
 use uuid::Uuid;
 
+use super::activity::Activity;
 use super::ana::AnaStates;
 use super::auth::{ChannelMode, Gate};
 use super::conn::{Conn, Owner};
+use super::direct::DirectQueue;
 use super::errors::ErrorLog;
 use super::masking::Visibility;
 use super::queues::{self, QueueKey};
@@ -172,6 +175,8 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         running: Cell::new(0),
         closing: Cell::new(false),
         settling: RefCell::default(),
+        activity: Rc::default(),
+        direct: OnceCell::new(),
     });
     group.queues.borrow_mut().insert(queue.key, Rc::clone(&queue));
     let mut stats = group.stats.get();
@@ -237,6 +242,12 @@ pub fn set_range_locked(core: &Core, subsystem: u64, nsid: u32, has_range_lock: 
 /// The queues of a subsystem on this core, including closed queues that still have I/O in flight.
 pub fn queues_of(core: &Core, subsystem: u64) -> Vec<Rc<IoQueue>> {
     group(core).queues.borrow().values().filter(|queue| queue.table.subsystem == subsystem).cloned().collect()
+}
+
+/// Returns the newest queue on this core whose socket has these addresses.
+pub(super) fn find_connection(core: &Core, local: SocketAddr, peer: SocketAddr) -> Option<Rc<IoQueue>> {
+    let matches = |queue: &&Rc<IoQueue>| queue.conn.local == Some(local) && queue.conn.peer == Some(peer);
+    group(core).queues.borrow().values().filter(matches).max_by_key(|queue| queue.key).cloned()
 }
 
 /// Removes a namespace. Resolves when all its I/O on this core has completed.
@@ -325,7 +336,7 @@ impl PollGroup {
 /// The slots of the commands that were executing when [`settle`] was called, and the waiter to notify when they have
 /// completed.
 struct Settling {
-    slots: Vec<u16>,
+    slots: Vec<u32>,
     done: oneshot::Sender<()>,
 }
 
@@ -347,6 +358,9 @@ pub struct IoQueue {
     running: Cell<u32>,
     closing: Cell<bool>,
     settling: RefCell<Vec<Settling>>,
+    activity: Rc<Activity>,
+    /// Set if the initiator runs on this core.
+    pub(super) direct: OnceCell<Weak<DirectQueue>>,
 }
 
 impl IoQueue {
@@ -358,6 +372,25 @@ impl IoQueue {
             started.resize(index + 1, None);
         }
         started[index] = Some(Rc::clone(namespace));
+        self.count_start(namespace);
+    }
+
+    /// Returns a namespace if the queue may use it now, and its commands need no individual checks.
+    #[inline]
+    pub(super) fn admit_direct(&self, nsid: u32) -> Option<Rc<OpenNamespace>> {
+        self.table.get(nsid).filter(|namespace| {
+            !self.closing.get()
+                && self.gate.is_open()
+                && self.ana.as_ref().is_none_or(|ana| ana.get(namespace.ana_group.get()).refusal().is_none())
+                && !namespace.has_range_lock.get()
+                && namespace.reservations.borrow().is_none()
+                && namespace.visibility.borrow().includes(&self.host_nqn)
+        })
+    }
+
+    /// Records that a command has started, so that the queue and the namespace wait for it.
+    #[inline]
+    pub(super) fn count_start(&self, namespace: &OpenNamespace) {
         namespace.running.set(namespace.running.get() + 1);
         self.running.set(self.running.get() + 1);
     }
@@ -380,14 +413,20 @@ impl IoQueue {
         let completion @ Completion { status, .. } = completion.into();
         let namespace = self.started.borrow_mut().get_mut(usize::from(slot)).and_then(Option::take);
         let Some(namespace) = namespace else { return };
+        let completion = if status.is_success() { completion } else { self.failed(core, slot, status).into() };
+        self.conn.complete(core, slot, completion);
+        self.count_end(core, slot.into(), &namespace);
+    }
+
+    /// Records that a command has completed, and notifies everything that waits for it.
+    #[inline]
+    pub(super) fn count_end(&self, core: &Core, slot: u32, namespace: &OpenNamespace) {
         namespace.running.set(namespace.running.get() - 1);
         if namespace.running.get() == 0 {
             namespace.idle.wake();
         }
         self.running.set(self.running.get() - 1);
-        self.count_completion();
-        let completion = if status.is_success() { completion } else { self.failed(core, slot, status).into() };
-        self.conn.complete(core, slot, completion);
+        self.count_completion(core);
         if !self.settling.borrow().is_empty() {
             self.settle_slot(slot);
         }
@@ -415,7 +454,7 @@ impl IoQueue {
             status = self.errors.note(self.qid, self.conn.session().sqe(slot), status);
         }
         let second = self.conn.session().take_second(slot);
-        self.count_completion();
+        self.count_completion(core);
         self.conn.complete(core, slot, status);
         if let Some(second) = second {
             // Another path may be able to execute both commands.
@@ -431,7 +470,9 @@ impl IoQueue {
         second.into_iter().for_each(|second| self.refuse(core, second, Status::ABORTED_FAILED_FUSED));
     }
 
-    fn count_completion(&self) {
+    fn count_completion(&self, core: &Core) {
+        // Every completion can renew an engine's read lease (rule 16), so none may bypass this call.
+        self.activity.record(core);
         let mut stats = self.group.stats.get();
         stats.completed_nvme_io += 1;
         self.group.stats.set(stats);
@@ -444,11 +485,12 @@ impl IoQueue {
     }
 
     /// Returns a receiver that resolves when the currently executing commands that match `which` have completed, or
-    /// `None` if there are none.
+    /// `None` if there are none. All direct I/O matches.
     pub fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
         let (started, session) = (self.started.borrow(), self.conn.session());
         let executing = started.iter().enumerate().filter(|(_, n)| n.is_some()).map(|(index, _)| index as u16);
-        let slots: Vec<u16> = executing.filter(|slot| which(session.sqe(*slot))).collect();
+        let mut slots = self.direct.get().and_then(Weak::upgrade).map(|direct| direct.slots()).unwrap_or_default();
+        slots.extend(executing.filter(|slot| which(session.sqe(*slot))).map(u32::from));
         if slots.is_empty() {
             return None;
         }
@@ -476,7 +518,7 @@ impl IoQueue {
         used.iter().fold(!parked.is_empty(), |any, namespace| namespace.chan.withdraw(core, which) | any)
     }
 
-    fn settle_slot(&self, slot: u16) {
+    fn settle_slot(&self, slot: u32) {
         let mut settling = self.settling.borrow_mut();
         for entry in settling.iter_mut() {
             entry.slots.retain(|s| *s != slot);
@@ -518,7 +560,7 @@ impl IoQueue {
     fn gone(&self, core: &Core) {
         self.conn.flush_and_close(core);
         self.group.forget(core, self);
-        queues::gone(core, self.key);
+        queues::gone(core, self.key, self.activity.idle_since(core));
     }
 }
 
@@ -543,5 +585,9 @@ impl IoSink for IoQueue {
 
     fn lend(&self, tag: u64, data: &BufSlice) -> bool {
         self.conn.session().lend(tag as u16, data)
+    }
+
+    fn exchange(&self, tag: u64, data: &BufSlice) -> bool {
+        self.lend(tag, data)
     }
 }

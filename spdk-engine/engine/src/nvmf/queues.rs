@@ -6,6 +6,7 @@ use std::rc::{Rc, Weak};
 
 use super::controller::Controller;
 use super::limits::Permit;
+use crate::reactor::driver::Nanos;
 use crate::reactor::{CONTROL, Core, CoreId};
 
 /// Identifies an I/O queue. Keys are never reused.
@@ -35,13 +36,14 @@ pub fn controller(core: &Core, key: QueueKey) -> Option<Rc<Controller>> {
     core.local(Owners::default).0.borrow().get(&key)?.0.upgrade()
 }
 
-/// Data core: reports that a queue has ended and drained.
-pub fn gone(core: &Core, key: QueueKey) {
+/// Data core: reports that a queue has ended and drained, and that it completed no command after `idle_since`.
+pub fn gone(core: &Core, key: QueueKey, idle_since: Nanos) {
     core.post(CONTROL, move |core| {
         let owner = core.local(Owners::default).0.borrow_mut().remove(&key);
         if let Some((controller, qid, _seat)) = owner
             && let Some(controller) = controller.upgrade()
         {
+            controller.subsystem.record_activity(idle_since);
             controller.queue_gone(qid, key);
         }
     });

@@ -180,6 +180,8 @@ pub struct Subsystem {
     deleting: Cell<bool>,
     /// Its device was removed, and may be served by another target.
     moved_away: Cell<bool>,
+    /// No I/O queue that has ended completed a command after this time.
+    idle_since: Cell<Nanos>,
     /// Woken when a controller or one of its queues ends.
     pub changed: Waiters,
 }
@@ -193,7 +195,7 @@ impl std::fmt::Debug for Subsystem {
 impl Subsystem {
     /// A subsystem without namespaces, hosts and listeners.
     #[must_use]
-    pub fn new(id: u64, config: SubsystemConfig, allow_any_host: bool) -> Rc<Self> {
+    pub fn new(core: &Core, id: u64, config: SubsystemConfig, allow_any_host: bool) -> Rc<Self> {
         let next_cntlid = Cell::new(config.min_cntlid);
         Rc::new(Self {
             id,
@@ -206,6 +208,8 @@ impl Subsystem {
             next_cntlid,
             deleting: Cell::new(false),
             moved_away: Cell::new(false),
+            // An earlier subsystem or process may have served the same devices until now.
+            idle_since: Cell::new(core.clock()),
             changed: Waiters::default(),
         })
     }
@@ -237,6 +241,18 @@ impl Subsystem {
     /// Rejects new users from now on. Returns false if a deletion is already in progress.
     pub fn begin_delete(&self) -> bool {
         !self.deleting.replace(true)
+    }
+
+    /// Records that an I/O queue, which has now ended, may have completed commands until `until`.
+    pub fn record_activity(&self, until: Nanos) {
+        self.idle_since.set(self.idle_since.get().max(until));
+    }
+
+    /// Returns a lower bound of the time since the subsystem last completed an I/O command. It is 0 while a controller
+    /// exists, because a queue reports its activity only when it ends.
+    #[must_use]
+    pub fn idle_time(&self, core: &Core) -> Nanos {
+        if self.controllers.borrow().is_empty() { core.clock().saturating_sub(self.idle_since.get()) } else { 0 }
     }
 
     // Hosts.

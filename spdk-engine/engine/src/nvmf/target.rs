@@ -118,7 +118,7 @@ impl Target {
             net: Rc::clone(app.net()),
             transport: RefCell::new(None),
             subsystems: RefCell::default(),
-            discovery: Subsystem::new(0, discovery, true),
+            discovery: Subsystem::new(app.core(), 0, discovery, true),
             sockets: RefCell::default(),
             referrals: RefCell::default(),
             generation: Cell::new(0),
@@ -210,7 +210,7 @@ impl Target {
             return None;
         }
         let nqn = config.nqn.clone();
-        let subsystem = Subsystem::new(self.next_id(), config, allow_any_host);
+        let subsystem = Subsystem::new(&self.core, self.next_id(), config, allow_any_host);
         subsystems.insert(nqn, Rc::clone(&subsystem));
         Some(subsystem)
     }

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use smallvec::SmallVec;
 
 /// Buffers of one I/O, in order.
@@ -31,6 +32,8 @@ pub struct DiskFile {
     pub is_block_device: bool,
     /// Whether ranges can be freed so that they read as zeroes ([`DiskOpKind::PunchHole`]).
     pub punches_holes: bool,
+    /// Whether the file is on tmpfs, where a transfer is only a memory copy.
+    pub(super) is_in_memory: bool,
 }
 
 #[derive(Debug)]
@@ -55,12 +58,15 @@ impl DiskFile {
         }
         let size_bytes = if is_block_device { block_device_size(file.as_raw_fd())? } else { meta.len() };
         let punches_holes = readonly || punches_holes(&file, size_bytes);
+        // A device node is usually on tmpfs too.
+        let is_in_memory = !is_block_device && fstatfs(&file).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(Arc::new(Self {
             handle: Handle::Fd(file.into()),
             size_bytes,
-            alignment_bytes: if direct { 512 } else { 1 },
+            alignment_bytes: if direct && !is_in_memory { 512 } else { 1 },
             is_block_device,
             punches_holes,
+            is_in_memory,
         }))
     }
 
@@ -73,6 +79,7 @@ impl DiskFile {
             alignment_bytes: 512,
             is_block_device: false,
             punches_holes: true,
+            is_in_memory: false,
         })
     }
 
@@ -138,7 +145,9 @@ pub struct DiskOp {
     /// Length in bytes, for operations without buffers.
     pub len: u64,
     bufs: Bufs,
-    pub(super) iov: SmallVec<[libc::iovec; 2]>,
+    /// The kernel gets the address of a vector only if it has several parts. Such a vector is on the heap, so the
+    /// operation may move.
+    pub(super) iov: SmallVec<[libc::iovec; 1]>,
 }
 
 // SAFETY: the raw pointers in `iov` point into `bufs`, which the operation owns and which may be used from any thread.
@@ -168,6 +177,21 @@ impl DiskOp {
     #[must_use]
     pub fn bufs(&self) -> &Bufs {
         &self.bufs
+    }
+
+    /// Performs a read or write of a file in memory on this thread, and returns the byte count or a negative errno.
+    /// io_uring would hand it to a worker thread, which takes longer than copying.
+    pub(super) fn transfer_in_memory(&self) -> Option<i32> {
+        let part = self.iov.first().filter(|_| self.file.is_in_memory)?;
+        let (fd, offset) = (self.file.raw(), self.offset.cast_signed());
+        // SAFETY: `part` lies inside a buffer that `bufs` keeps alive, and the call accesses only that range.
+        let result = unsafe {
+            match self.verb {
+                DiskOpKind::Read => libc::pread(fd, part.iov_base, part.iov_len, offset),
+                _ => libc::pwrite(fd, part.iov_base, part.iov_len, offset),
+            }
+        };
+        Some(if result < 0 { -nix::errno::Errno::last_raw() } else { result as i32 })
     }
 
     /// Advances the vector by `n` transferred bytes. Returns true if nothing remains.

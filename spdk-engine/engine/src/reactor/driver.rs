@@ -44,7 +44,7 @@ pub trait Waker: Send + Sync {
 pub trait Driver {
     /// The time now.
     fn now(&self) -> Nanos;
-    /// Starts a disk operation. `op` must not move until its event is delivered.
+    /// Starts a disk operation. `op` must stay alive and unchanged until its event is delivered.
     fn submit_disk(&mut self, op: &mut DiskOp, token: u64);
     /// Watches a socket for something to read, until [`Driver::unwatch`].
     fn watch(&mut self, fd: RawFd, token: u64);

@@ -6,7 +6,7 @@
 //! neither.
 //!
 //! *Cost.* A socket in the list costs one receive per iteration. A busy reactor removes it after [`SILENT_ITERATIONS`]
-//! iterations without traffic. That many empty receives cost about as much as arming the socket and handling its next
+//! busy iterations without traffic. That many empty receives cost about as much as arming the socket and handling its next
 //! event. Polling costs nothing extra while the reactor has no other work.
 
 use std::cell::RefCell;
@@ -61,7 +61,7 @@ impl HotList {
             let Some(hot) = list.get_mut(index) else { continue };
             match polled {
                 Polled::Worked => hot.silent = 0,
-                Polled::Nothing => hot.silent += 1,
+                Polled::Nothing => {}
                 Polled::Paused => hot.handler = None,
             }
         }
@@ -70,7 +70,8 @@ impl HotList {
 
     /// Returns inactive sockets to the driver with `arm`. Called at the end of a busy iteration.
     pub(super) fn cool_silent(&self, mut arm: impl FnMut(RawFd, u64)) {
-        self.0.borrow_mut().retain(|hot| {
+        self.0.borrow_mut().retain_mut(|hot| {
+            hot.silent += 1;
             let stays = hot.handler.is_some() && hot.silent < SILENT_ITERATIONS;
             if !stays && hot.handler.is_some() {
                 arm(hot.fd, hot.token);

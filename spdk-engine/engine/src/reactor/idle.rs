@@ -6,7 +6,7 @@
 //! spinning would not help, so the reactor spins for only [`Policy::spin_min_ns`]. An idle reactor uses no CPU, and a
 //! lightly loaded one uses little more than its requests need.
 //!
-//! The measurements behind the default are in `docs/performance.md`.
+//! The measurements behind the default are in `docs/design/performance.md`.
 
 use super::driver::Nanos;
 
@@ -35,6 +35,9 @@ const GAPS: u64 = 4;
 /// after a pause.
 const GAP_MAX: u64 = 8;
 
+/// Spin time for a disk operation, as a multiple of [`Policy::spin_max_ns`].
+const DISK_SPIN: u64 = 2;
+
 /// Idle gap statistics of one reactor.
 #[derive(Debug)]
 pub struct Idle {
@@ -52,18 +55,11 @@ impl Idle {
         Self { policy, gap_ns: 0, last_work: now, idle: false }
     }
 
-    /// Records that the iteration that ended at `now` did work.
+    /// Records that the iteration that ended at `now` did work, or that the reactor woke up then.
     pub fn worked(&mut self, now: Nanos) {
         if std::mem::take(&mut self.idle) {
             self.learn(now);
         }
-        self.last_work = now;
-    }
-
-    /// Records that the reactor has woken from sleep.
-    pub fn woke(&mut self, now: Nanos) {
-        self.learn(now);
-        self.idle = false;
         self.last_work = now;
     }
 
@@ -76,6 +72,13 @@ impl Idle {
     pub fn should_sleep(&mut self, now: Nanos) -> bool {
         self.idle = true;
         now.saturating_sub(self.last_work) >= self.limit()
+    }
+
+    /// Like [`Self::should_sleep`] while a disk operation is in flight. The reactor spins for longer, because waking a
+    /// halted CPU can take as long as the operation. This gap says nothing about hosts, and is not averaged.
+    pub fn should_sleep_for_disk(&mut self, now: Nanos) -> bool {
+        self.idle = false;
+        now.saturating_sub(self.last_work) >= self.policy.spin_max_ns * DISK_SPIN
     }
 
     fn limit(&self) -> Nanos {
@@ -134,6 +137,19 @@ mod tests {
         work(1_000_000 * US);
         let needed = (0..).find(|_| work(30 * US) > 30 * US).unwrap_or(u32::MAX);
         assert!(needed <= 16, "{needed} requests until the core spins again");
+    }
+
+    #[test]
+    fn a_slow_disk_does_not_stop_the_spin_for_a_fast_host() {
+        let (mut idle, mut now) = (Idle::new(Policy::POLL, 0), 0);
+        for _ in 0..100 {
+            assert!(!idle.should_sleep_for_disk(now + 300 * US) && idle.should_sleep_for_disk(now + 900 * US));
+            idle.worked(now + 970 * US);
+            now += 1000 * US;
+            idle.should_sleep(now);
+            idle.worked(now);
+        }
+        assert!(idle.limit() > 30 * US);
     }
 
     #[test]

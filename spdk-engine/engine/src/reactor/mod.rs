@@ -6,8 +6,8 @@
 //! serves I/O queues, so RPCs do not wait behind I/O. The other cores are data cores.
 //!
 //! *Flow.* [`Reactor::turn`] = poll driver → deliver events → hot sockets → messages → timers → tasks → completions →
-//! flushes. It repeats until there is no work. The reactor then spins for as long as [`idle`] decides, and parks in the
-//! driver. Every wake-up of a parked core, whether from a socket, a disk, a timer or a message, comes through the
+//! flushes. It repeats until there is no work. The reactor then spins for as long as [`idle`] decides, unless other tasks
+//! want its CPU, and parks in the driver. Every wake-up of a parked core, whether from a socket, a disk, a timer or a message, comes through the
 //! driver.
 //!
 //! *Hot sockets.* A socket with traffic is polled directly in each iteration ([`OnReady::poll`]), because an empty
@@ -19,6 +19,7 @@
 //!
 //! *Failures.* A panic on any core ends the process, because a partly working data plane is worse than a restart.
 
+mod contention;
 mod cpu_yield;
 pub mod disk;
 pub mod driver;
@@ -38,7 +39,7 @@ pub mod worker;
 
 use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::os::fd::RawFd;
 use std::rc::Rc;
@@ -49,6 +50,7 @@ use addax_hugepages::BufPool;
 use slab::Slab;
 
 use crate::bdev::{Io, IoSink, IoStatus};
+use contention::{Contention, WaitTime};
 use cpu_yield::YieldTimer;
 use disk::DiskOp;
 use driver::{Driver, Event, Nanos};
@@ -131,7 +133,7 @@ struct Watch {
 }
 
 struct PendingDisk {
-    op: Box<DiskOp>,
+    op: DiskOp,
     sink: Rc<dyn OnDisk>,
     tag: u64,
 }
@@ -159,7 +161,7 @@ struct CoreInner {
     done: RefCell<VecDeque<Done>>,
     flushes: RefCell<Vec<Rc<dyn OnReady>>>,
     deferred: RefCell<VecDeque<Box<dyn FnOnce(&Core)>>>,
-    locals: RefCell<HashMap<TypeId, Rc<dyn Any>>>,
+    locals: RefCell<BTreeMap<TypeId, Rc<dyn Any>>>,
     /// See [`Core::completion_clock`].
     delivery: Cell<Delivery>,
     stop: Cell<bool>,
@@ -324,7 +326,7 @@ impl Core {
         let mut disks = self.0.disks.borrow_mut();
         let entry = disks.vacant_entry();
         let key = entry.key();
-        let pending = entry.insert(PendingDisk { op: Box::new(op), sink, tag });
+        let pending = entry.insert(PendingDisk { op, sink, tag });
         self.0.driver.borrow_mut().submit_disk(&mut pending.op, key as u64);
     }
 
@@ -455,8 +457,10 @@ impl std::fmt::Debug for Reactor {
     }
 }
 
-/// Maximum number of events, messages or completions of one kind that are handled before the loop moves on.
+/// Maximum number of messages or tasks of one kind that are handled before the loop moves on.
 const BATCH: usize = 256;
+/// The same limit for completions. A replicated write causes about ten.
+const COMPLETION_BATCH: usize = 1024;
 /// Number of idle iterations that share one clock reading. Reading the clock costs as much as the rest of an idle
 /// iteration.
 const STALE_ITERATIONS: u32 = 8;
@@ -483,7 +487,7 @@ impl Reactor {
             done: RefCell::new(VecDeque::new()),
             flushes: RefCell::new(Vec::new()),
             deferred: RefCell::new(VecDeque::new()),
-            locals: RefCell::new(HashMap::new()),
+            locals: RefCell::new(BTreeMap::new()),
             delivery: Cell::new(Delivery::None),
             stop: Cell::new(false),
         });
@@ -516,6 +520,7 @@ impl Reactor {
         let mut mark = self.core.now();
         let mut courtesy = YieldTimer::new(mark);
         let mut was_working = true;
+        let (wait_time, mut contention) = (WaitTime::open(), Contention::default());
         while !self.core.0.stop.get() {
             let worked = self.turn();
             let now = self.core.now();
@@ -530,12 +535,20 @@ impl Reactor {
                 if courtesy.is_due(now) {
                     self.yield_cpu(&mut courtesy);
                 }
-            } else if self.idle.should_sleep(now) {
+            } else if self.has_spun_enough(now) || contention.check(now, || wait_time.read()) {
                 self.park();
                 let after = self.core.now();
                 add(&self.stats.parked_ns, after.saturating_sub(mark));
                 mark = after;
             }
+        }
+    }
+
+    fn has_spun_enough(&mut self, now: Nanos) -> bool {
+        if self.core.0.disks.borrow().is_empty() {
+            self.idle.should_sleep(now)
+        } else {
+            self.idle.should_sleep_for_disk(now)
         }
     }
 
@@ -567,7 +580,7 @@ impl Reactor {
         }
         self.mail.announce_park(false);
         self.refresh_clock();
-        self.idle.woke(self.core.now());
+        self.idle.worked(self.core.now());
         self.deliver(&mut events);
         self.events = events;
     }
@@ -583,16 +596,18 @@ impl Reactor {
         if self.stale_iterations == 0 || self.stale_iterations >= STALE_ITERATIONS {
             self.refresh_clock();
         }
-        let mut events = std::mem::take(&mut self.events);
-        self.core.0.driver.borrow_mut().poll(&mut events);
-        let mut worked = self.deliver(&mut events);
-        self.events = events;
+        let mut worked = self.poll_driver();
+        let disk_ops = self.core.0.disks.borrow().len();
         worked |= self.core.0.hot.poll(&self.core);
         worked |= self.run_messages();
         worked |= self.run_timers();
         worked |= self.core.0.tasks.run(BATCH);
         worked |= self.run_deferred();
         worked |= self.run_completions();
+        // New disk operations start before the sends, and those that complete at once are answered by these sends.
+        if self.core.0.disks.borrow().len() > disk_ops && self.poll_driver() {
+            self.run_completions();
+        }
         worked |= self.run_flushes();
         if worked {
             self.stale_iterations = 0;
@@ -600,6 +615,15 @@ impl Reactor {
         } else {
             self.stale_iterations += 1;
         }
+        worked
+    }
+
+    #[inline]
+    fn poll_driver(&mut self) -> bool {
+        let mut events = std::mem::take(&mut self.events);
+        self.core.0.driver.borrow_mut().poll(&mut events);
+        let worked = self.deliver(&mut events);
+        self.events = events;
         worked
     }
 
@@ -713,7 +737,7 @@ impl Reactor {
     }
 
     fn deliver_completions(&self) -> bool {
-        for count in 0..BATCH {
+        for count in 0..COMPLETION_BATCH {
             let next = self.core.0.done.borrow_mut().pop_front();
             let Some(Done { sink, tag, status }) = next else { return count > 0 };
             sink.io_done(&self.core, tag, status);

@@ -40,16 +40,14 @@ impl Timers {
     }
 
     pub(super) fn pop_due(&mut self, now: Nanos) -> Option<TimerFn> {
-        while let Some(Reverse((at, id))) = self.heap.peek().copied() {
-            if !self.pending.contains_key(&id) {
-                self.heap.pop();
-                continue;
-            }
-            if at > now {
-                return None;
-            }
+        // Every poll iteration calls this, so the time is compared before the more expensive lookup.
+        while let Some(Reverse((at, id))) = self.heap.peek().copied()
+            && at <= now
+        {
             self.heap.pop();
-            return self.pending.remove(&id);
+            if let Some(call) = self.pending.remove(&id) {
+                return Some(call);
+            }
         }
         None
     }

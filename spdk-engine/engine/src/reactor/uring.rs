@@ -5,6 +5,9 @@
 //! have traffic. Write polls are one-shot. A parked core uses no CPU, and a busy one checks the completion queue
 //! without a system call.
 //!
+//! *Sleep.* Linux accounts a wait in `io_uring_enter` as iowait while any request is pending, even a socket poll, and
+//! only kernels since 6.15 can turn that off. On older ones, a core without disk operations sleeps in `ppoll` instead.
+//!
 //! *Invariants.* User data holds the caller's token, with the kind in the top byte. A multishot poll that the kernel
 //! ended is rearmed. The submission queue is flushed when it is full and before each sleep.
 //!
@@ -14,12 +17,14 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use addax_hugepages::BufPool;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
-use io_uring::{IoUring, cqueue, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::disk::{DiskOp, DiskOpKind};
@@ -45,8 +50,12 @@ pub struct UringDriver {
     watched: HashMap<u64, RawFd>,
     /// The pool's region is registered as buffer 0, so that transfers of its buffers skip the mapping of pages.
     fixed: bool,
-    /// Events that were reaped to unblock a submission, and are delivered by the next poll.
+    /// Events that occurred during a submission, and are delivered by the next poll.
     early: Vec<Event>,
+    /// Number of disk operations in the ring.
+    disk_ops: usize,
+    /// Whether the kernel supports `IORING_ENTER_NO_IOWAIT`.
+    has_no_iowait: bool,
 }
 
 impl std::fmt::Debug for UringDriver {
@@ -75,8 +84,17 @@ impl UringDriver {
             .build(RING_ENTRIES)
             .or_else(|_| IoUring::builder().setup_cqsize(RING_ENTRIES * 4).build(RING_ENTRIES))?;
         let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK).map_err(io::Error::from)?;
-        let mut driver =
-            Self { ring, wake: Arc::new(EventWaker(event)), watched: HashMap::new(), fixed: false, early: Vec::new() };
+        let mut driver = Self {
+            has_no_iowait: ring.params().is_feature_no_iowait(),
+            ring,
+            wake: Arc::new(EventWaker(event)),
+            watched: HashMap::new(),
+            fixed: false,
+            early: Vec::new(),
+            disk_ops: 0,
+        };
+        // By default, the timeout of `ppoll` may be 50 µs late.
+        let _ = nix::sys::prctl::set_timerslack(1);
         driver.arm_wake();
         Ok(driver)
     }
@@ -103,11 +121,23 @@ impl UringDriver {
         }
     }
 
-    /// Address and length of a transfer that lies entirely in the registered region.
-    fn fixed_part(&self, op: &DiskOp) -> Option<(*mut u8, u32)> {
-        let [part] = op.iov.as_slice() else { return None };
-        let registered = self.fixed && op.bufs().iter().all(|b| b.registered_offset().is_some());
-        registered.then_some((part.iov_base.cast(), u32::try_from(part.iov_len).ok()?))
+    fn transfer_entry(&self, op: &DiskOp) -> squeue::Entry {
+        let (fd, is_read) = (Fd(op.file.raw()), op.verb == DiskOpKind::Read);
+        let [part] = op.iov.as_slice() else {
+            let (parts, count) = (op.iov.as_ptr(), op.iov.len() as u32);
+            return match is_read {
+                true => opcode::Readv::new(fd, parts, count).offset(op.offset).build(),
+                false => opcode::Writev::new(fd, parts, count).offset(op.offset).build(),
+            };
+        };
+        let (at, len) = (part.iov_base.cast::<u8>(), u32::try_from(part.iov_len).unwrap_or(u32::MAX));
+        let is_registered = self.fixed && op.bufs().iter().all(|b| b.registered_offset().is_some());
+        match (is_read, is_registered) {
+            (true, true) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
+            (false, true) => opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).build(),
+            (true, false) => opcode::Read::new(fd, at, len).offset(op.offset).build(),
+            (false, false) => opcode::Write::new(fd, at, len).offset(op.offset).build(),
+        }
     }
 
     fn arm_wake(&mut self) {
@@ -124,8 +154,8 @@ impl UringDriver {
 
     fn push(&mut self, entry: squeue::Entry) {
         loop {
-            // SAFETY: every address in the entry belongs to a DiskOp (or to nothing at all), which its owner keeps in
-            // place until the completion was delivered, as the contract of `Driver::submit_disk` asks.
+            // SAFETY: every address in the entry is in memory that a DiskOp refers to, and its owner keeps that
+            // alive until the completion was delivered, as the contract of `Driver::submit_disk` asks.
             if unsafe { self.ring.submission().push(&entry) }.is_ok() {
                 return;
             }
@@ -138,13 +168,25 @@ impl UringDriver {
         }
     }
 
+    /// Enters the kernel if it has submissions to take or completions to post.
+    fn submit(&mut self) {
+        let queue = self.ring.submission();
+        let is_needed = !queue.is_empty() || queue.taskrun() || queue.cq_overflow();
+        drop(queue);
+        if is_needed {
+            self.enter(0, None);
+        }
+    }
+
     fn enter(&mut self, want: usize, until: Option<Timespec>) {
-        let result = match until {
-            Some(ts) => {
-                let args = SubmitArgs::new().timespec(&ts);
-                self.ring.submitter().submit_with_args(want, &args)
-            }
-            None => self.ring.submitter().submit_and_wait(want),
+        let flags = if self.has_no_iowait && self.disk_ops == 0 { EnterFlags::NO_IOWAIT } else { EnterFlags::empty() };
+        let args = match &until {
+            Some(until) => SubmitArgs::new().timespec(until),
+            None => SubmitArgs::new(),
+        };
+        let result = match want {
+            0 => self.ring.submit(),
+            _ => self.ring.submitter().submit_with_args_and_flags(want, &args, flags),
         };
         if let Err(error) = result {
             match error.raw_os_error() {
@@ -161,7 +203,10 @@ impl UringDriver {
             let (kind, token) = (cqe.user_data() >> KIND_SHIFT, cqe.user_data() & TOKEN_MASK);
             let ended = !cqueue::more(cqe.flags());
             match kind {
-                KIND_DISK => events.push(Event::Disk { token, result: cqe.result() }),
+                KIND_DISK => {
+                    self.disk_ops -= 1;
+                    events.push(Event::Disk { token, result: cqe.result() });
+                }
                 KIND_READ if cqe.result() != -libc::ECANCELED => {
                     events.push(Event::Readable { token });
                     if ended {
@@ -203,20 +248,19 @@ impl Driver for UringDriver {
     }
 
     fn submit_disk(&mut self, op: &mut DiskOp, token: u64) {
+        if let Some(result) = op.transfer_in_memory() {
+            return self.early.push(Event::Disk { token, result });
+        }
+        self.disk_ops += 1;
         let fd = Fd(op.file.raw());
-        let count = op.iov.len() as u32;
-        let fixed = self.fixed_part(op);
-        let entry = match (op.verb, fixed) {
-            (DiskOpKind::Read, Some((at, len))) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
-            (DiskOpKind::Write, Some((at, len))) => opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).build(),
-            (DiskOpKind::Read, None) => opcode::Readv::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
-            (DiskOpKind::Write, None) => opcode::Writev::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
-            (DiskOpKind::Flush, _) => opcode::Fsync::new(fd).flags(io_uring::types::FsyncFlags::DATASYNC).build(),
-            (DiskOpKind::PunchHole, _) => opcode::Fallocate::new(fd, op.len)
+        let entry = match op.verb {
+            DiskOpKind::Read | DiskOpKind::Write => self.transfer_entry(op),
+            DiskOpKind::Flush => opcode::Fsync::new(fd).flags(io_uring::types::FsyncFlags::DATASYNC).build(),
+            DiskOpKind::PunchHole => opcode::Fallocate::new(fd, op.len)
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
-            (DiskOpKind::ZeroRange, _) => opcode::Fallocate::new(fd, op.len)
+            DiskOpKind::ZeroRange => opcode::Fallocate::new(fd, op.len)
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
@@ -250,13 +294,7 @@ impl Driver for UringDriver {
     }
 
     fn poll(&mut self, events: &mut Vec<Event>) {
-        let (pending, taskrun) = {
-            let sq = self.ring.submission();
-            (!sq.is_empty(), sq.taskrun() || sq.cq_overflow())
-        };
-        if pending || taskrun {
-            self.enter(0, None);
-        }
+        self.submit();
         events.append(&mut self.early);
         self.drain(events);
     }
@@ -265,21 +303,53 @@ impl Driver for UringDriver {
         if !self.early.is_empty() {
             return self.poll(events);
         }
-        let wait = match until {
-            None => None,
-            Some(at) => {
-                let ns = at.saturating_sub(self.now());
-                if ns == 0 {
-                    return self.poll(events);
-                }
-                Some(Timespec::new().sec(ns / 1_000_000_000).nsec((ns % 1_000_000_000) as u32))
-            }
-        };
-        self.enter(1, wait);
+        let wait = until.map(|at| Duration::from_nanos(at.saturating_sub(self.now())));
+        if wait == Some(Duration::ZERO) {
+            return self.poll(events);
+        }
+        if self.disk_ops > 0 || self.has_no_iowait {
+            self.enter(1, wait.map(Timespec::from));
+            return self.drain(events);
+        }
+        self.submit();
+        if self.ring.submission().is_empty() && self.ring.completion().is_empty() {
+            // SAFETY: the ring owns its descriptor, and outlives the call.
+            let ring = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
+            // An interrupted wait is an early return, after which the reactor parks again.
+            let _ = ppoll(&mut [PollFd::new(ring, PollFlags::POLLIN)], wait.map(Into::into), None);
+        }
         self.drain(events);
     }
 
     fn waker(&self) -> Arc<dyn Waker> {
         Arc::clone(&self.wake) as Arc<dyn Waker>
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn on_old_kernels_a_timeout_a_wake_up_and_a_socket_end_the_sleep() -> io::Result<()> {
+        let (mut driver, mut events) = (UringDriver { has_no_iowait: false, ..UringDriver::new()? }, Vec::new());
+        let ((socket, mut peer), waker) = (UnixStream::pair()?, driver.waker());
+        let delay = || std::thread::sleep(Duration::from_millis(20));
+        driver.watch_once(socket.as_raw_fd(), 7);
+        driver.park(Some(driver.now() + 1_000_000), &mut events);
+        std::thread::scope(|scope| {
+            scope.spawn(|| (delay(), waker.wake()));
+            driver.park(None, &mut events);
+            assert_eq!(events, []);
+            scope.spawn(|| (delay(), peer.write(&[0])));
+            while events.is_empty() {
+                driver.park(None, &mut events);
+            }
+        });
+        assert_eq!(events, [Event::Readable { token: 7 }]);
+        Ok(())
     }
 }

@@ -25,7 +25,7 @@ use crate::app::App;
 use crate::bdev::awaited;
 use crate::bdev::raid::io;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
-use crate::bdev::{BdevError, BdevInfo, IoOp};
+use crate::bdev::{BdevError, BdevInfo, Chan, IoOp};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::rpc::params::{decode, invalid_parameters};
@@ -41,12 +41,13 @@ const READ_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;
 pub(super) struct Claims {
     pub(super) data: Desc,
     pub(super) meta: Option<Desc>,
+    local: bool,
 }
 
 impl Claims {
     pub(super) fn entries(&self) -> Entries {
         let meta = self.meta.as_ref().map(|meta| Arc::clone(meta.entry()));
-        Entries { data: Arc::clone(self.data.entry()), meta }
+        Entries { data: Arc::clone(self.data.entry()), meta, local: self.local }
     }
 }
 
@@ -54,6 +55,7 @@ impl Claims {
 pub(super) struct Entries {
     data: Arc<Entry>,
     meta: Option<Arc<Entry>>,
+    local: bool,
 }
 
 impl Entries {
@@ -66,6 +68,9 @@ impl Entries {
                 return Err(error);
             }
         };
+        if self.local {
+            meta.iter().chain([&data]).for_each(Chan::allow_direct_io);
+        }
         Ok(LegChans { data, meta })
     }
 }
@@ -88,7 +93,7 @@ pub(super) fn claim(
             info.block_size
         )));
     }
-    let Some(name) = &leg.meta_bdev_name else { return Ok(Claims { data, meta: None }) };
+    let Some(name) = &leg.meta_bdev_name else { return Ok(Claims { data, meta: None, local: leg.local }) };
     let meta = claim_device(app, leg, mirror, name)?;
     let geometry = Geometry::for_volume(size_bytes / u64::from(block_size), block_size);
     let needed = geometry.map_err(|e| refuse(e.to_string()))?.blocks().saturating_mul(META_BLOCK_BYTES as u64);
@@ -102,7 +107,7 @@ pub(super) fn claim(
             info.block_size
         )));
     }
-    Ok(Claims { data, meta: Some(meta) })
+    Ok(Claims { data, meta: Some(meta), local: leg.local })
 }
 
 pub(super) fn bytes_of(info: &BdevInfo) -> u64 {

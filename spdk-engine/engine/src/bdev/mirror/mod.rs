@@ -24,7 +24,7 @@ mod write_through;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -42,7 +42,7 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::reactor::{Core, CoreId};
+use crate::reactor::{CONTROL, Core, CoreId};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 use device::{Device, Table};
@@ -150,7 +150,8 @@ struct Mirror {
 #[derive(Default)]
 struct Mirrors {
     by_name: RefCell<BTreeMap<String, Rc<Mirror>>>,
-    next_home: Cell<usize>,
+    /// The home core of each mirror, including those that are still being created.
+    homes: RefCell<Vec<(CoreId, Weak<Mirror>)>>,
 }
 
 impl Mirrors {
@@ -179,9 +180,9 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         return Err(RpcError::errno(libc::EEXIST));
     }
     let params = open_params(&request)?;
-    let cores = app.core().data_cores();
-    let home = cores[mirrors.next_home.get() % cores.len()];
-    mirrors.next_home.set(mirrors.next_home.get() + 1);
+    let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
+    mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
+    let home = app.core().data_cores().into_iter().min_by_key(load).unwrap_or(CONTROL);
     let info = BdevInfo {
         name: request.name.clone(),
         product_name: "Addax Mirror",
@@ -205,6 +206,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         next_leg: Cell::new(request.legs.len() as u32),
         claims: RefCell::default(),
     });
+    mirrors.homes.borrow_mut().push((home, Rc::downgrade(&mirror)));
     let mut entries = Vec::new();
     for (index, leg) in request.legs.iter().enumerate() {
         let claims = claim(app, leg, &request.name, request.block_size, request.size_bytes)?;

@@ -9,6 +9,7 @@
 //! not advertised.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -132,7 +133,8 @@ impl Bdev for NvmeBdev {
             return Ok(Router::open(core, &self.routes));
         }
         let (queue, user) = PathQueue::acquire(core, &shared);
-        Ok(Rc::new(NvmeChannel { queue, user, nsid: namespace.nsid, limits: namespace.limits, core: core.clone() }))
+        let NamespaceInfo { nsid, limits, .. } = namespace;
+        Ok(Rc::new(NvmeChannel { queue, user, nsid, limits, allows_direct_io: Cell::new(false), core: core.clone() }))
     }
 
     fn home(&self) -> Option<CoreId> {
@@ -175,12 +177,20 @@ struct NvmeChannel {
     user: u64,
     nsid: u32,
     limits: NsLimits,
+    allows_direct_io: Cell<bool>,
     core: Core,
 }
 
 impl Channel for NvmeChannel {
     fn submit(&self, core: &Core, io: Io) {
+        if self.allows_direct_io.get() {
+            return self.queue.submit_direct(core, self.nsid, self.limits, io);
+        }
         self.queue.submit(core, self.nsid, self.limits, io, None);
+    }
+
+    fn allow_direct_io(&self) {
+        self.allows_direct_io.set(true);
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {

@@ -30,6 +30,7 @@ use super::shared::Shared;
 use super::task::Task;
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
 use crate::nvme::{Conn, HostError, Loss, NsLimits, Owner, QueueSpec, open_queue};
+use crate::nvmf::direct::DirectQueue;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{CONTROL, Core};
@@ -90,6 +91,8 @@ pub struct PathQueue {
     /// The session being connected or in use; 0 for none.
     session: Cell<u64>,
     conn: RefCell<Option<Rc<Conn>>>,
+    /// The other end of the connection, if it is on this core.
+    direct: RefCell<Option<Rc<DirectQueue>>>,
     io_ns: Cell<Nanos>,
     tasks: RefCell<Slab<Task>>,
     /// I/Os that still have commands to send, in order.
@@ -132,6 +135,7 @@ impl PathQueue {
             state: Cell::new(State::Connecting),
             session: Cell::new(0),
             conn: RefCell::new(None),
+            direct: RefCell::new(None),
             io_ns: Cell::new(0),
             tasks: RefCell::default(),
             waiting: RefCell::default(),
@@ -153,7 +157,7 @@ impl PathQueue {
     }
 
     fn leave_if_unused(self: &Rc<Self>, core: &Core) {
-        if self.users.get() > 0 || !self.tasks.borrow().is_empty() {
+        if self.users.get() > 0 || !self.tasks.borrow().is_empty() || self.oldest_direct().is_some() {
             return;
         }
         let queues = core.local(Queues::default);
@@ -173,6 +177,13 @@ impl PathQueue {
         if let Some(conn) = conn {
             conn.close(core);
         }
+        if let Some(direct) = self.direct.take() {
+            direct.abandon(core, NO_PATH);
+        }
+    }
+
+    fn oldest_direct(&self) -> Option<Nanos> {
+        self.direct.borrow().as_ref()?.oldest()
     }
 
     /// Notifies `watcher` of path changes until `user` is released.
@@ -212,6 +223,19 @@ impl PathQueue {
             .filter_map(|task| Some((task.retry_context?, task.io)))
             .for_each(|(retry_context, io)| retry_context.lost(io));
         self.leave_if_unused(core);
+    }
+
+    /// Submits an I/O that is never replayed, without using the socket if possible.
+    #[inline]
+    pub fn submit_direct(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io) {
+        let returned = match &*self.direct.borrow() {
+            Some(direct) => direct.submit(core, nsid, io),
+            None => Some(io),
+        };
+        match returned {
+            Some(io) => self.submit(core, nsid, limits, io, None),
+            None => self.schedule_progress_check(core),
+        }
     }
 
     /// Submits an I/O.
@@ -264,10 +288,14 @@ impl PathQueue {
 
     fn check_progress(self: &Rc<Self>, core: &Core, ended: u64) {
         self.check_scheduled.set(false);
-        if self.state.get() != State::Up || self.tasks.borrow().is_empty() {
-            return;
+        let (has_tasks, oldest_direct) = (!self.tasks.borrow().is_empty(), self.oldest_direct());
+        if self.state.get() != State::Up || !has_tasks && oldest_direct.is_none() {
+            return self.leave_if_unused(core);
         }
-        if self.ended.get() == ended {
+        if oldest_direct.is_some_and(|started| core.now().saturating_sub(started) >= self.io_ns.get()) {
+            return self.report_loss(core, self.session.get(), &Loss::Deadline);
+        }
+        if has_tasks && self.ended.get() == ended {
             let (id, session) = (self.shared.id, self.session.get());
             core.post(CONTROL, move |core| ctrl::probe_liveness(core, id, session));
         }
@@ -379,6 +407,12 @@ impl PathQueue {
         core.complete(Io::new(IoOp::Reset, 0, 0, Bufs::new(), marker, 0), Status::SUCCESS);
     }
 
+    fn report_loss(self: &Rc<Self>, core: &Core, session: u64, loss: &Loss) {
+        let (id, text) = (self.shared.id, loss.to_string());
+        self.lose(core, Down::Reconnecting);
+        core.post(CONTROL, move |core| ctrl::lost(core, id, session, &text));
+    }
+
     fn lose(self: &Rc<Self>, core: &Core, why: Down) {
         if why == Down::Refused {
             if self.reported_state.get() == PathState::Down {
@@ -472,9 +506,7 @@ impl Owner for SessionOwner {
 
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss) {
         let Some(queue) = self.queue.upgrade() else { return };
-        let (id, session, text) = (queue.shared.id, self.session, loss.to_string());
-        queue.lose(core, Down::Reconnecting);
-        core.post(CONTROL, move |core| ctrl::lost(core, id, session, &text));
+        queue.report_loss(core, self.session, loss);
     }
 
     fn grace(&self) -> Option<Nanos> {
@@ -520,6 +552,7 @@ pub async fn connect(
     if !conn.is_open() {
         return Err(gone);
     }
+    queue.direct.replace(conn.addresses().and_then(|(local, peer)| DirectQueue::open(&core, local, peer)));
     *queue.conn.borrow_mut() = Some(conn);
     queue.io_ns.set(spec.params.io_ns);
     queue.state.set(State::Up);

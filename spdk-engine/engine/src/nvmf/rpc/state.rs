@@ -49,6 +49,12 @@ pub fn register(methods: &mut Methods) {
         let subsystem = named_subsystem(&target, &nqn)?;
         Ok(subsystem.controllers().iter().flat_map(|c| queue_pairs(c)).collect())
     });
+    methods.add("addax_nvmf_get_idle_ns", When::Runtime, |app, params| async move {
+        let Named { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, tgt_name.as_deref())?;
+        let subsystem = named_subsystem(&target, &nqn)?;
+        Ok(json!(subsystem.idle_time(app.core())))
+    });
     methods.add("nvmf_get_stats", When::Runtime, |app, params| async move {
         let TargetOnly { tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;

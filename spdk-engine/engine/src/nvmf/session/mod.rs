@@ -379,7 +379,9 @@ impl Session {
             let (from, to) = (payload.start + payload.got, payload.start + payload.len);
             let rest = data.slice(from as usize..to as usize);
             self.direct = rest.len();
-            return Target::Payload(rest, self.input.space());
+            let space = self.input.space();
+            let most = if self.receiving > 1 { space.len().min(INPUT_BYTES_DURING_R2T) } else { space.len() };
+            return Target::Payload(rest, &mut space[..most]);
         }
         let space = self.input.space();
         // Keep the receive short, so that only the H2CData header passes through the input buffer and the data goes

@@ -55,6 +55,40 @@ fn only_listed_hosts_are_admitted() {
     assert_eq!((again.code, again.message.as_str()), (-32603, "Internal error"));
 }
 
+/// The assertions compare the order of events on the engine's clock, so they hold at any speed.
+#[test]
+fn rule_16_the_idle_time_never_includes_a_completion() {
+    // The queue ends either before or after the timer has sampled its activity.
+    for pause_ms in [0, 200] {
+        let engine = Engine::with_namespace();
+        let clock = || engine.on_control(|app| app.core().clock());
+        let idle = || engine.ok("addax_nvmf_get_idle_ns", json!({ "nqn": SUBSYSTEM })).as_u64().unwrap();
+        let controller = Controller::connect(engine.addr);
+        let (mut queue, _unused) = (controller.io_queue(1), controller.io_queue(2));
+        let mut sent = 0;
+        for _ in 0..2 {
+            sent = clock();
+            assert_eq!(queue.run(read(), &[]).0.status(), Status::SUCCESS);
+            std::thread::sleep(std::time::Duration::from_millis(pause_ms));
+        }
+        assert_eq!(idle(), 0, "a connected host can send a command at any time");
+        engine.ok("nvmf_subsystem_remove_host", json!({ "nqn": SUBSYSTEM, "host": HOST }));
+        engine.until(|| idle() > 0);
+        assert!(idle() <= clock() - sent);
+    }
+}
+
+#[test]
+fn rule_16_the_idle_time_starts_when_the_subsystem_is_created() {
+    let engine = Engine::start();
+    let clock = || engine.on_control(|app| app.core().clock());
+    engine.ok("nvmf_delete_subsystem", json!({ "nqn": SUBSYSTEM }));
+    let deleted = clock();
+    engine.ok("nvmf_create_subsystem", json!({ "nqn": SUBSYSTEM }));
+    let idle = engine.ok("addax_nvmf_get_idle_ns", json!({ "nqn": SUBSYSTEM })).as_u64().unwrap();
+    assert!(idle <= clock() - deleted);
+}
+
 #[test]
 fn a_removed_host_is_gone_only_when_its_io_is() {
     let (engine, gate) = Engine::with_gate();

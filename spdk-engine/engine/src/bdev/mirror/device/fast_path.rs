@@ -14,6 +14,7 @@
 
 use std::rc::Rc;
 
+use addax_hugepages::BufSlice;
 use mirror_core::{Answered, BlockRange, HostId, Input, IoId, LegError, LegId, LegIo, Op, Sent};
 use nvme_wire::Status;
 
@@ -137,6 +138,11 @@ impl Device {
 }
 
 impl IoSink for Port {
+    fn exchange(&self, tag: u64, data: &BufSlice) -> bool {
+        let Some(id) = self.device.machine.borrow().host_read(self.leg, IoId(tag)) else { return false };
+        self.device.hosts.borrow_mut().get_mut(id.0 as usize).is_some_and(|host| host.exchange(data))
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let (device, io) = (&self.device, IoId(tag));
         if status.is_success() && (!device.checksums_enabled || device.is_verified(self.leg, io)) {

@@ -9,8 +9,9 @@ use super::{CoreQueue, Ctrl, State};
 use crate::bdev::nvme::queue::{self, Down};
 use crate::nvme::controller::connect_socket;
 use crate::nvme::{Controller, ControllerEvents, HostError, Loss};
+use crate::nvmf::direct::Placement;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::reactor::{Core, CoreId};
+use crate::reactor::{CONTROL, Core, CoreId};
 
 /// Interval after which an error is logged if a core has not closed its connection.
 const CLOSE_NS: Nanos = 5 * NANOS_PER_S;
@@ -66,9 +67,11 @@ impl Ctrl {
                 return Ok(());
             }
             let core = self.core().clone();
-            let mut opening = Vec::new();
+            let (mut opening, mut placements) = (Vec::new(), Vec::new());
             for (seat, instance, qid) in wanting {
                 let stream = connect_socket(&**self.app.net(), controller.params())?;
+                let address = stream.local_addr().ok().filter(|_| self.shared.no_replay && seat != CONTROL);
+                placements.extend(address.map(|address| Placement::new(&core, address, seat)));
                 let (id, spec) = (self.shared.id, controller.queue(qid));
                 opening.push(
                     core.call_async(seat, move |core| {

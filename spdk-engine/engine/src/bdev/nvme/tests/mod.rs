@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod auth;
+mod direct;
 mod faults;
 mod multipath;
 mod own;
