@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs fio in a QEMU guest on a vhost-user-blk disk of a local engine (x86-64). The guest is built from this machine's
+# Runs fio in a QEMU guest on the vhost-user-blk disk of a volume (x86-64). The guest is built from this machine's
 # kernel, BusyBox and fio, and returns its results on a second disk. See README.md.
 # shellcheck source=rig.inc.sh
 . "$(dirname "$0")/rig.inc.sh"
@@ -8,9 +8,7 @@ need qemu-system-x86_64 busybox
 kernel=${KERNEL:-/boot/vmlinuz-$(uname -r)}
 modules=${MODULES:-/lib/modules/$(uname -r)}
 if [ ! -r "$kernel" ] || [ ! -r "$modules/modules.dep" ]; then fail "cannot read $kernel or $modules: set KERNEL and MODULES"; fi
-engine
-rpc addax_vhost_attach_controller "{\"ctrlr\":\"$scratch/vhost\",\"dev_name\":\"$BDEV\"}"
-at_end "(rpc addax_vhost_detach_controller '{\"ctrlr\":\"$scratch/vhost\"}')"
+volume vhost
 prepare filename=/dev/vda
 
 root=$scratch/root
@@ -40,8 +38,8 @@ truncate -s 64M "$scratch/results"
 qemu-system-x86_64 -nodefaults -no-reboot -display none -serial stdio -accel "${ACCEL:-kvm}" -cpu max -smp "${QUEUES:-4}" \
 	-machine q35,memory-backend=ram -object memory-backend-memfd,id=ram,size=2G,share=on \
 	-kernel "$kernel" -initrd "$scratch/initrd" -append 'console=ttyS0 quiet panic=-1' \
-	-chardev "socket,id=disk,path=$scratch/vhost,reconnect=1" -device vhost-user-blk-pci,chardev=disk,queue-size=256 \
+	-chardev "socket,id=disk,path=$(endpoint path),reconnect=1" -device vhost-user-blk-pci,chardev=disk,queue-size=256 \
 	-drive "file=$scratch/results,format=raw,if=none,id=results" -device virtio-blk-pci,drive=results </dev/null >&2
-tar xmf "$scratch/results" -C "$out" --exclude engine.log
+tar xmf "$scratch/results" -C "$out"
 rm "$out/complete" 2>/dev/null || fail "fio has failed in the guest; see $out"
 summarize

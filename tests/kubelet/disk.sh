@@ -71,6 +71,11 @@ done
 pause=$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)
 names+=("$pause")
 image "$pause" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
+# The image for perf/fio/kubernetes.sh.
+cp -a "$WORK/busybox" "$WORK/fio"
+for file in $(command -v fio) $(ldd "$(command -v fio)" | grep -o '/[^ ]*'); do install -D "$file" "$WORK/fio$file"; done
+names+=(localhost/fio:test)
+image "${names[-1]}" "$WORK/fio" 'CMD ["sh"]'
 if is_e2e; then
 	# These tests use nginx and glibc-dns-testing only for standard tools and a shell that does not prefer BusyBox applets.
 	for tool in dd ls nsenter sh; do

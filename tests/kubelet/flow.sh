@@ -208,6 +208,14 @@ deaths() {
 }
 one_is_left() { [ "$(kubectl get pv -o name | wc -l)" = 1 ]; }
 
+benchmark() {
+	step "fio in a Job"
+	IMAGE=localhost/fio:test SIZE_MIB=16 RUNTIME=1 RAMP=0 TIMEOUT=900 OUT=$WORK/benchmark perf/fio/kubernetes.sh latency ||
+		{ cat "$WORK"/benchmark/{objects.txt,pod.log}; false; }
+	[ "$(grep -c 4k-qd1 "$WORK/benchmark/summary.txt")" = 3 ]
+	all_is_gone
+}
+
 removal() {
 	step removal
 	addax uninstall --delete-all-data
@@ -216,6 +224,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides care migration classes metadata deaths
+[ $# != 0 ] || set -- install guides care migration classes benchmark metadata deaths
 for part; do $part; done
 step passed

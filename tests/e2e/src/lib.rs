@@ -11,6 +11,7 @@ pub mod disk_image;
 pub mod disks;
 pub mod door;
 pub mod engine;
+pub mod fio_rigs;
 pub mod flood;
 pub mod guest;
 pub mod helm;

@@ -81,6 +81,7 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs minutes of model checking", Model),
     ("needs SPDK_DIR and hugepages", Manual),
     ("needs SPDK_DIR with crypto", Manual),
+    ("needs SPDK_DIR with the fio plugins", Manual),
     ("needs root and changes the host's hugepage pool", Manual),
     ("needs Azurite", Manual),
     ("benchmark", Manual),

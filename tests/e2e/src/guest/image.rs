@@ -68,6 +68,8 @@ pub struct Image {
     pub kernel: PathBuf,
     /// Initramfs, for `-initrd`.
     pub initrd: PathBuf,
+    /// The directory with all of the kernel's modules.
+    pub modules: PathBuf,
     /// The kernel's release name, such as `6.1.0-57-amd64`.
     pub release: String,
 }
@@ -128,7 +130,8 @@ pub fn build(extra_tools: &[String]) -> Result<Image> {
         let file = BufWriter::new(File::create(path)?);
         write_initrd(&kernel.package, &kernel.release, &tools, file)
     })?;
-    Ok(Image { kernel: kernel.elf, initrd, release: kernel.release })
+    let modules = kernel.package.join("lib/modules").join(&kernel.release);
+    Ok(Image { kernel: kernel.elf, initrd, modules, release: kernel.release })
 }
 
 fn remove(path: &Path) -> Result<()> {

@@ -1,6 +1,7 @@
 //! End-to-end tests with a real Linux kernel as the host. They boot a guest under QEMU.
 #![allow(clippy::unwrap_used)]
 
+mod fio_rigs;
 mod guest;
 mod guest_access;
 mod guest_backup;

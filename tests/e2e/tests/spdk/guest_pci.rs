@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use addax_proto::csi_v1 as pb;
+use e2e::fio_rigs;
 use e2e::guest::fio::Fio;
 use e2e::guest::{Guest, GuestConfig};
 use e2e::programs::program;
@@ -57,6 +58,7 @@ fn a_volume_on_pcie_drives_serves_linux_over_tcp_and_rdma() {
     fio.finish().unwrap();
     node.detach();
     the_csi_plugin_stages_over_rdma(&node);
+    the_rdma_rig_measures_a_volume(&node);
 
     smart_health_is_reported(&node);
     assert_eq!(node.run("addax disk release node-1 b >&2; driver $B"), "nvme");
@@ -175,6 +177,12 @@ fn the_csi_plugin_stages_over_rdma(node: &Node) {
     });
 }
 
+fn the_rdma_rig_measures_a_volume(node: &Node) {
+    let script = "NODE=node-1 REPLICAS=1 CREATE='--disk-selector pci' CONNECT='-k 60' /rigs/nvme-rdma.sh";
+    println!("{}", node.run(&fio_rigs::command(script)));
+    assert_eq!(node.transports(), "");
+}
+
 fn smart_health_is_reported(node: &Node) {
     let shown = node.run("addax disk show node-1 a");
     assert!(["QEMU NVMe Ctrl", "warnings: none", "50 °C"].iter().all(|text| shown.contains(text)), "{shown}");
@@ -219,9 +227,10 @@ impl Node {
         let pack = "mkdir -p root/sbin root/var/tmp root/var/run; for binary; do strip -o root/sbin/${binary##*/} $binary; done
             rxe=$(ls /usr/lib/*/libibverbs/librxe-*.so); libraries=$(ldd $@ $rxe | grep -o '/[^ :]*\\.so[^ :]*' | sort -u)
             cp --parents $libraries /etc/libibverbs.d/rxe.driver /usr/lib/ssl/openssl.cnf root
-            tar -C root -cf root.tar .; truncate -s 128M a b other";
+            cp -r $0 root/rigs; tar -C root -cf root.tar .; truncate -s 128M a b other";
         let binaries = ["addax", "addax-spdk"].map(|name| program(name).unwrap());
-        let packed = Command::new("sh").args(["-ec", pack, "sh"]).args(binaries).current_dir(&directory).status();
+        let packed =
+            Command::new("sh").args(["-ec", pack, fio_rigs::DIRECTORY]).args(binaries).current_dir(&directory).status();
         assert!(packed.unwrap().success(), "cannot pack the guest's binaries; run tests/setup.sh");
 
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());

@@ -108,3 +108,9 @@ fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
     cluster.cli(&["volume", "detach", "tools"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the replicas differ");
 }
+
+#[test]
+#[ignore = "needs SPDK_DIR with the fio plugins"]
+fn the_spdk_rig_measures_a_volume() {
+    e2e::fio_rigs::run("spdk.sh", &[]).unwrap();
+}
