@@ -119,13 +119,16 @@ coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN:
 soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_SEED)
 	$(TARGET)/debug/soak
 
-bench: ## Benchmark the data plane into target/bench (BENCH=--help); SUITE=pauses, rebuilds, node_loss, attach_times, qos, backups, spdk_mirror or attack
-ifdef SUITE
-	$(MAKE) programs build $(if $(SPDK_DIR),spdk)
-	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/$(SUITE)
-else
+bench: ## Benchmark volumes into target/bench (BENCH=--help); SUITE=devices, pauses, rebuilds, node_loss, attach_times, qos, backups, large_volume, spdk_mirror or attack
+ifndef SUITE
+	$(MAKE) build $(if $(SPDK_DIR),spdk)
+	$(OPTIMIZED)/addax-perf bench-volumes $(BENCH)
+else ifeq ($(SUITE),devices)
 	$(RELEASE) --bin addax-engine --bin addax-perf
 	$(OPTIMIZED)/addax-perf bench --engine $(or $(ADDAX_ENGINE_BIN),$(OPTIMIZED)/addax-engine) $(BENCH)
+else
+	$(MAKE) programs build $(if $(SPDK_DIR),spdk)
+	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/$(SUITE)
 endif
 
 bench-control: build ## Benchmark three managers with 100 nodes and up to 10000 volumes into target/bench (BENCH=--help)

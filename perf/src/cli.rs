@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::access::Pattern;
+use crate::bench::volumes::VolumeArgs;
 use crate::bench::{BenchArgs, CompareArgs};
 use crate::keys::KeyArgs;
 use crate::load::Limit;
@@ -43,6 +44,16 @@ const BENCH_EXAMPLES: &str = "Examples:
 
 Exit codes: 0 success; 2 usage error; 3 a run failed.";
 
+const VOLUME_EXAMPLES: &str = "Examples:
+  All cells against a built SPDK tree, with the report under target/bench:
+    SPDK_DIR=/usr/src/spdk addax-perf bench-volumes
+  One long run of one cell, for a profiler:
+    addax-perf bench-volumes --layout single --disk memory --data-plane builtin --cell write/4k/qd1 --pairs 1 --time 30s --idle no
+  The cost of an idle cluster:
+    addax-perf bench-volumes --idle only
+
+Exit codes: 0 success; 2 usage error; 3 a run failed.";
+
 /// Load generator and data verifier for NVMe/TCP namespaces.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
@@ -60,6 +71,9 @@ pub enum CommandLine {
     /// Write self-describing blocks, read them back, and report lost, stale, torn and misplaced data.
     #[command(after_help = EXAMPLES)]
     Verify(VerifyArgs),
+    /// Benchmark the volumes of a local cluster against upstream SPDK's raid1, lvol and aio stack.
+    #[command(after_help = VOLUME_EXAMPLES)]
+    BenchVolumes(VolumeArgs),
     /// Benchmark the data plane against upstream SPDK and a loopback baseline, over a matrix of devices and workloads.
     #[command(after_help = BENCH_EXAMPLES)]
     Bench(BenchArgs),

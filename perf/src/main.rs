@@ -40,10 +40,8 @@ fn main() -> ExitCode {
                 }
             })
         }
-        CommandLine::Bench(args) => bench::bench(&args).map(|(text, clean)| {
-            write(&text);
-            if clean { ExitCode::SUCCESS } else { ExitCode::from(IO) }
-        }),
+        CommandLine::BenchVolumes(args) => bench::volumes::bench(&args).map(print_benchmark),
+        CommandLine::Bench(args) => bench::bench(&args).map(print_benchmark),
         CommandLine::BenchCompare(args) => bench::bench_compare(&args).map(|text| {
             write(&text);
             ExitCode::SUCCESS
@@ -56,6 +54,11 @@ fn main() -> ExitCode {
             Failure::Io(_) => IO,
         })
     })
+}
+
+fn print_benchmark((text, succeeded): (String, bool)) -> ExitCode {
+    write(&text);
+    if succeeded { ExitCode::SUCCESS } else { ExitCode::from(IO) }
 }
 
 fn print(output: Output, report: &impl Serialize, table: &str) {

@@ -37,8 +37,12 @@ pub struct ProgressPrinter {
 }
 
 impl ProgressPrinter {
+    pub(super) fn new(quiet: bool) -> Self {
+        Self { quiet, terminal: std::io::stderr().is_terminal() }
+    }
+
     /// Prints a line that the next one overwrites. Prints nothing unless standard error is a terminal.
-    fn passing(&self, text: &str) {
+    pub(super) fn passing(&self, text: &str) {
         if !self.quiet && self.terminal {
             // Progress output is best effort, so a closed standard error is ignored.
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
@@ -98,25 +102,18 @@ pub fn groups(cells: &[Cell]) -> Vec<(Device, u32, Vec<Cell>)> {
 /// # Errors
 /// It was interrupted, or a required binary is missing.
 pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<BenchResults, Failure> {
-    check_args(args)?;
+    check_args(args.target_cpu, args.load_cpu, &args.engine, args.spdk.as_deref())?;
     let stop = stop_on_signals()?;
     let directory = args.out.join(format!("run-{}", std::process::id()));
     let directory = RunDirectory::new(&directory)?;
-    let terminal = std::io::stderr().is_terminal();
-    let generator = match &args.spdk {
-        Some(tree) => Generator::Spdk(tree.join("build/bin/spdk_nvme_perf")),
-        None => Generator::Addax(
-            std::env::current_exe()
-                .map_err(|e| Failure::Io(format!("cannot locate the addax-perf executable: {e}")))?,
-        ),
-    };
+    let generator = Generator::select(args.spdk.as_deref()).map_err(Failure::Io)?;
     let course = BenchContext {
         args,
         generator,
         addax: Side::Addax(args.engine.clone()),
         spdk: args.spdk.clone().map(Side::Spdk),
         directory: &directory.0,
-        printer: ProgressPrinter { quiet: args.quiet, terminal },
+        printer: ProgressPrinter::new(args.quiet),
         stop,
     };
     let mut race = empty_results(&course);
@@ -133,10 +130,10 @@ pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<BenchResults, Failure> {
 
 /// The working directory of a benchmark. It is removed when dropped.
 #[derive(Debug)]
-struct RunDirectory(std::path::PathBuf);
+pub(super) struct RunDirectory(pub(super) std::path::PathBuf);
 
 impl RunDirectory {
-    fn new(path: &Path) -> Result<Self, Failure> {
+    pub(super) fn new(path: &Path) -> Result<Self, Failure> {
         std::fs::create_dir_all(path).map_err(|e| Failure::Io(format!("{}: {e}", path.display())))?;
         // Paths below it are passed to child processes, so it must be absolute.
         let absolute = path.canonicalize().map_err(|e| Failure::Io(format!("{}: {e}", path.display())))?;
@@ -150,18 +147,17 @@ impl Drop for RunDirectory {
     }
 }
 
-fn check_args(args: &BenchArgs) -> Result<(), Failure> {
-    if args.target_cpu == args.load_cpu {
+pub(super) fn check_args(target_cpu: u32, load_cpu: u32, binary: &Path, spdk: Option<&Path>) -> Result<(), Failure> {
+    if target_cpu == load_cpu {
         return Err(Failure::Usage(format!(
-            "--target-cpu and --load-cpu are both {}: they must be different CPUs",
-            args.load_cpu
+            "--target-cpu and --load-cpu are both {load_cpu}: they must be different CPUs"
         )));
     }
-    if args.target_cpu.max(args.load_cpu) >= 64 {
+    if target_cpu.max(load_cpu) >= 64 {
         return Err(Failure::Usage("--target-cpu and --load-cpu must be between 0 and 63".to_owned()));
     }
-    let mut programs = vec![args.engine.clone()];
-    if let Some(tree) = &args.spdk {
+    let mut programs = vec![binary.to_owned()];
+    if let Some(tree) = spdk {
         programs.extend(["nvmf_tgt", "spdk_nvme_perf"].map(|name| tree.join("build/bin").join(name)));
     }
     match programs.iter().find(|program| !program.is_file()) {
@@ -170,13 +166,13 @@ fn check_args(args: &BenchArgs) -> Result<(), Failure> {
     }
 }
 
-fn stop_on_signals() -> Result<Arc<AtomicBool>, Failure> {
+pub(super) fn stop_on_signals() -> Result<Arc<AtomicBool>, Failure> {
     let failed = |e: &dyn std::fmt::Display| Failure::Io(format!("cannot set up signal handling: {e}"));
     let mut set = SigSet::empty();
     set.add(Signal::SIGINT);
     set.add(Signal::SIGTERM);
-    // Block the signals before any thread starts, so that all threads inherit the mask. Child processes start with an
-    // empty mask.
+    // Block the signals before any thread starts, so that all threads inherit the mask. `spawn_on` clears it for
+    // child processes.
     set.thread_block().map_err(|e| failed(&e))?;
     let stop = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&stop);
@@ -205,7 +201,7 @@ fn empty_results(course: &BenchContext<'_>) -> BenchResults {
     }
 }
 
-fn machine() -> Machine {
+pub(super) fn machine() -> Machine {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -289,7 +285,7 @@ fn renew(course: &BenchContext<'_>, cell: &Cell, sides: &mut Sides, plain_first:
     }
 }
 
-fn progress(done: usize, total: usize, began: Instant) -> String {
+pub(super) fn progress(done: usize, total: usize, began: Instant) -> String {
     let left = match done {
         0 => String::new(),
         done => {

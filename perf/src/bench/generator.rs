@@ -6,21 +6,32 @@
 //! *Failures.* A run fails if the generator exits with an error or its output cannot be parsed. The error includes the
 //! end of the output.
 
+use std::io::Read;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::matrix::{Cell, MIX, Pattern};
 use super::parse::{self, Run};
-use super::setup::NQN;
+use super::setup::{HOST_NQN, NQN};
 use crate::plane::process::spawn_on;
 
 /// Time that a run may take beyond its requested duration.
 const GRACE: Duration = Duration::from_secs(120);
 /// Memory of `spdk_nvme_perf`, in MiB: 128 I/Os of 1 MiB, plus its own needs.
 const MEMORY_MIB: u32 = 512;
+/// Memory of `spdk_nvme_perf` if at most [`SMALL_LOAD_BYTES`] are in flight. It starts faster with less memory.
+const SMALL_MEMORY_MIB: u32 = 64;
+const SMALL_LOAD_BYTES: u32 = 4 << 20;
+/// The last line that `spdk_nvme_perf` prints before it connects its I/O queues and starts its clock.
+const SPDK_STARTED: &str = "Launching workers.";
 /// Maximum duration, in seconds, of a run that is limited by I/O count.
 const LONGEST_S: u32 = 60;
 /// Bytes of output included in an error.
@@ -42,9 +53,25 @@ pub enum Length {
     Seconds(u32),
     /// Number of I/Os.
     Ios(u64),
+    /// A duration that need not be whole seconds. [`Generator::start`] returns when the load begins, and the caller
+    /// calls [`Running::stop`] after this time.
+    Timed(Duration),
 }
 
 impl Generator {
+    /// Selects the generator, given the optional path of a built SPDK tree.
+    ///
+    /// # Errors
+    /// The path of this executable is unknown.
+    pub fn select(spdk: Option<&Path>) -> Result<Self, String> {
+        match spdk {
+            Some(tree) => Ok(Self::Spdk(tree.join("build/bin/spdk_nvme_perf"))),
+            None => std::env::current_exe()
+                .map(Self::Addax)
+                .map_err(|e| format!("cannot locate the addax-perf executable: {e}")),
+        }
+    }
+
     /// Name used in reports.
     #[must_use]
     pub const fn name(&self) -> &'static str {
@@ -85,15 +112,27 @@ impl Generator {
     /// The process cannot be started.
     pub fn start(&self, cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Result<Running, String> {
         let (Self::Addax(program) | Self::Spdk(program)) = self;
-        let mut command = Command::new(program);
+        // The start-up time of `spdk_nvme_perf` varies. Only line-buffered output shows when it is over.
+        let is_watched = matches!((self, length), (Self::Spdk(_), Length::Timed(_)));
+        let mut command = Command::new(if is_watched { Path::new("stdbuf") } else { program });
+        if is_watched {
+            command.arg("-oL").arg(program);
+        }
+        let name = command.get_program().display().to_string();
         command.args(self.args(cell, target, length, cpu));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = spawn_on(Some(cpu), command).map_err(|e| format!("cannot start {}: {e}", program.display()))?;
+        let child = spawn_on(Some(cpu), command).map_err(|e| format!("cannot start {name}: {e}"))?;
         let wanted = match length {
             Length::Seconds(seconds) => Duration::from_secs(u64::from(seconds)),
             Length::Ios(_) => Duration::from_secs(u64::from(LONGEST_S)),
+            Length::Timed(time) => time,
         };
-        Ok(Running { child: Some(child), deadline: Instant::now() + wanted + GRACE, generator: self.clone() })
+        let mut running =
+            Running { child: Some(child), deadline: Instant::now() + wanted + GRACE, generator: self.clone() };
+        if is_watched && running.wait_for_output(SPDK_STARTED).is_none() {
+            return running.finish().and(Err(format!("{} did not print {SPDK_STARTED:?}", self.name())));
+        }
+        Ok(running)
     }
 
     fn read(&self, output: &Output) -> Result<Run, String> {
@@ -111,6 +150,7 @@ fn addax_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<
     vec![
         ("--target", target.to_string()),
         ("--nqn", NQN.to_owned()),
+        ("--host-nqn", HOST_NQN.to_owned()),
         ("--rw", cell.pattern.rw().to_owned()),
         ("--mix", MIX.to_string()),
         ("--bs", cell.block.to_string()),
@@ -120,6 +160,7 @@ fn addax_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<
         ("--output", "json".to_owned()),
         match length {
             Length::Seconds(seconds) => ("--time", format!("{seconds}s")),
+            Length::Timed(time) => ("--time", format!("{}ms", time.as_millis())),
             Length::Ios(ios) => ("--size", (ios * u64::from(cell.block)).to_string()),
         },
     ]
@@ -128,14 +169,19 @@ fn addax_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<
 fn spdk_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<(&'static str, String)> {
     let family = if target.is_ipv4() { "IPv4" } else { "IPv6" };
     let (ip, port) = (target.ip(), target.port());
+    let memory_mib = if cell.block * u32::from(cell.depth) <= SMALL_LOAD_BYTES && cell.connections == 1 {
+        SMALL_MEMORY_MIB
+    } else {
+        MEMORY_MIB
+    };
     let mut args = vec![
-        ("-s", MEMORY_MIB.to_string()),
+        ("-s", memory_mib.to_string()),
         ("-c", format!("{:#x}", 1_u64 << cpu)),
         ("-q", cell.depth.to_string()),
         ("-P", cell.connections.to_string()),
         ("-o", cell.block.to_string()),
         ("-w", cell.pattern.rw().to_owned()),
-        ("-r", format!("trtype:TCP adrfam:{family} traddr:{ip} trsvcid:{port} subnqn:{NQN}")),
+        ("-r", format!("trtype:TCP adrfam:{family} traddr:{ip} trsvcid:{port} subnqn:{NQN} hostnqn:{HOST_NQN}")),
     ];
     if cell.pattern == Pattern::Mixed {
         args.push(("-M", MIX.to_string()));
@@ -144,6 +190,7 @@ fn spdk_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<(
         Length::Seconds(seconds) => args.push(("-t", seconds.to_string())),
         // `spdk_nvme_perf` always requires a time limit, so pass one that is never reached.
         Length::Ios(ios) => args.extend([("-d", ios.to_string()), ("-t", LONGEST_S.to_string())]),
+        Length::Timed(time) => args.push(("-t", (time.as_secs() + 2).to_string())),
     }
     args
 }
@@ -161,7 +208,37 @@ pub struct Running {
     generator: Generator,
 }
 
+fn send_signal(pid: u32, signal: Signal) {
+    // This fails only for a process that has already exited.
+    let _ = kill(Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX)), signal);
+}
+
 impl Running {
+    /// Consumes standard output until it contains `text`. Returns `None` at the end of the output or at the deadline.
+    fn wait_for_output(&mut self, text: &str) -> Option<()> {
+        let stdout = self.child.as_mut()?.stdout.as_mut()?;
+        let (mut seen, mut buffer) = (String::new(), [0; 1024]);
+        while !seen.contains(text) {
+            let timeout = PollTimeout::try_from(self.deadline.checked_duration_since(Instant::now())?).ok()?;
+            poll(&mut [PollFd::new(stdout.as_fd(), PollFlags::POLLIN)], timeout).ok().filter(|ready| *ready > 0)?;
+            let length = stdout.read(&mut buffer).ok().filter(|length| *length > 0)?;
+            seen.push_str(&String::from_utf8_lossy(&buffer[..length]));
+        }
+        Some(())
+    }
+
+    /// Ends a run of [`Length::Timed`] and returns its results.
+    ///
+    /// # Errors
+    /// See [`Self::finish`].
+    pub fn stop(self) -> Result<Run, String> {
+        // `spdk_nvme_perf` computes its rates from the time until the signal. `addax-perf` stops by itself.
+        if let (Generator::Spdk(_), Some(child)) = (&self.generator, &self.child) {
+            send_signal(child.id(), Signal::SIGINT);
+        }
+        self.finish()
+    }
+
     /// Whether it has ended.
     #[must_use]
     pub fn has_ended(&mut self) -> bool {
@@ -179,8 +256,7 @@ impl Running {
         let reader = thread::spawn(move || child.wait_with_output());
         while !reader.is_finished() {
             if Instant::now() > self.deadline {
-                let raw = i32::try_from(pid).unwrap_or(i32::MAX);
-                let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(raw), nix::sys::signal::Signal::SIGKILL);
+                send_signal(pid, Signal::SIGKILL);
                 let _ = reader.join();
                 return Err(format!("{} timed out", self.generator.name()));
             }
@@ -230,7 +306,7 @@ mod tests {
     fn our_arguments_are_ones_this_program_takes() {
         use clap::Parser;
         let generator = Generator::Addax("p".into());
-        for length in [Length::Seconds(1), Length::Ios(2048)] {
+        for length in [Length::Seconds(1), Length::Ios(2048), Length::Timed(Duration::from_millis(500))] {
             let text = args(&generator, "lvol-thin/write/4k/qd32/c1", length);
             let parsed = crate::cli::Cli::try_parse_from(std::iter::once("addax-perf").chain(text.split(' ')));
             assert!(parsed.is_ok(), "{text}: {parsed:?}");

@@ -27,6 +27,7 @@ th:first-child, td:first-child, td.text { text-align: left; } td.text { white-sp
 .plot .figure { font-size: 11px; fill: var(--soft); } .plot .small { font-size: 9.5px; }
 .plot .grid { stroke: var(--line); } .plot .reference { stroke: var(--ink); stroke-dasharray: 4 3; }
 .addax { fill: var(--addax); stroke: var(--addax); } .spdk { fill: var(--spdk); stroke: var(--spdk); }
+.addax-spdk { fill: #2a9d6f; stroke: #2a9d6f; }
 .floor { fill: var(--floor); stroke: var(--floor); } .below { fill: var(--bad); stroke: var(--bad); }
 .plot rect { stroke: none; } .plot .whisker { stroke-width: 2; } .plot .range { stroke: var(--ink); stroke-width: 1; }
 pre { overflow-x: auto; padding: .6rem; border: 1px solid var(--line); font-size: 12px; }

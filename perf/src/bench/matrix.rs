@@ -26,8 +26,8 @@ pub enum Device {
     MirrorTcp,
     /// The mirror over three null devices with a write-intent bitmap. The volume is small, so its regions stay active.
     MirrorHot,
-    /// The same with a 1 TiB volume, so that nearly every write goes to an inactive region.
-    MirrorCold,
+    /// The same with a 1 TiB volume, so that random writes activate whole extents of the bitmap.
+    MirrorLarge,
     /// A fully allocated logical volume.
     LvolThick,
     /// A thin logical volume. Most I/Os are the first write to their cluster.
@@ -46,7 +46,7 @@ impl Device {
         Self::Mirror,
         Self::MirrorTcp,
         Self::MirrorHot,
-        Self::MirrorCold,
+        Self::MirrorLarge,
         Self::LvolThick,
         Self::LvolThin,
         Self::LvolCow,
@@ -63,7 +63,7 @@ impl Device {
             Self::Mirror => "mirror3-local",
             Self::MirrorTcp => "mirror3-tcp",
             Self::MirrorHot => "mirror3-hot",
-            Self::MirrorCold => "mirror3-cold",
+            Self::MirrorLarge => "mirror3-large",
             Self::LvolThick => "lvol-thick",
             Self::LvolThin => "lvol-thin",
             Self::LvolCow => "lvol-cow",
@@ -81,7 +81,7 @@ impl Device {
             Self::Mirror => "mirror over three malloc devices, with write-intent bitmap",
             Self::MirrorTcp => "mirror over three NVMe/TCP subsystems",
             Self::MirrorHot => "mirror over three null devices, with write-intent bitmap, hot",
-            Self::MirrorCold => "mirror over three null devices of 1 TiB, with write-intent bitmap, cold",
+            Self::MirrorLarge => "mirror over three null devices of 1 TiB, with write-intent bitmap",
             Self::LvolThick => "thick lvol, overwritten",
             Self::LvolThin => "thin lvol, first writes",
             Self::LvolCow => "lvol with a snapshot, first writes",
@@ -102,8 +102,8 @@ impl Device {
         match self {
             Self::LvolThick => Some((Self::Malloc, 0.97)),
             Self::Mirror => Some((Self::Raid1, 0.95)),
-            // The cost of a cold volume is reported but has no goal.
-            Self::MirrorCold => Some((Self::MirrorHot, 0.0)),
+            // The goal for large volumes assumes device latency, so the `large_volume` suite measures it.
+            Self::MirrorLarge => Some((Self::MirrorHot, 0.0)),
             _ => None,
         }
     }
@@ -268,7 +268,7 @@ const QUICK: [&str; 11] = [
     "uring/read,write/4k/qd32/c1",
     "mirror3-local/write/4k/qd1,qd32/c1",
     "mirror3-tcp/write/4k/qd32/c1",
-    "mirror3-cold/write/4k/qd32/c1",
+    "mirror3-large/write/4k/qd32/c1",
     "lvol-thick/write/4k/qd32/c1",
     "lvol-thin/write/4k/qd32/c1",
     "lvol-cow/write/4k/qd32/c1",

@@ -15,6 +15,7 @@
 //! | [`stats`], [`results`] | medians, ratios and performance goals; the JSON format |
 //! | [`markdown`], [`html`], [`svg`] | the report |
 //! | [`compare`] | cell-by-cell comparison of two results |
+//! | [`volumes`] | `addax-perf bench-volumes`, which measures complete volumes instead of devices |
 //!
 //! *Failures.* A failed run is reported with its reason and sets the exit code, but the benchmark continues. A signal
 //! ends the benchmark and leaves no process behind.
@@ -33,6 +34,7 @@ pub mod setup;
 pub mod stats;
 pub mod svg;
 pub mod target;
+pub mod volumes;
 
 use std::fs;
 use std::path::{Path, PathBuf};

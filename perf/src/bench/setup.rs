@@ -3,7 +3,7 @@
 //! Both data planes get the same devices. If one lacks a device type, the closest substitute is used and noted in the
 //! report: raid1 for the mirror, libaio for io_uring.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,15 +13,17 @@ use super::matrix::Device;
 
 /// The subsystem that hosts connect to.
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:bench";
+/// The host that fills devices and generates load.
+pub const HOST_NQN: &str = "nqn.2026-11.io.addax:host:bench";
 /// Bytes of a cluster of logical volumes.
 pub const CLUSTER: u32 = 64 << 10;
 /// Bytes of every device but logical volumes.
 pub const DEVICE_BYTES: u64 = 128 << 20;
-/// Bytes of [`Device::MirrorCold`].
-const COLD_BYTES: u64 = 1 << 40;
-/// Size of a metadata area: enough for the bitmap and region generations of [`COLD_BYTES`].
+/// Bytes of [`Device::MirrorLarge`].
+const LARGE_BYTES: u64 = 1 << 40;
+/// Size of a metadata area: enough for the bitmap and region generations of [`LARGE_BYTES`].
 const META_BYTES: u64 = 16 << 20;
-/// Bytes covered by one write-intent bit, in volumes of up to [`COLD_BYTES`].
+/// Bytes covered by one write-intent bit, in volumes of up to [`LARGE_BYTES`].
 const REGION_BYTES: u64 = 1 << 20;
 /// Bytes of a logical volume.
 pub const LVOL_BYTES: u64 = 512 << 20;
@@ -72,7 +74,7 @@ impl Capabilities {
             Device::Uring => self.has("bdev_uring_create") || self.has("bdev_aio_create"),
             Device::Raid1 => self.has("bdev_raid_create"),
             Device::Mirror | Device::MirrorTcp => self.has("addax_mirror_create") || self.has("bdev_raid_create"),
-            Device::MirrorHot | Device::MirrorCold => self.has("addax_mirror_create"),
+            Device::MirrorHot | Device::MirrorLarge => self.has("addax_mirror_create"),
             Device::LvolThick | Device::LvolThin | Device::LvolCow => {
                 self.has("bdev_lvol_create_lvstore") && self.has("bdev_lvol_create") && self.has("bdev_lvol_snapshot")
             }
@@ -104,7 +106,7 @@ pub struct Place<'a> {
 pub const fn bytes(device: Device) -> u64 {
     match device {
         Device::LvolThick | Device::LvolThin | Device::LvolCow => LVOL_BYTES,
-        Device::MirrorCold => COLD_BYTES,
+        Device::MirrorLarge => LARGE_BYTES,
         _ => DEVICE_BYTES,
     }
 }
@@ -117,7 +119,7 @@ pub const fn memory_mib(device: Device) -> u64 {
         Device::Malloc => DEVICE_BYTES,
         Device::Raid1 | Device::MirrorTcp => 3 * DEVICE_BYTES,
         Device::Mirror => 3 * (DEVICE_BYTES + META_BYTES),
-        Device::MirrorHot | Device::MirrorCold => 3 * META_BYTES,
+        Device::MirrorHot | Device::MirrorLarge => 3 * META_BYTES,
         Device::LvolThick | Device::LvolThin | Device::LvolCow => STORE_BYTES,
     };
     bytes >> 20
@@ -149,7 +151,7 @@ pub fn build(device: Device, lba: u32, abilities: &Capabilities, place: Place<'_
                 bases(&mut calls, lba).iter().map(|base| remote(&mut calls, base, place.port)).collect();
             calls.push(mirror(&names, (false, false, DEVICE_BYTES), lba, abilities));
         }
-        Device::MirrorHot | Device::MirrorCold => {
+        Device::MirrorHot | Device::MirrorLarge => {
             let names: Vec<String> = (1..=3).map(|number| format!("base{number}")).collect();
             for name in &names {
                 calls.push(call("bdev_null_create", geometry(name, bytes(device), lba)));
@@ -165,6 +167,39 @@ pub fn build(device: Device, lba: u32, abilities: &Capabilities, place: Place<'_
         }
     }
     export(&mut calls, NQN, &exported(device), place.port);
+    calls
+}
+
+/// The RPCs that build the stack of a Longhorn v2 volume in upstream SPDK: raid1 over one thin lvol of `bytes` bytes per
+/// file. The first `local` lvols are used directly, and the others over NVMe/TCP.
+#[must_use]
+pub fn longhorn_stack(files: &[PathBuf], local: usize, bytes: u64, lba: u32, port: u16) -> Vec<Call> {
+    let mut calls = vec![
+        // Keep-alive timers would expire while the process is frozen.
+        call("bdev_nvme_set_options", json!({"keep_alive_timeout_ms": 0})),
+        call("nvmf_create_transport", json!({"trtype": "TCP"})),
+    ];
+    let mut names = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        let (disk, lvstore) = (format!("disk{index}"), format!("lvstore{index}"));
+        calls.push(call("bdev_aio_create", json!({"name": disk, "filename": file, "block_size": lba})));
+        let params = json!({"bdev_name": disk, "lvs_name": lvstore, "cluster_sz": 1 << 20, "clear_method": "none"});
+        calls.push(call("bdev_lvol_create_lvstore", params));
+        let params = json!({"lvs_name": lvstore, "lvol_name": TOP, "size_in_mib": bytes >> 20, "thin_provision": true});
+        calls.push(call("bdev_lvol_create", params));
+        let lvol = format!("{lvstore}/{TOP}");
+        names.push(if index < local { lvol } else { remote(&mut calls, &lvol, port) });
+    }
+    if names.len() == 1 {
+        // Upstream raid1 runs with one base bdev, but cannot be created with fewer than two.
+        let placeholder = "placeholder";
+        names.push(placeholder.to_owned());
+        calls.push(call("bdev_null_create", geometry(placeholder, bytes, lba)));
+        calls.extend([raid(&names), call("bdev_raid_remove_base_bdev", json!({"name": placeholder}))]);
+    } else {
+        calls.push(raid(&names));
+    }
+    export(&mut calls, NQN, TOP, port);
     calls
 }
 
@@ -215,7 +250,8 @@ fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, ab
 
 /// Exports a base device and attaches it again over TCP. Returns the name of the resulting bdev.
 fn remote(calls: &mut Vec<Call>, base: &str, port: u16) -> String {
-    let nqn = format!("nqn.2026-11.io.addax:replica:{base}");
+    let label = base.replace('/', "-");
+    let nqn = format!("nqn.2026-11.io.addax:replica:{label}");
     let before = calls.len();
     export(calls, &nqn, base, port);
     // The attached device is in the same process as its base, so it needs different identifiers.
@@ -224,7 +260,7 @@ fn remote(calls: &mut Vec<Call>, base: &str, port: u16) -> String {
         call.params["namespace"]["uuid"] = json!(uuid);
         call.params["namespace"]["nguid"] = json!(uuid.simple().to_string().to_uppercase());
     }
-    let name = format!("remote-{base}");
+    let name = format!("remote-{label}");
     let attach = json!({"name": name, "trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1",
         "trsvcid": port.to_string(), "subnqn": nqn});
     calls.push(call("bdev_nvme_attach_controller", attach));
@@ -283,7 +319,7 @@ pub fn renew(device: Device, has_snapshot: bool) -> (Vec<Call>, Vec<Call>) {
 /// Whether a device is filled before it is measured. Memory that was never written is not yet allocated.
 #[must_use]
 pub const fn is_filled(device: Device) -> bool {
-    !matches!(device, Device::Null | Device::LvolThin | Device::MirrorHot | Device::MirrorCold)
+    !matches!(device, Device::Null | Device::LvolThin | Device::MirrorHot | Device::MirrorLarge)
 }
 
 /// The RPCs that create and export `count` null devices of 64 MiB, one per subsystem, for the idle measurements.

@@ -126,6 +126,27 @@ impl Plot {
     }
 }
 
+/// Turns a plot into an SVG file with its own style sheet, a title, and a legend of CSS classes and their names.
+#[must_use]
+pub fn standalone(title: &str, legend: &[(&str, &str)], style: &str, plot: &str) -> String {
+    const HEADER: f64 = 48.0;
+    let (tag, body) = plot.split_once('\n').unwrap_or_default();
+    let view_box = tag.split('"').nth(1).unwrap_or_default();
+    let height = HEADER + view_box.rsplit(' ').next().and_then(|height| height.parse().ok()).unwrap_or(0.0);
+    let (width, title) = (LABELS + AREA + RIGHT, escape(title));
+    let mut out = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 -{HEADER} {width} {height}\" role=\"img\" \
+         aria-label=\"{title}\" class=\"plot\" style=\"background: var(--ground)\">\n<style>{style}</style>\n\
+         <text x=\"{LABELS}\" y=\"-30\" font-weight=\"bold\">{title}</text>\n"
+    );
+    for (index, (class, name)) in legend.iter().enumerate() {
+        let x = LABELS + index as f64 * 130.0;
+        let _ = writeln!(out, "<rect class=\"{class}\" x=\"{x}\" y=\"-18\" width=\"10\" height=\"10\"/>");
+        let _ = writeln!(out, "<text x=\"{}\" y=\"-9\">{}</text>", x + 14.0, escape(name));
+    }
+    out + body
+}
+
 /// A row of [`whiskers`].
 #[derive(Debug, Clone)]
 pub struct Row {

@@ -7,13 +7,13 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use nvme_test_host::{Host, Names, WireError};
+use nvme_test_host::{Host, Names, Queue, WireError};
 use serde_json::{Value, json};
 
 use super::generator::{Generator, Length};
 use super::matrix::{Cell, Device};
 use super::parse::Run;
-use super::setup::{self, Call, Capabilities, NQN, Place};
+use super::setup::{self, Call, Capabilities, HOST_NQN, NQN, Place};
 use crate::plane::process::{DataPlane, Launch};
 
 /// Which data plane.
@@ -41,8 +41,6 @@ pub enum Memory {
 const ADDAX_MIB: u64 = 128;
 /// Memory of upstream SPDK excluding devices, in MiB: its pools plus allocator overhead.
 const SPDK_MIB: u64 = 512;
-/// Name of the host that fills devices.
-const HOST: &str = "nqn.2026-11.io.addax:host:bench";
 /// Size of the writes that fill a device, in bytes.
 const FILL_BYTES: usize = 128 << 10;
 
@@ -185,16 +183,7 @@ impl Subject {
     /// Writes the whole device once. Memory that was never written is not allocated, so reads would all hit the shared
     /// zero page.
     fn fill(&self, lba: u32) -> Result<(), String> {
-        let fail = |e: WireError| format!("cannot fill the device: {e}");
-        let host = Host::connect(self.address, Names::new(NQN, HOST), 0).map_err(fail)?;
-        let mut queue = host.io_queue(1, 32).map_err(fail)?;
-        let mut data = vec![0; FILL_BYTES];
-        crate::access::Rng::new(1).fill(&mut data);
-        let blocks = (FILL_BYTES / lba as usize) as u32;
-        for chunk in 0..setup::bytes(self.device) / FILL_BYTES as u64 {
-            queue.write(chunk * u64::from(blocks), blocks, &data).map_err(fail)?;
-        }
-        Ok(())
+        fill(self.address, setup::bytes(self.device), lba).map(drop)
     }
 
     /// Resets a device that is used to measure first writes.
@@ -243,6 +232,23 @@ impl Subject {
             if self.device.first_writes() { Length::Ios(setup::FIRST_WRITES) } else { Length::Seconds(seconds) };
         generator.start(cell, self.address, length, cpu)?.finish()
     }
+}
+
+/// Writes the first `bytes` bytes of the namespace at `address`. The host stays connected until the result is dropped.
+///
+/// # Errors
+/// The connection or a write failed.
+pub fn fill(address: SocketAddr, bytes: u64, lba: u32) -> Result<(Host, Queue), String> {
+    let fail = |e: WireError| format!("cannot fill the device: {e}");
+    let host = Host::connect(address, Names::new(NQN, HOST_NQN), 0).map_err(fail)?;
+    let mut queue = host.io_queue(1, 32).map_err(fail)?;
+    let mut data = vec![0; FILL_BYTES];
+    crate::access::Rng::new(1).fill(&mut data);
+    let blocks = (FILL_BYTES / lba as usize) as u32;
+    for chunk in 0..bytes / FILL_BYTES as u64 {
+        queue.write(chunk * u64::from(blocks), blocks, &data).map_err(fail)?;
+    }
+    Ok((host, queue))
 }
 
 /// Finds a free port on 127.0.0.1.

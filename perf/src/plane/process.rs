@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CpuSet, sched_setaffinity};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -97,14 +97,26 @@ pub fn pin_thread(cpu: u32) -> io::Result<()> {
     Ok(sched_setaffinity(Pid::from_raw(0), &set)?)
 }
 
-/// Starts a command with all its threads on `cpu`.
+/// Moves the current threads of a process to a CPU. Threads that have exited or cannot be moved are skipped.
+pub fn pin_process(pid: u32, cpu: u32) {
+    let mut set = CpuSet::new();
+    let (Ok(()), Ok(tasks)) = (set.set(cpu as usize), fs::read_dir(format!("/proc/{pid}/task"))) else { return };
+    for thread in tasks.flatten().filter_map(|task| task.file_name().to_str()?.parse().ok()) {
+        let _ = sched_setaffinity(Pid::from_raw(thread), &set);
+    }
+}
+
+/// Starts a command with all its threads on `cpu`, and with no signals blocked.
 ///
 /// # Errors
 /// The executable or the CPU is not available.
 pub fn spawn_on(cpu: Option<u32>, mut command: Command) -> io::Result<Child> {
-    let Some(cpu) = cpu else { return command.spawn() };
-    // A new process inherits the CPU affinity of the thread that spawns it.
-    let spawner = thread::spawn(move || pin_thread(cpu).and_then(|()| command.spawn()));
+    // A new process inherits the CPU affinity and the signal mask of the thread that spawns it.
+    let spawner = thread::spawn(move || {
+        cpu.map_or(Ok(()), pin_thread)?;
+        SigSet::empty().thread_set_mask()?;
+        command.spawn()
+    });
     spawner.join().unwrap_or_else(|_| Err(io::Error::other("the spawning thread panicked")))
 }
 

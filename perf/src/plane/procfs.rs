@@ -1,11 +1,12 @@
-//! Memory and CPU time of a process, from `/proc`.
+//! Memory and CPU time of a process, and CPU time of the machine, from `/proc`.
 //!
 //! Parsing is separate from reading. Reads return `None` for a process that has exited.
 
 use std::fs;
 use std::time::Duration;
 
-use nix::unistd::{SysconfVar, sysconf};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::{Pid, SysconfVar, sysconf};
 
 /// The fields of `/proc/<pid>/stat` from the state on (the third field of the file is the first here).
 #[must_use]
@@ -55,16 +56,26 @@ pub fn ticks_per_second() -> u64 {
     said.and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0).unwrap_or(100)
 }
 
-/// Total CPU time of all threads, from `/proc/<pid>/task/*/schedstat`, which is more precise than clock ticks.
+/// Total CPU time of all threads, including io_uring workers and threads that have exited.
 #[must_use]
 pub fn cpu_time(pid: u32) -> Option<Duration> {
-    let mut nanos = 0;
-    for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
-        // The time of a thread that exits between the two reads is lost. This does not happen in an idle process.
-        let Ok(text) = fs::read_to_string(task.path().join("schedstat")) else { continue };
-        nanos += text.split_whitespace().next()?.parse::<u64>().ok()?;
-    }
-    Some(Duration::from_nanos(nanos))
+    let clock = clock_getcpuclockid(Pid::from_raw(pid.try_into().ok()?)).ok()?;
+    clock.now().ok().map(Duration::from)
+}
+
+/// Number of minor page faults so far.
+#[must_use]
+pub fn page_faults(pid: u32) -> Option<u64> {
+    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?.get(7)?.parse().ok()
+}
+
+/// The busy, iowait and idle clock ticks of all CPUs, from the text of `/proc/stat`. Steal time is excluded.
+#[must_use]
+pub fn parse_machine_ticks(stat: &str) -> Option<[u64; 3]> {
+    let fields = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
+    let ticks: Vec<u64> = fields.map_while(|field| field.parse().ok()).collect();
+    let &[user, nice, system, idle, iowait, irq, softirq, ..] = ticks.as_slice() else { return None };
+    Some([user + nice + system + irq + softirq, iowait, idle])
 }
 
 #[cfg(test)]
@@ -78,6 +89,12 @@ mod tests {
         assert_eq!(parse_stat(stat).unwrap()[0], "S");
         assert_eq!(parse_cpu_ticks("12 (a) S 1"), None);
         assert_eq!(parse_cpu_ticks(""), None);
+    }
+
+    #[test]
+    fn iowait_is_neither_busy_nor_idle() {
+        assert_eq!(parse_machine_ticks("cpu  1 2 4 100 50 8 16 32 0 0\ncpu0 1"), Some([31, 50, 100]));
+        assert_eq!(parse_machine_ticks("cpu  1 2"), None);
     }
 
     #[test]

@@ -45,18 +45,23 @@ fn main() -> Result<()> {
         use_on(&objects, &volume, "node-1")?;
         declared.push(began.elapsed());
     }
-    for (from, to) in [("node-1", "node-2"), ("node-2", "node-3"), ("node-3", "node-1")] {
+    let moves = [("node-1", "node-2"), ("node-2", "node-3"), ("node-3", "node-1")];
+    for (from, to) in moves.into_iter().cycle().take(5) {
+        if !lost.is_empty() {
+            cluster.up_again()?;
+            cluster.wait_healthy("v0", 3)?;
+        }
+        // The write renews the read lease, which is the worst case for the failover.
+        use_on(&objects, "v0", from)?;
         eprintln!("{from} is lost");
         let began = Instant::now();
         cluster.kill_node(from)?;
         use_on(&objects, "v0", to)?;
         lost.push(began.elapsed());
-        cluster.up_again()?;
-        cluster.wait_healthy("v0", 3)?;
     }
     let text = "| Until a host has written | Median | Longest | Runs |\n|---|---|---|---|\n".to_owned()
         + &row("from a volume's declaration (goal 1 s)", declared)
-        + &row("from the loss of its node, on another one (bound 25 s)", lost);
+        + &row("from the loss of its node, on another one (goal 15 s)", lost);
     println!("{text}");
     let directory =
         PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
