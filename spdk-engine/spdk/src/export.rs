@@ -34,6 +34,9 @@ use crate::spdk::module::{self, Request};
 
 /// The tag of the notification that requests have arrived.
 const ARRIVED: u64 = u64::MAX;
+/// Maximum number of requests that a port submits per poll iteration. If it submitted a host's whole queue, all responses
+/// would leave together, and the host and the target would take turns instead of working in parallel.
+const BATCH: usize = 16;
 /// The interval at which a finished request checks whether its buffers have been released.
 const RELEASE_POLL_NS: Nanos = 100_000;
 
@@ -169,7 +172,7 @@ impl Port {
     fn close(core: &Core, key: usize) -> impl Future<Output = ()> + use<> {
         let port = PORTS.with_borrow_mut(|ports| ports.get_mut(key).and_then(Option::take));
         let port = port.as_ref().map(|port| {
-            port.submit_arrived(core);
+            port.submit_arrived(core, usize::MAX);
             port.is_closed.set(true);
             port.chan.close(core);
             Rc::downgrade(port)
@@ -183,12 +186,16 @@ impl Port {
         }
     }
 
-    fn submit_arrived(self: &Rc<Self>, core: &Core) {
-        loop {
+    fn submit_arrived(self: &Rc<Self>, core: &Core, most: usize) {
+        for _ in 0..most {
             let Some(mut request) = self.arrived.borrow_mut().pop_front() else { return };
             let ((op, lba, blocks), bufs) = (request.command(), request.lend(&mut self.spare_loans.borrow_mut()));
             let tag = self.submitted.borrow_mut().insert(request) as u64;
             self.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
+        }
+        if !self.arrived.borrow().is_empty() {
+            let port = Rc::clone(self);
+            core.defer(move |core| core.notify(port, ARRIVED));
         }
     }
 
@@ -206,7 +213,7 @@ impl Port {
 impl IoSink for Port {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         if tag == ARRIVED {
-            return self.submit_arrived(core);
+            return self.submit_arrived(core, BATCH);
         }
         let Some(request) = self.submitted.borrow_mut().try_remove(tag as usize) else { return };
         // An error during the removal says nothing about the volume, so the host must retry on the next engine.
