@@ -8,19 +8,18 @@ use nvme_wire::property::Configuration;
 use nvme_wire::{IoCommand, Pdu, Sgl, Sqe};
 
 use crate::wire::{Dialled, World};
-use crate::{Failed, SUBSYSTEM};
+use crate::{BLOCK_BYTES, Failed, SUBSYSTEM, address_of};
 
 /// Entries of the I/O queue.
 const QUEUE_ENTRIES: u16 = 128;
 /// Largest write whose data goes in the capsule, as the target offers.
 const IN_CAPSULE: u32 = 4096;
-const BLOCK: u32 = 512;
 
 /// A batch of identical I/Os that are sent together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Workload {
     pub write: bool,
-    /// Bytes of one I/O, a multiple of 512, at most 128 KiB.
+    /// Bytes of one I/O, a multiple of 4096, at most 128 KiB.
     pub bytes: u32,
     /// I/Os per batch, at most 128.
     pub depth: u16,
@@ -39,7 +38,7 @@ struct Queue {
 
 impl Queue {
     fn open(world: &World, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
-        let wire = world.dial().ok_or_else(|| Failed("the target has no listener".into()))?;
+        let wire = world.dial(address_of(0)).ok_or_else(|| Failed("the target has no listener".into()))?;
         let mut queue = Self { wire, codec: Codec::new(IcReq::default()) };
         queue.wire.send(&queue.codec.ic_req());
         match queue.wait(turn)? {
@@ -124,7 +123,7 @@ impl Host {
         let in_capsule = io.write && io.bytes <= IN_CAPSULE;
         let sgl = if in_capsule { Sgl::in_capsule(io.bytes) } else { Sgl::transport(io.bytes) };
         for cid in 0..io.depth {
-            let blocks = io.bytes / BLOCK;
+            let blocks = io.bytes / BLOCK_BYTES;
             let range = BlockRange { slba: u64::from(u32::from(cid) * blocks), blocks, ..BlockRange::default() };
             let command = if io.write { IoCommand::Write(range) } else { IoCommand::Read(range) };
             let sqe = command.to_sqe(cid, 1, sgl);

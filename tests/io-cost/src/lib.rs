@@ -1,19 +1,23 @@
 //! A single-threaded engine that is stepped manually: feed bytes, poll the reactor, collect bytes.
 //!
-//! [`Step`] is a whole target (reactor, devices, NVMe/TCP sessions) in a simulated environment: the [`wire`] is in
-//! memory, the clock stands still, and nothing sleeps. It is therefore deterministic, so the instructions, system calls
-//! (receives and sends) and allocations of one I/O can be counted.
+//! [`Step`] is a whole target (reactor, devices, NVMe/TCP sessions), and one more for each remote replica, in a simulated
+//! environment: the [`wire`] and the disks are in memory, the clock stands still, and nothing sleeps. It is therefore
+//! deterministic, so the instructions, system calls, disk operations and allocations of one I/O can be counted. All
+//! counts are sums over the nodes. They exclude periodic work, such as keep-alives and clearing write-intent bits.
 //!
-//! *Use.* The `step` binary runs a number of I/Os under an instruction counter. `tests/` holds the recorded counts.
+//! *Use.* The `io-cost` binary runs a number of I/Os under an instruction counter. `tests/` holds the recorded counts.
 
 pub mod host;
 pub mod wire;
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
-use addax_engine::bdev::{mirror, raid};
+use addax_engine::bdev::uring::{FileBdev, FileParams, Flavour};
+use addax_engine::bdev::{lvol, mirror, nvme, raid};
+use addax_engine::reactor::disk::DiskFile;
 use addax_engine::reactor::idle::Policy;
 use addax_engine::reactor::{CONTROL, Reactor};
 use addax_engine::rpc::Methods;
@@ -29,6 +33,10 @@ pub const SUBSYSTEM: &str = "nqn.2026-11.io.addax:step";
 
 /// The names of the members of a multi-member device.
 const MEMBERS: [&str; 3] = ["m0", "m1", "m2"];
+/// The block size of volumes, which all devices use.
+const BLOCK_BYTES: u32 = 4096;
+const DEVICE_MIB: u32 = 32;
+const DEVICE_BLOCKS: u32 = (DEVICE_MIB << 20) / BLOCK_BYTES;
 
 /// The device that receives the I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -45,10 +53,15 @@ pub enum Device {
     MirrorBits,
     /// Mirrored volume with write-intent bitmaps and checksums that are verified on reads.
     MirrorSums,
+    /// Volume as the agent builds it, with one local replica: a mirror over an exported lvol in a file.
+    Volume1,
+    /// Volume as the agent builds it, with one local replica and two replicas on other nodes.
+    Volume3,
 }
 
-fn meta_of(name: &str) -> String {
-    format!("{name}-meta")
+/// The address of a node's NVMe/TCP listener. Node 0 serves the host.
+fn address_of(node: usize) -> SocketAddr {
+    ([127, 0, 0, 1 + node as u8], 4420).into()
 }
 
 /// Why the engine could not be set up.
@@ -63,11 +76,16 @@ impl std::fmt::Display for Failed {
 
 impl std::error::Error for Failed {}
 
-/// The engine, with one host attached to one device.
-pub struct Step {
+/// One data-plane process.
+struct Node {
     reactor: Reactor,
-    world: World,
     app: App,
+}
+
+/// The nodes that serve one device to one host.
+pub struct Step {
+    nodes: Vec<Node>,
+    world: World,
     methods: Methods,
 }
 
@@ -86,14 +104,30 @@ impl Step {
     /// # Errors
     /// If an RPC call of the setup fails.
     pub fn new(device: Device) -> Result<Self, Failed> {
+        let mut methods = Methods::default();
+        for register in
+            [bdev::rpc::register, lvol::register, mirror::register, nvme::register, nvmf::register, raid::register]
+        {
+            register(&mut methods);
+        }
+        let mut step = Self { nodes: Vec::new(), world: World::default(), methods };
+        for _ in 0..if device == Device::Volume3 { 3 } else { 1 } {
+            step.add_node()?;
+        }
+        step.create(device)?;
+        step.export(0, SUBSYSTEM, &["d"])?;
+        Ok(step)
+    }
+
+    fn add_node(&mut self) -> Result<Value, Failed> {
         let config = PoolConfig {
             small: ClassConfig { bytes: 8 << 10, count: 512 },
             large: ClassConfig { bytes: 132 << 10, count: 128 },
             policy: MapPolicy::plain(),
         };
         let pool = BufPool::new(config).map_err(|e| Failed(e.to_string()))?;
-        let world = World::default();
-        let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(&world)), pool, Policy::SLEEP);
+        let node = self.nodes.len();
+        let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(&self.world)), pool, Policy::SLEEP);
         reactor.set_peers(Arc::new(vec![peer]));
         let options = Options {
             rpc_socket: "/nonexistent".into(),
@@ -101,80 +135,115 @@ impl Step {
             interrupt_mode: false,
             rebuild_limit: std::sync::Arc::default(),
         };
-        let app = App::new(reactor.core().clone(), Rc::new(world.net()), options);
+        let app = App::new(reactor.core().clone(), Rc::new(self.world.net(address_of(node).ip())), options);
         app.set_phase(Phase::Runtime);
-        let mut methods = Methods::default();
-        bdev::rpc::register(&mut methods);
-        raid::register(&mut methods);
-        mirror::register(&mut methods);
-        nvmf::register(&mut methods);
-        let mut step = Self { reactor, world, app, methods };
-        step.set_up(device)?;
-        Ok(step)
+        self.nodes.push(Node { reactor, app });
+        self.rpc(node, "nvmf_create_transport", json!({ "trtype": "TCP" }))
     }
 
-    fn set_up(&mut self, device: Device) -> Result<(), Failed> {
+    /// Creates the bdev `d` on node 0.
+    fn create(&mut self, device: Device) -> Result<Value, Failed> {
         match device {
-            Device::Null => {
-                self.rpc("bdev_null_create", json!({ "name": "d", "num_blocks": 65536, "block_size": 512 }))?
-            }
-            Device::Malloc => self.malloc("d")?,
+            Device::Null => self.rpc(
+                0,
+                "bdev_null_create",
+                json!({ "name": "d", "num_blocks": DEVICE_BLOCKS, "block_size": BLOCK_BYTES }),
+            ),
+            Device::Malloc => self.malloc("d"),
             Device::Raid1 => {
                 for name in MEMBERS {
                     self.malloc(name)?;
                 }
-                self.rpc("bdev_raid_create", json!({ "name": "d", "raid_level": "raid1", "base_bdevs": MEMBERS }))?
+                self.rpc(0, "bdev_raid_create", json!({ "name": "d", "raid_level": "raid1", "base_bdevs": MEMBERS }))
             }
-            Device::Mirror => self.mirror(false, false)?,
-            Device::MirrorBits => self.mirror(true, false)?,
-            Device::MirrorSums => self.mirror(true, true)?,
-        };
-        let address = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": "4420" });
-        self.rpc("nvmf_create_transport", json!({ "trtype": "TCP" }))?;
-        let subsystem = json!({ "nqn": SUBSYSTEM, "serial_number": "STEP", "allow_any_host": true });
-        self.rpc("nvmf_create_subsystem", subsystem)?;
-        self.rpc("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "d" } }))?;
-        self.rpc("nvmf_subsystem_add_listener", json!({ "nqn": SUBSYSTEM, "listen_address": address }))?;
-        Ok(())
-    }
-
-    fn mirror(&mut self, bits: bool, checksums: bool) -> Result<Value, Failed> {
-        for name in MEMBERS {
-            self.malloc(name)?;
-            if bits {
-                self.malloc(&meta_of(name))?;
+            Device::Mirror | Device::MirrorBits | Device::MirrorSums => {
+                let legs = MEMBERS.iter().map(|name| self.malloc_leg(name, device != Device::Mirror));
+                let legs = legs.collect::<Result<Vec<_>, _>>()?;
+                self.mirror(&legs, device == Device::MirrorSums)
+            }
+            Device::Volume1 | Device::Volume3 => {
+                let legs = (0..self.nodes.len()).map(|node| self.replica_leg(node)).collect::<Result<Vec<_>, _>>()?;
+                self.mirror(&legs, false)
             }
         }
-        let meta = |name: &str| bits.then(|| meta_of(name));
-        let legs = MEMBERS
-            .map(|name| json!({ "replica": name, "bdev_name": name, "meta_bdev_name": meta(name), "local": true }));
+    }
+
+    /// Exports bdevs as the namespaces of a new subsystem, and returns the address of its listener.
+    fn export(&mut self, node: usize, nqn: &str, bdevs: &[&str]) -> Result<Value, Failed> {
+        let subsystem = json!({ "nqn": nqn, "serial_number": "STEP", "allow_any_host": true });
+        self.rpc(node, "nvmf_create_subsystem", subsystem)?;
+        for (index, name) in bdevs.iter().enumerate() {
+            // A node attaches its own replica, so a namespace must not have the UUID of its bdev.
+            let uuid = format!("{node:08x}-{index:04x}-4000-8000-{:012x}", u8::from(nqn == SUBSYSTEM));
+            let namespace = json!({ "nsid": index + 1, "bdev_name": name, "uuid": uuid });
+            self.rpc(node, "nvmf_subsystem_add_ns", json!({ "nqn": nqn, "namespace": namespace }))?;
+        }
+        let (ip, port) = (address_of(node).ip(), address_of(node).port().to_string());
+        let address = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": ip, "trsvcid": port });
+        self.rpc(node, "nvmf_subsystem_add_listener", json!({ "nqn": nqn, "listen_address": address }))?;
+        Ok(address)
+    }
+
+    /// Creates a replica on a node's disk and attaches it to node 0. Unlike the agent, it omits authentication, which
+    /// affects only the start of a connection.
+    fn replica_leg(&mut self, node: usize) -> Result<Value, Failed> {
+        let params = FileParams { name: "disk".into(), path: "disk".into(), block_size: Some(BLOCK_BYTES), uuid: None };
+        FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64))
+            .and_then(|disk| self.nodes[node].app.registry().register(Arc::new(disk), Vec::new(), "uring"))
+            .map_err(|error| Failed(format!("cannot create the disk of node {node}: {error}")))?;
+        let store = json!({ "bdev_name": "disk", "lvs_name": "store", "cluster_sz": 1 << 20, "clear_method": "unmap" });
+        self.rpc(node, "bdev_lvol_create_lvstore", store)?;
+        for (name, mib) in [("data", DEVICE_MIB), ("meta", 4)] {
+            let lvol = json!({ "lvs_name": "store", "lvol_name": name, "size_in_mib": mib, "thin_provision": true });
+            self.rpc(node, "bdev_lvol_create", lvol)?;
+        }
+        let name = MEMBERS[node];
+        let nqn = format!("nqn.2026-11.io.addax:replica:{name}");
+        let address = self.export(node, &nqn, &["store/data", "store/meta"])?;
+        let controller = json!({ "name": name, "trtype": "tcp", "adrfam": "ipv4", "traddr": address["traddr"],
+            "trsvcid": address["trsvcid"], "subnqn": nqn, "hostnqn": "nqn.2026-11.io.addax:engine:step:1:step",
+            "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true });
+        self.rpc(0, "bdev_nvme_attach_controller", controller)?;
+        let (data, meta) = (format!("{name}n1"), format!("{name}n2"));
+        Ok(json!({ "replica": name, "bdev_name": data, "meta_bdev_name": meta, "local": node == 0 }))
+    }
+
+    fn malloc_leg(&mut self, name: &str, has_meta: bool) -> Result<Value, Failed> {
+        self.malloc(name)?;
+        let meta = has_meta.then(|| format!("{name}-meta"));
+        if let Some(meta) = &meta {
+            self.malloc(meta)?;
+        }
+        Ok(json!({ "replica": name, "bdev_name": name, "meta_bdev_name": meta, "local": true }))
+    }
+
+    fn mirror(&mut self, legs: &[Value], checksums: bool) -> Result<Value, Failed> {
+        let size = DEVICE_MIB << 20;
         let config = json!({ "lineage": "step", "epoch": 1, "engine_incarnation": "step", "config_number": 1,
-            "in_sync": MEMBERS, "rebuilding": [], "min_in_sync": 1, "size": 65536 * 512, "clean": true });
+            "in_sync": MEMBERS[..legs.len()], "rebuilding": [], "min_in_sync": 1, "size": size, "clean": true });
         // One bit for each of 32 regions, none of them dirty.
-        let inherited = bits.then_some("AAAAAA==");
+        let inherited = legs[0]["meta_bdev_name"].is_string().then_some("AAAAAA==");
         let params = json!({ "dirty_regions": inherited, "options": { "checksums": checksums },
             "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
-            "block_size": 512, "size_bytes": 65536 * 512, "config": config, "legs": legs });
-        self.rpc("addax_mirror_create", params)
+            "block_size": BLOCK_BYTES, "size_bytes": size, "config": config, "legs": legs });
+        self.rpc(0, "addax_mirror_create", params)
     }
 
     fn malloc(&mut self, name: &str) -> Result<Value, Failed> {
-        self.rpc("bdev_malloc_create", json!({ "name": name, "num_blocks": 65536, "block_size": 512 }))
+        let params = json!({ "name": name, "num_blocks": DEVICE_BLOCKS, "block_size": BLOCK_BYTES });
+        self.rpc(0, "bdev_malloc_create", params)
     }
 
-    /// Calls a method and polls the reactor until it returns.
-    ///
-    /// # Errors
-    /// If the method fails or does not return.
-    pub fn rpc(&mut self, method: &'static str, params: Value) -> Result<Value, Failed> {
+    /// Calls a method of a node and polls all reactors until it returns.
+    fn rpc(&mut self, node: usize, method: &'static str, params: Value) -> Result<Value, Failed> {
         let found = self.methods.table.get(method).ok_or_else(|| Failed(format!("no method {method}")))?;
-        let call = (found.handler)(self.app.clone(), Some(params));
+        let call = (found.handler)(self.nodes[node].app.clone(), Some(params));
         let (send, mut answer) = futures::channel::oneshot::channel();
-        self.reactor.core().spawn(async move {
+        self.nodes[node].app.core().spawn(async move {
             let _ = send.send(call.await);
         });
         for _ in 0..ITERATIONS_MAX {
-            self.reactor.turn();
+            self.turn_engine();
             if let Ok(Some(result)) = answer.try_recv() {
                 return result.map_err(|e| Failed(format!("{method}: {}", e.message)));
             }
@@ -187,25 +256,34 @@ impl Step {
     /// # Errors
     /// If the target rejects the host.
     pub fn attach(&mut self) -> Result<Host, Failed> {
-        let mut turn = || {
-            self.reactor.turn();
-        };
-        Host::attach(&self.world, &mut turn)
+        Host::attach(&self.world.clone(), &mut || self.turn_engine())
     }
 
-    /// Runs one poll iteration of the reactor.
+    /// Runs one poll iteration of each reactor.
     // Not inlined, so that an instruction counter can measure only this function.
     #[inline(never)]
-    pub fn turn_engine(&mut self) -> bool {
-        self.reactor.turn()
+    pub fn turn_engine(&mut self) {
+        for node in &mut self.nodes {
+            node.reactor.turn();
+        }
+    }
+
+    /// Writes the blocks of `io`, so that reads of a thin device reach the disk, and then runs `batches` batches.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn warm_up(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
+        self.run(host, &host::Workload { write: true, ..*io }, 1)?;
+        self.run(host, io, batches).map(drop)
     }
 
     /// Runs `batches` batches of `depth` identical I/Os. Each batch is sent whole and polled until all its I/Os
-    /// complete.
+    /// complete. Returns the calls that the batches caused.
     ///
     /// # Errors
     /// If an I/O fails or does not complete.
-    pub fn run(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
+    pub fn run(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<wire::Calls, Failed> {
+        self.world.take_calls();
         for _ in 0..batches {
             host.send(io);
             let mut turns = 0;
@@ -218,12 +296,6 @@ impl Step {
                 }
             }
         }
-        Ok(())
-    }
-
-    /// Receives and sends of the wire so far.
-    #[must_use]
-    pub fn calls(&self) -> wire::Calls {
-        self.world.calls()
+        Ok(self.world.take_calls())
     }
 }

@@ -2,13 +2,14 @@
 //! counts.
 //!
 //! ```text
-//! valgrind --tool=callgrind --toggle-collect='*turn_engine*' step --device malloc --bytes 4096 --batches 100
+//! valgrind --tool=callgrind --toggle-collect='*turn_engine*' io-cost --device malloc --bytes 4096 --batches 100
 //! ```
 
 use std::process::ExitCode;
 
 use clap::Parser;
 use io_cost::host::Workload;
+use io_cost::wire::Calls;
 use io_cost::{Device, Failed, Step};
 
 /// Run I/Os through the engine in a simulated environment.
@@ -20,14 +21,14 @@ struct Args {
     /// Write instead of read.
     #[arg(long)]
     write: bool,
-    /// Size of one I/O in bytes.
+    /// Size of one I/O in bytes, a multiple of 4096.
     #[arg(long, default_value_t = 4096)]
     bytes: u32,
     /// Number of I/Os per batch.
     #[arg(long, default_value_t = 32)]
     depth: u16,
     /// Number of warm-up batches before counting starts.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 50)]
     warm_up: u32,
     /// Number of measured batches.
     #[arg(long, default_value_t = 100)]
@@ -38,17 +39,13 @@ fn run(args: &Args) -> Result<(), Failed> {
     let mut step = Step::new(args.device)?;
     let mut host = step.attach()?;
     let io = Workload { write: args.write, bytes: args.bytes, depth: args.depth };
-    step.run(&mut host, &io, args.warm_up)?;
-    let before = step.calls();
-    step.run(&mut host, &io, args.batches)?;
-    let after = step.calls();
+    step.warm_up(&mut host, &io, args.warm_up)?;
+    let Calls { receives, empty_receives, sends, same_node, arms, disk_ops, ring_submits } =
+        step.run(&mut host, &io, args.batches)?;
+    let ios = u64::from(args.batches) * u64::from(args.depth);
     println!(
-        "ios {} receives {} empty_receives {} sends {} arms {}",
-        u64::from(args.batches) * u64::from(args.depth),
-        after.receives - before.receives,
-        after.empty_receives - before.empty_receives,
-        after.sends - before.sends,
-        after.arms - before.arms,
+        "ios {ios} receives {receives} empty_receives {empty_receives} sends {sends} same_node {same_node} \
+         arms {arms} disk_ops {disk_ops} ring_submits {ring_submits}"
     );
     Ok(())
 }

@@ -1,17 +1,28 @@
-//! The environment of a stepped engine: in-memory sockets, a frozen clock, and no sleep.
+//! The environment of stepped engines: in-memory sockets and disks, a frozen clock, and no sleep.
+//!
+//! A send delivers all its bytes immediately, and a disk operation completes at the next poll. Each connection has a
+//! unique pair of addresses, on which its two ends agree. Nothing allocates in the steady state.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use addax_engine::reactor::disk::DiskOp;
+use addax_engine::reactor::disk::{DiskOp, DiskOpKind};
 use addax_engine::reactor::driver::{self, Event, Nanos, Waker};
 use addax_engine::reactor::net::{self, Piece};
 use addax_hugepages::Memory;
 
-/// Calls that would have been system calls.
+/// Size of each node's disk.
+pub const DISK_BYTES: usize = 64 << 20;
+/// The address of the host, which no node has.
+const HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 100));
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
+/// Initial capacity of a socket's receive buffer, which holds the largest batch of the tests.
+const SOCKET_BUFFER_BYTES: usize = 2 << 20;
+
+/// What the engines would have requested from the kernel, summed over all nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Calls {
     /// Receives that returned data.
@@ -19,26 +30,49 @@ pub struct Calls {
     /// Receives that returned no data.
     pub empty_receives: u64,
     pub sends: u64,
+    /// The receives and sends on connections from a node to itself. The counts above include them.
+    pub same_node: u64,
     /// Sockets armed in the driver.
     pub arms: u64,
+    /// Submitted disk operations.
+    pub disk_ops: u64,
+    /// Polls that follow new disk operations or armed sockets. The real driver calls `io_uring_enter` in each of them.
+    pub ring_submits: u64,
 }
 
+/// A listener, or one end of a connection.
 #[derive(Debug, Default)]
-struct Pipe {
-    to_target: Vec<u8>,
+struct Socket {
+    listens_on: Option<SocketAddr>,
+    backlog: VecDeque<End>,
+    inbox: Vec<u8>,
+    /// Bytes of `inbox` that have been received.
     taken: usize,
-    to_host: Vec<u8>,
+}
+
+/// The descriptors and addresses of a connection, as one of its ends sees them.
+#[derive(Debug, Clone, Copy)]
+struct End {
+    fd: usize,
+    peer_fd: usize,
+    local: SocketAddr,
+    peer: SocketAddr,
+}
+
+impl End {
+    fn is_same_node(&self) -> bool {
+        self.local.ip() == self.peer.ip()
+    }
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    next_fd: RawFd,
-    listeners: HashMap<RawFd, VecDeque<RawFd>>,
-    pipes: HashMap<RawFd, Pipe>,
+    /// Sockets by descriptor.
+    sockets: Vec<Socket>,
     calls: Calls,
 }
 
-/// All simulated sockets.
+/// All simulated sockets, and the call counts.
 #[derive(Debug, Clone, Default)]
 pub struct World(Arc<Mutex<Inner>>);
 
@@ -47,33 +81,31 @@ fn lock(world: &World) -> MutexGuard<'_, Inner> {
 }
 
 impl World {
-    /// The network implementation for an engine.
+    /// The network implementation for the node at `address`.
     #[must_use]
-    pub fn net(&self) -> Net {
-        Net(self.clone())
+    pub fn net(&self, address: IpAddr) -> Net {
+        Net { world: self.clone(), address }
     }
 
-    /// Counts so far.
-    #[must_use]
-    pub fn calls(&self) -> Calls {
-        lock(self).calls
+    /// Returns the counts and resets them.
+    pub fn take_calls(&self) -> Calls {
+        std::mem::take(&mut lock(self).calls)
     }
 
-    /// Connects to the only listener. Returns `None` if there is none.
+    /// Connects the host to a listener. Returns `None` if there is none.
     #[must_use]
-    pub fn dial(&self) -> Option<Dialled> {
-        let mut inner = lock(self);
-        inner.next_fd += 1;
-        let fd = inner.next_fd;
-        inner.listeners.values_mut().next()?.push_back(fd);
-        inner.pipes.insert(fd, Pipe::default());
-        Some(Dialled { world: self.clone(), fd })
+    pub fn dial(&self, to: SocketAddr) -> Option<Dialled> {
+        Some(Dialled { world: self.clone(), end: self.connect(HOST_ADDRESS, to)? })
     }
 
-    fn readable(&self, fd: RawFd) -> bool {
-        let inner = lock(self);
-        let data = inner.pipes.get(&fd).is_some_and(|p| p.taken < p.to_target.len());
-        data || inner.listeners.get(&fd).is_some_and(|l| !l.is_empty())
+    fn connect(&self, from: IpAddr, to: SocketAddr) -> Option<End> {
+        let sockets = &mut lock(self).sockets;
+        let fd = sockets.len();
+        let from = SocketAddr::new(from, FIRST_EPHEMERAL_PORT + fd as u16);
+        let listener = sockets.iter_mut().find(|socket| socket.listens_on == Some(to))?;
+        listener.backlog.push_back(End { fd: fd + 1, peer_fd: fd, local: to, peer: from });
+        sockets.resize_with(fd + 2, || Socket { inbox: Vec::with_capacity(SOCKET_BUFFER_BYTES), ..Socket::default() });
+        Some(End { fd, peer_fd: fd + 1, local: from, peer: to })
     }
 }
 
@@ -81,57 +113,54 @@ impl World {
 #[derive(Debug)]
 pub struct Dialled {
     world: World,
-    fd: RawFd,
+    end: End,
 }
 
 impl Dialled {
     /// Sends everything at once.
     pub fn send(&self, bytes: &[u8]) {
-        if let Some(pipe) = lock(&self.world).pipes.get_mut(&self.fd) {
-            pipe.to_target.extend_from_slice(bytes);
-        }
+        lock(&self.world).sockets[self.end.peer_fd].inbox.extend_from_slice(bytes);
     }
 
     /// Appends what the target has sent.
     pub fn receive(&self, into: &mut Vec<u8>) {
-        if let Some(pipe) = lock(&self.world).pipes.get_mut(&self.fd) {
-            into.append(&mut pipe.to_host);
-        }
+        into.append(&mut lock(&self.world).sockets[self.end.fd].inbox);
     }
 }
 
-/// The in-memory network.
+/// One node's access to the in-memory network.
 #[derive(Debug)]
-pub struct Net(World);
+pub struct Net {
+    world: World,
+    address: IpAddr,
+}
 
 impl net::Net for Net {
     fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn net::Listener>> {
-        let mut inner = lock(&self.0);
-        inner.next_fd += 1;
-        let fd = inner.next_fd;
-        inner.listeners.insert(fd, VecDeque::new());
-        Ok(Box::new(Listener { world: self.0.clone(), fd, addr }))
+        let sockets = &mut lock(&self.world).sockets;
+        sockets.push(Socket { listens_on: Some(addr), ..Socket::default() });
+        Ok(Box::new(Listener { world: self.world.clone(), fd: sockets.len() - 1, addr }))
     }
-    fn connect(&self, _to: SocketAddr, _from: Option<SocketAddr>) -> io::Result<Box<dyn net::Stream>> {
-        Err(io::ErrorKind::ConnectionRefused.into())
+    fn connect(&self, to: SocketAddr, _from: Option<SocketAddr>) -> io::Result<Box<dyn net::Stream>> {
+        let end = self.world.connect(self.address, to).ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok(Box::new(Stream { world: self.world.clone(), end }))
     }
 }
 
 #[derive(Debug)]
 struct Listener {
     world: World,
-    fd: RawFd,
+    fd: usize,
     addr: SocketAddr,
 }
 
 impl net::Listener for Listener {
     fn accept(&mut self) -> io::Result<Box<dyn net::Stream>> {
-        let fd = lock(&self.world).listeners.get_mut(&self.fd).and_then(VecDeque::pop_front);
-        let fd = fd.ok_or(io::ErrorKind::WouldBlock)?;
-        Ok(Box::new(Stream { world: self.world.clone(), fd, addr: self.addr }))
+        let end = lock(&self.world).sockets[self.fd].backlog.pop_front().ok_or(io::ErrorKind::WouldBlock)?;
+        Ok(Box::new(Stream { world: self.world.clone(), end }))
     }
     fn raw(&self) -> RawFd {
-        self.fd
+        self.fd as RawFd
     }
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.addr)
@@ -141,25 +170,25 @@ impl net::Listener for Listener {
 #[derive(Debug)]
 struct Stream {
     world: World,
-    fd: RawFd,
-    addr: SocketAddr,
+    end: End,
 }
 
 impl Stream {
     fn take(&self, mut put: impl FnMut(&[u8]) -> usize) -> io::Result<usize> {
         let mut inner = lock(&self.world);
-        let Inner { pipes, calls, .. } = &mut *inner;
-        let pipe = pipes.get_mut(&self.fd).ok_or(io::ErrorKind::ConnectionReset)?;
-        if pipe.taken == pipe.to_target.len() {
+        let Inner { sockets, calls } = &mut *inner;
+        let socket = &mut sockets[self.end.fd];
+        calls.same_node += u64::from(self.end.is_same_node());
+        if socket.inbox.is_empty() {
             calls.empty_receives += 1;
             return Err(io::ErrorKind::WouldBlock.into());
         }
         calls.receives += 1;
-        let count = put(&pipe.to_target[pipe.taken..]);
-        pipe.taken += count;
-        if pipe.taken == pipe.to_target.len() {
-            pipe.to_target.clear();
-            pipe.taken = 0;
+        let count = put(&socket.inbox[socket.taken..]);
+        socket.taken += count;
+        if socket.taken == socket.inbox.len() {
+            socket.inbox.clear();
+            socket.taken = 0;
         }
         Ok(count)
     }
@@ -185,43 +214,89 @@ impl net::Stream for Stream {
     fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
         let mut inner = lock(&self.world);
         inner.calls.sends += 1;
-        let pipe = inner.pipes.get_mut(&self.fd).ok_or(io::ErrorKind::ConnectionReset)?;
-        let before = pipe.to_host.len();
+        inner.calls.same_node += u64::from(self.end.is_same_node());
+        let inbox = &mut inner.sockets[self.end.peer_fd].inbox;
+        let before = inbox.len();
         for piece in pieces {
             match piece {
-                Piece::Bytes(bytes) => pipe.to_host.extend_from_slice(bytes),
-                Piece::Memory(memory) => memory.for_each_chunk(|chunk| pipe.to_host.extend_from_slice(chunk)),
+                Piece::Bytes(bytes) => inbox.extend_from_slice(bytes),
+                Piece::Memory(memory) => memory.for_each_chunk(|chunk| inbox.extend_from_slice(chunk)),
             }
         }
-        Ok(pipe.to_host.len() - before)
+        Ok(inbox.len() - before)
     }
     fn connect_result(&mut self) -> io::Result<()> {
         Ok(())
     }
     fn raw(&self) -> RawFd {
-        self.fd
+        self.end.fd as RawFd
     }
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.addr)
+        Ok(self.end.local)
     }
     fn peer_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.addr)
+        Ok(self.end.peer)
     }
 }
 
-/// The in-memory reactor driver.
+/// The contents of a node's only disk.
+#[derive(Debug)]
+struct Disk {
+    bytes: Vec<u8>,
+    /// The end of the highest write. Zeroing stops there, because filling the whole disk is slow under valgrind.
+    written_end: usize,
+}
+
+impl Disk {
+    /// Executes an operation and returns the number of bytes transferred.
+    fn execute(&mut self, op: &DiskOp) -> usize {
+        let start = op.offset as usize;
+        if matches!(op.verb, DiskOpKind::PunchHole | DiskOpKind::ZeroRange) {
+            self.bytes[start..self.written_end.clamp(start, start + op.len as usize)].fill(0);
+        }
+        let mut end = start;
+        for buf in op.bufs() {
+            let bytes = &mut self.bytes[end..end + buf.len()];
+            end += buf.len();
+            if op.verb == DiskOpKind::Read {
+                buf.copy_from(bytes, 0);
+            } else {
+                buf.copy_to(0, bytes);
+                self.written_end = self.written_end.max(end);
+            }
+        }
+        end - start
+    }
+}
+
+/// The in-memory reactor driver of one node.
 #[derive(Debug)]
 pub struct Driver {
     world: World,
+    disk: Disk,
     watched: Vec<(RawFd, u64)>,
     once: Vec<(RawFd, u64)>,
+    /// Events for the next poll.
+    completed: Vec<Event>,
+    /// Disk operations and armed sockets since the last poll.
+    disk_ops: u64,
+    arms: u64,
 }
 
 impl Driver {
-    /// A driver over the sockets of `world`.
+    /// A driver over the sockets of `world` and an empty disk.
     #[must_use]
     pub fn new(world: &World) -> Self {
-        Self { world: world.clone(), watched: Vec::new(), once: Vec::new() }
+        let disk = Disk { bytes: vec![0; DISK_BYTES], written_end: 0 };
+        Self {
+            world: world.clone(),
+            disk,
+            watched: Vec::new(),
+            once: Vec::new(),
+            completed: Vec::new(),
+            disk_ops: 0,
+            arms: 0,
+        }
     }
 }
 
@@ -235,27 +310,40 @@ impl driver::Driver for Driver {
     fn now(&self) -> Nanos {
         driver::NANOS_PER_S
     }
-    fn submit_disk(&mut self, _op: &mut DiskOp, _token: u64) {
-        panic!("a stepped engine has no disks");
+    fn submit_disk(&mut self, op: &mut DiskOp, token: u64) {
+        self.disk_ops += 1;
+        self.completed.push(Event::Disk { token, result: self.disk.execute(op) as i32 });
     }
     fn watch(&mut self, fd: RawFd, token: u64) {
-        lock(&self.world).calls.arms += 1;
+        self.arms += 1;
         self.watched.push((fd, token));
     }
     fn watch_once(&mut self, fd: RawFd, token: u64) {
-        lock(&self.world).calls.arms += 1;
+        self.arms += 1;
         self.once.push((fd, token));
     }
-    fn want_write(&mut self, _fd: RawFd, _token: u64) {}
+    fn want_write(&mut self, _fd: RawFd, token: u64) {
+        self.arms += 1;
+        self.completed.push(Event::Writable { token });
+    }
     fn unwatch(&mut self, _fd: RawFd, token: u64) {
         self.watched.retain(|(_, t)| *t != token);
         self.once.retain(|(_, t)| *t != token);
     }
     fn poll(&mut self, events: &mut Vec<Event>) {
-        let Self { world, watched, once } = self;
-        events.extend(watched.iter().filter(|w| world.readable(w.0)).map(|w| Event::Readable { token: w.1 }));
+        let Self { world, watched, once, completed, disk_ops, arms, .. } = self;
+        let mut inner = lock(world);
+        inner.calls.ring_submits += u64::from(*disk_ops + *arms > 0);
+        inner.calls.disk_ops += std::mem::take(disk_ops);
+        inner.calls.arms += std::mem::take(arms);
+        events.append(completed);
+        let readable = |fd: RawFd| {
+            let socket = &inner.sockets[fd as usize];
+            !socket.inbox.is_empty() || !socket.backlog.is_empty()
+        };
+        events.extend(watched.iter().filter(|w| readable(w.0)).map(|w| Event::Readable { token: w.1 }));
         once.retain(|(fd, token)| {
-            let ready = world.readable(*fd);
+            let ready = readable(*fd);
             if ready {
                 events.push(Event::Readable { token: *token });
             }

@@ -1,5 +1,6 @@
 //! In the steady state an I/O allocates nothing.
 
+use clap::ValueEnum;
 use io_cost::host::Workload;
 use io_cost::{Device, Step};
 
@@ -10,13 +11,13 @@ const BATCHES: u32 = 100;
 fn allocations(device: Device, io: Workload) -> u64 {
     let mut step = Step::new(device).unwrap();
     let mut host = step.attach().unwrap();
-    step.run(&mut host, &io, WARM_UP).unwrap();
-    allocation_counter::measure(|| step.run(&mut host, &io, BATCHES).unwrap()).count_total
+    step.warm_up(&mut host, &io, WARM_UP).unwrap();
+    allocation_counter::measure(|| _ = step.run(&mut host, &io, BATCHES).unwrap()).count_total
 }
 
 #[test]
 fn an_io_allocates_nothing() {
-    for device in [Device::Null, Device::Malloc, Device::Raid1, Device::Mirror, Device::MirrorSums] {
+    for &device in Device::value_variants() {
         for write in [false, true] {
             for (bytes, depth) in [(4096, 1), (4096, 32), (4096, 128), (16_384, 8), (131_072, 8)] {
                 let io = Workload { write, bytes, depth };

@@ -1,8 +1,8 @@
 //! Compares the cost of one I/O with the baseline in `instructions.json`.
 //!
-//! Instructions are counted under valgrind on the release build of `step`. Block copies and fills are excluded, because
-//! their count depends on the CPU. A change of more than [`TOLERANCE_PERCENT`] in either direction requires a new
-//! baseline: `make test TIER=simulation FILTER=instructions ADDAX_RECORD=1`.
+//! Instructions are counted under valgrind on the release build of `io-cost`. Block copies and fills are excluded,
+//! because their count depends on the CPU. A change of more than [`TOLERANCE_PERCENT`] in either direction requires
+//! a new baseline: `make test TIER=simulation FILTER=instructions ADDAX_RECORD=1`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,17 +16,21 @@ const DEPTH: u64 = 32;
 /// The cost of one I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct Cost {
-    /// Instructions of the engine and the in-memory network, excluding block copies.
+    /// Instructions of all engines and the in-memory network and disks, excluding block copies.
     instructions: u64,
     /// Receives and sends per 1000 I/Os.
     calls_per_1000: u64,
+    /// Disk operations per 1000 I/Os.
+    disk_ops_per_1000: u64,
+    /// System calls that submit to io_uring, per 1000 I/Os.
+    ring_submits_per_1000: u64,
 }
 
 fn record_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/step/instructions.json")
 }
 
-const CASES: [(&str, &[&str]); 8] = [
+const CASES: [(&str, &[&str]); 12] = [
     ("null read 4096", &["--device", "null"]),
     ("null write 4096", &["--device", "null", "--write"]),
     ("malloc read 4096", &["--device", "malloc"]),
@@ -35,10 +39,14 @@ const CASES: [(&str, &[&str]); 8] = [
     ("raid1 write 4096", &["--device", "raid1", "--write"]),
     ("mirror read 4096", &["--device", "mirror"]),
     ("mirror write 4096", &["--device", "mirror", "--write"]),
+    ("volume1 read 4096", &["--device", "volume1"]),
+    ("volume1 write 4096", &["--device", "volume1", "--write"]),
+    ("volume3 read 4096", &["--device", "volume3"]),
+    ("volume3 write 4096", &["--device", "volume3", "--write"]),
 ];
 
-/// Instructions under `turn_engine`, without those in block copies, and the calls.
-fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> (u64, u64) {
+/// Returns the totals of one run, in the order of the fields of [`Cost`].
+fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> [u64; 4] {
     let batches = batches.to_string();
     let run = Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*turn_engine*"])
@@ -55,7 +63,8 @@ fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> (u64, u64) {
         let at = words.iter().position(|w| *w == name).unwrap();
         words[at + 1].parse().unwrap()
     };
-    (own_instructions(&std::fs::read_to_string(out).unwrap()), number("receives") + number("sends"))
+    let instructions = own_instructions(&std::fs::read_to_string(out).unwrap());
+    [instructions, number("receives") + number("sends"), number("disk_ops"), number("ring_submits")]
 }
 
 /// Sums the self costs of a callgrind file over all functions that are not block copies.
@@ -91,10 +100,10 @@ fn own_instructions(profile: &str) -> u64 {
 fn measure(step: &Path, args: &[&str], dir: &Path) -> Cost {
     let out = dir.join("profile");
     let (few, many) = (10, 60);
-    let (base, base_calls) = count(step, args, few, &out);
-    let (all, all_calls) = count(step, args, many, &out);
-    let ios = (many - few) * DEPTH;
-    Cost { instructions: (all - base) / ios, calls_per_1000: (all_calls - base_calls) * 1000 / ios }
+    let (base, all) = (count(step, args, few, &out), count(step, args, many, &out));
+    let [instructions, calls_per_1000, disk_ops_per_1000, ring_submits_per_1000] =
+        std::array::from_fn(|index| (all[index] - base[index]) * 1000 / ((many - few) * DEPTH));
+    Cost { instructions: instructions / 1000, calls_per_1000, disk_ops_per_1000, ring_submits_per_1000 }
 }
 
 #[test]
@@ -106,7 +115,7 @@ fn an_io_costs_what_is_recorded() {
     let measured: BTreeMap<String, Cost> =
         CASES.iter().map(|(name, args)| ((*name).to_owned(), measure(&step, args, dir.path()))).collect();
     for (name, cost) in &measured {
-        println!("{name}: {} instructions, {} calls per 1000", cost.instructions, cost.calls_per_1000);
+        println!("{name}: {cost:?}");
     }
     if std::env::var_os("ADDAX_RECORD").is_some() {
         let text = serde_json::to_string_pretty(&measured).unwrap() + "\n";
@@ -125,6 +134,8 @@ fn an_io_costs_what_is_recorded() {
             then.instructions
         );
         assert!(now.calls_per_1000 <= then.calls_per_1000, "{name}: {now:?}, recorded {then:?}");
+        assert!(now.disk_ops_per_1000 <= then.disk_ops_per_1000, "{name}: {now:?}, recorded {then:?}");
+        assert!(now.ring_submits_per_1000 <= then.ring_submits_per_1000, "{name}: {now:?}, recorded {then:?}");
     }
 }
 

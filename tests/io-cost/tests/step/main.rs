@@ -3,3 +3,4 @@
 
 mod allocations;
 mod instructions;
+mod volumes;
