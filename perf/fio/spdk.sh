@@ -6,6 +6,9 @@
 
 plugin=${SPDK_DIR:-}/build/fio/spdk_bdev
 [ -f "$plugin" ] || fail "cannot find $plugin; set SPDK_DIR to an SPDK tree that was built with its fio plugins"
+memory_mib=1024
+free_mib=$(awk '/^HugePages_Free/ { pages = $2 } /^Hugepagesize/ { kib = $2 } END { print pages * kib / 1024 }' /proc/meminfo)
+[ "$free_mib" -ge $memory_mib ] || fail "the plugin needs $memory_mib MiB of hugepages, but $free_mib MiB are free; reserve more"
 subsystem "${TRANSPORT:=tcp}"
 
 keys='' key_names=''
@@ -31,9 +34,5 @@ cat >"$out/spdk.json" <<JSON
       "traddr": "$ADDRESS", "trsvcid": "$PORT", "subnqn": "$NQN", "hostnqn": "$HOST_NQN"$key_names}}]}]}
 JSON
 
-memory_mib=1024
-dpdk_options=--no-pci
-free_mib=$(awk '/^HugePages_Free/ { pages = $2 } /^Hugepagesize/ { kib = $2 } END { print pages * kib / 1024 }' /proc/meminfo)
-[ "$free_mib" -ge $memory_mib ] || dpdk_options="$dpdk_options --no-huge"
 fio_env="LD_PRELOAD='$(realpath "$plugin")'"
-measure filename=nvme0n1 spdk_bdev thread=1 spdk_json_conf=spdk.json spdk_mem=$memory_mib "env_context=$dpdk_options"
+measure filename=nvme0n1 spdk_bdev thread=1 spdk_json_conf=spdk.json spdk_mem=$memory_mib env_context=--no-pci
