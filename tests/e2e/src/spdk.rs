@@ -112,7 +112,7 @@ fn spawn(tree: &Path, directory: &Path) -> Result<Child> {
     let log = File::create(directory.join("log"))?;
     let program = tree.join("build/bin/spdk_tgt");
     Command::new(&program)
-        .args(["--no-huge", "-m", "0x1", "-s", &MEMORY_MIB.to_string()])
+        .args(["--no-huge", "--disable-cpumask-locks", "-m", "0x1", "-s", &MEMORY_MIB.to_string()])
         .arg("-r")
         .arg(directory.join("rpc.sock"))
         .arg("-c")

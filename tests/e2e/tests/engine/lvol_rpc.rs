@@ -91,7 +91,7 @@ impl Target {
         fs::write(&config, json!({ "subsystems": [iscsi] }).to_string()).unwrap();
         let log = File::create(directory.join("spdk.log")).unwrap();
         let mut process = Command::new(tree.join("build/bin/spdk_tgt"))
-            .args(["--no-huge", "-m", "0x1", "-s", "512", "-r"])
+            .args(["--no-huge", "--disable-cpumask-locks", "-m", "0x1", "-s", "512", "-r"])
             .arg(&socket)
             .arg("-c")
             .arg(&config)
