@@ -241,6 +241,7 @@ impl Run {
             }
         }
         match seed % 8 {
+            1 | 5 => self.power_cycle_engine().await,
             2 => self.fail_over(NODE_LEASE_NS).await?,
             6 => self.fail_over(NANOS_PER_S).await?,
             _ => {}
@@ -262,6 +263,15 @@ impl Run {
         }
         self.verify_hosts().await?;
         self.equal().await
+    }
+
+    /// Cuts the power of the engine's machine so briefly that the volume reopens there, next to the replica that has
+    /// lost writes and would otherwise be the preferred source (rule 1). Random faults rarely do that.
+    async fn power_cycle_engine(self: &Rc<Self>) {
+        for _ in 0..3 {
+            self.core.sleep(NANOS_PER_S).await;
+            Rc::clone(self).inject(Fault::PowerOff(self.wanted.get()), NANOS_PER_MS).await;
+        }
     }
 
     /// Partitions the engine's machine from everything except the hosts, and moves the volume after `delay`. The old
