@@ -361,8 +361,9 @@ impl Wib {
         }
     }
 
-    /// Turns a resynchronized region into an active one. Its bit is already on every disk.
-    pub(crate) fn mark_resynced(&mut self, region: u32, now: Nanos) {
+    /// Turns a resynchronized region into an active one. Unless its bit `is_durable` on every in-sync replica, writes
+    /// to it wait for the bitmap.
+    pub(crate) fn mark_resynced(&mut self, region: u32, is_durable: bool, now: Nanos) {
         if self.inherited.contains(region) {
             self.inherited.remove(region);
             self.inherited_left -= 1;
@@ -377,7 +378,9 @@ impl Wib {
                     self.extents.record_write(region);
                 }
             } else {
-                self.insert(ActiveRegion::ready(region, now));
+                let needs = if is_durable { 0 } else { self.version(region / BITS_PER_BLOCK) };
+                let place = self.insert(ActiveRegion { needs, ready: is_durable, ..ActiveRegion::ready(region, now) });
+                self.pending.extend((!is_durable).then_some(place));
                 self.active += 1;
             }
         }
@@ -406,7 +409,9 @@ impl Wib {
     /// whether there are any.
     pub(crate) fn inherit_uncovered(&mut self) -> bool {
         let mut regions = Vec::new();
-        for (place, live) in self.live.iter().enumerate().filter(|(_, live)| live.ready && !live.is(COVERED)) {
+        // A resynchronized region waits for no generation. It may hold the previous engine's writes before it is ready.
+        let is_uncovered = |live: &ActiveRegion| (live.ready || live.needs_stamps == 0) && !live.is(COVERED);
+        for (place, live) in self.live.iter().enumerate().filter(|(_, live)| is_uncovered(live)) {
             // An extent does not know which of its regions have writes in flight.
             let all = !live.is_extent || live.writes > 0;
             let members = self.span(live).filter(|region| self.place(*region) == Some(place));
@@ -582,8 +587,8 @@ mod tests {
     fn rule_18_resynced_regions_become_active() {
         let mut w = wib(&[0, 5], 8);
         assert!(w.touches_inherited((4, 6)) && !w.touches_inherited((1, 4)) && !w.touches_inherited((6, 15)));
-        w.mark_resynced(5, 7);
-        w.mark_resynced(5, 7);
+        w.mark_resynced(5, true, 7);
+        w.mark_resynced(5, true, 7);
         assert_eq!((w.inherited_left, w.live_len()), (1, 1));
         assert!(w.begin_write((5, 5), 8));
         w.end_write((5, 5));

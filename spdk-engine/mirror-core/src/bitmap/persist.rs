@@ -307,11 +307,17 @@ impl Mirror {
         legs.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| m.superblock.durable >= version)
     }
 
-    /// Whether every expected leg has received the whole bitmap at least once.
+    /// Whether every expected leg has received the whole bitmap at least once. A full replica without peers is exempt,
+    /// so that it stays readable.
     pub(crate) fn all_legs_have_bitmap(&self) -> bool {
         let alone = self.expected.len() == 1;
         let areas = self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable);
         areas.filter(|m| !(alone && m.is_full())).all(LegMeta::has_bits)
+    }
+
+    /// Whether every in-sync replica has received the whole bitmap, including a full one.
+    pub(crate) fn members_have_bitmap(&self) -> bool {
+        self.legs.iter().filter(|l| l.role == Role::Member).filter_map(usable).all(LegMeta::has_bits)
     }
 
     /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). Having them once is enough,

@@ -434,13 +434,14 @@ impl Mirror {
         if let Some(key) = lock {
             self.release_lock(key);
         }
+        let is_durable = self.members_have_bitmap();
         let (Some(wib), now) = (self.wib.as_mut(), self.now) else { return };
         let next = lba + u64::from(blocks);
         if next < wib.geometry.range_of(region).1 {
             self.regions.slots[slot as usize].region = region;
             return self.lock_window(slot as usize, next);
         }
-        wib.mark_resynced(region, now);
+        wib.mark_resynced(region, is_durable, now);
         let all = wib.inherited_left == 0;
         let idle = self.options.clear_idle_ns;
         self.marks.check_at.get_or_insert(now.saturating_add(idle));

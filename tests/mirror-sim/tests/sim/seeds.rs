@@ -57,6 +57,13 @@ fn a_page_of_checksums_that_was_given_up_is_replaced() {
     assert_eq!(run(&Scenario::new(38_514)).violation, None);
 }
 
+/// A sole replica had no space for its bitmap, yet its resynchronized regions became writable. After a peer had joined,
+/// data was sent although the first replica lacked the write-intent bits.
+#[test]
+fn rule_18_a_full_replica_without_the_bitmap_delays_writes_after_a_join() {
+    assert_eq!(run(&Scenario::new(19_846)).violation, None);
+}
+
 /// Rule 18: an engine that crashes with writes in flight leaves the in-sync replicas different. The next engine
 /// resynchronizes only the dirty regions, which every run checks, and copies no replica in full.
 #[test]
