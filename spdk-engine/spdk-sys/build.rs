@@ -74,13 +74,13 @@ mod link {
     }
 
     fn generate(dir: &str) -> Result<()> {
-        let headers = ["bdev_module", "config", "env", "event", "nvmf_transport", "thread"];
+        let headers = ["bdev_module", "config", "env", "event", "nvmf_transport", "rpc", "thread"];
         let includes = headers.map(|name| format!("#include <spdk/{name}.h>\n")).concat();
         let rdma = "#ifdef SPDK_CONFIG_RDMA\nconst bool HAS_RDMA = 1;\n#else\nconst bool HAS_RDMA = 0;\n#endif\n";
         bindgen::Builder::default()
             .header_contents("addax.h", &(includes + rdma))
             .clang_arg(format!("-I{dir}/build/include"))
-            .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|dma|mem)_.*")
+            .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|dma|mem|rpc_server)_.*")
             .allowlist_function("spdk_(get|put|set)_(io_channel|thread)|spdk_cpuset_set_cpu")
             .allowlist_function("spdk_nvmf_(get_first_tgt|qpair_disconnect|request_get_bdev|ns_get_bdev)")
             .allowlist_function("spdk_nvmf_subsystem_get_(first|next)(_ns)?")

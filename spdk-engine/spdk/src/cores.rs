@@ -1,7 +1,8 @@
 //! Addax's data cores on SPDK's reactors.
 //!
 //! Each reactor has one SPDK thread that runs one data core: from a poller in polled mode, and from handlers for the
-//! core's io_uring and a timer in interrupt mode.
+//! core's io_uring and a timer in interrupt mode. Under load, the timer stays expired, so the reactor spins through
+//! SPDK's event loop instead of sleeping between requests.
 //!
 //! *Invariants.* SPDK's callbacks only [`queue`] work. The core's clock, on which the read lease (rule 16) depends, is
 //! current only inside a poll iteration.
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_engine::reactor::driver::{Driver, Nanos, Waker};
+use addax_engine::reactor::hosted::Spin;
 use addax_engine::reactor::idle::Policy;
 use addax_engine::reactor::uring::UringDriver;
 use addax_engine::reactor::{Core, CoreId, Peer, Reactor};
@@ -25,11 +27,14 @@ use crate::spdk::thread::{Registration, Thread};
 
 /// The maximum number of poll iterations for one interrupt, after which SPDK's other handlers run.
 const ITERATIONS_MAX: usize = 8;
+/// A time in the past. It is a constant, so that a spinning reactor sets its timer only once.
+const EXPIRED: Nanos = 1;
 
 struct Hosted {
     reactor: RefCell<Reactor>,
     core: Core,
     waker: Arc<dyn Waker>,
+    spin: RefCell<Spin>,
     is_asleep: Cell<bool>,
     timer: TimerFd,
     timer_due: Cell<Option<Nanos>>,
@@ -66,6 +71,7 @@ pub fn start(thread: Rc<Thread>, id: CoreId, cpu: u32, config: StartConfig) -> i
         core: reactor.core().clone(),
         reactor: reactor.into(),
         waker,
+        spin: Spin::for_this_thread().into(),
         is_asleep: Cell::new(false),
         timer,
         timer_due: Cell::new(None),
@@ -84,8 +90,9 @@ fn on_interrupt() -> bool {
         let mut reactor = hosted.reactor.borrow_mut();
         hosted.is_asleep.set(false);
         reactor.end_sleep();
-        let is_idle = (0..ITERATIONS_MAX).any(|_| !reactor.poll());
-        let due = if is_idle { reactor.prepare_sleep() } else { Some(hosted.core.now()) };
+        let busy = (0..ITERATIONS_MAX).take_while(|_| reactor.poll()).count();
+        let is_idle = hosted.spin.borrow_mut().should_sleep(&mut reactor, busy > 0) && busy < ITERATIONS_MAX;
+        let due = if is_idle { reactor.prepare_sleep() } else { Some(EXPIRED) };
         // An expired timer stays readable until it is set again, so a time in the past repeats this handler.
         if hosted.timer_due.replace(due) != due {
             let at = Expiration::OneShot(Duration::from_nanos(due.unwrap_or(0)).into());

@@ -126,7 +126,6 @@ impl Platform for Spdk {
             hugepages,
             pci: self.pci.get(),
             interrupt_mode: config.options.interrupt_mode,
-            rpc_socket: engine_rpc::spdk_socket(&config.options.rpc_socket),
             config: startup_config(config.cpus.len()).to_string(),
         };
         let (started, progress) = mpsc::channel();
@@ -140,6 +139,7 @@ impl Platform for Spdk {
 
         let pool = config.pool.clone();
         futures::executor::block_on(app::call(move |spdk| dma::init(spdk, pool)))?;
+        spdk::rpc::serve(&engine_rpc::spdk_socket(&config.options.rpc_socket))?;
         let start_core = |(id, &cpu)| {
             let ((sender, peer), config) = (mpsc::channel(), config.clone());
             let start = move |thread| drop(sender.send(cores::start(thread, CoreId(id), cpu, config)));
@@ -194,6 +194,7 @@ impl Platform for Spdk {
             channel.recv_timeout(STOP_DEADLINE) == Err(mpsc::RecvTimeoutError::Disconnected)
         };
         let have_cores_stopped = closes(&stopped);
+        app::post(spdk::rpc::close);
         app::stop();
         if !(have_cores_stopped && self.progress.get().is_some_and(closes)) {
             tracing::error!("SPDK did not stop in time because I/O is still outstanding; the process exits regardless");

@@ -3,8 +3,32 @@
 //! A polling loop only calls [`Reactor::poll`]. A loop that sleeps calls [`Reactor::prepare_sleep`], waits until the
 //! driver's descriptor is readable or the returned time has come, and then calls [`Reactor::end_sleep`].
 
+use super::contention::{Contention, WaitTime};
 use super::driver::Nanos;
 use super::{Reactor, add};
+
+/// Decides when a hosted reactor stops spinning, by the same rules as [`Reactor::run`].
+pub struct Spin {
+    wait_time: WaitTime,
+    contention: Contention,
+}
+
+impl Spin {
+    /// Creates the state for the reactor of the calling thread.
+    #[must_use]
+    pub fn for_this_thread() -> Self {
+        Self { wait_time: WaitTime::open(), contention: Contention::default() }
+    }
+
+    /// Records whether the latest poll iterations did any work, and returns whether the reactor should sleep.
+    pub fn should_sleep(&mut self, reactor: &mut Reactor, worked: bool) -> bool {
+        let now = reactor.core.now();
+        if worked {
+            reactor.idle.worked(now);
+        }
+        reactor.has_spun_enough(now) || self.contention.check(now, || self.wait_time.read())
+    }
+}
 
 impl Reactor {
     /// Runs one poll iteration and updates the core's statistics. Returns true if it did any work.

@@ -25,7 +25,7 @@ pub mod disk;
 pub mod driver;
 mod exec;
 pub mod fair;
-mod hosted;
+pub mod hosted;
 mod hot;
 pub mod idle;
 pub mod message;

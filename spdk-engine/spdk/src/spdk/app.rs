@@ -3,8 +3,6 @@
 use std::ffi::c_void;
 use std::io;
 use std::marker::PhantomData;
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, mpsc};
 
@@ -28,7 +26,6 @@ pub struct Options {
     pub hugepages: bool,
     pub pci: bool,
     pub interrupt_mode: bool,
-    pub rpc_socket: PathBuf,
     /// A configuration in the format of `save_config`.
     pub config: String,
 }
@@ -47,7 +44,6 @@ pub fn run(options: &Options, started: &mpsc::Sender<()>) -> io::Result<()> {
     assert!(!STARTED.swap(true, Ordering::Relaxed), "SPDK can be started only once");
 
     let cpus = c_string(format!("{:?}", options.cpus).replace(' ', ""))?;
-    let socket = c_string(options.rpc_socket.as_os_str().as_bytes())?;
     // SAFETY: all-zero bytes are a valid value of this C structure, and the call writes at most the given size.
     let mut raw = unsafe {
         let mut raw = std::mem::zeroed();
@@ -56,7 +52,8 @@ pub fn run(options: &Options, started: &mpsc::Sender<()>) -> io::Result<()> {
     };
     raw.name = c"addax-spdk".as_ptr();
     raw.reactor_mask = cpus.as_ptr();
-    raw.rpc_addr = socket.as_ptr();
+    // The `rpc` module runs the server.
+    raw.rpc_addr = std::ptr::null();
     raw.mem_size = options.memory_mib;
     raw.no_huge = !options.hugepages;
     raw.no_pci = !options.pci;

@@ -15,6 +15,7 @@ pub mod app;
 pub mod bdev;
 pub mod dma;
 pub mod module;
+pub mod rpc;
 mod target;
 pub mod thread;
 
