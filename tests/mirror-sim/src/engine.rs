@@ -1030,6 +1030,9 @@ impl World {
         let Some(conn) = state.conn else {
             return self.fail(format!("the core sends to {leg:?}, which it was told is lost"));
         };
+        if let (mirror_core::Op::Read, Payload::Copy(slot)) = (op, payload) {
+            process.known_hashes.read_at.insert(slot.0, now);
+        }
         let changes = if op.changes_blocks() { range } else { (0, 0) };
         process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, sums: None, changes });
         let reads = op == mirror_core::Op::Read && payload != Payload::Probe;

@@ -16,7 +16,10 @@ use crate::world::{EngineRef, Event, REPLICAS, ToEngine, ToReplica, World, repli
 /// Block contents that replicas reported to an engine by hash and that have not been overwritten since.
 #[derive(Debug, Default)]
 pub(crate) struct KnownHashes {
-    values: BTreeMap<(u64, LegId), u64>,
+    /// The contents, and the time at which the engine learned them.
+    values: BTreeMap<(u64, LegId), (u64, u64)>,
+    /// Time of the latest read into each copy buffer. The engine had decided by then which targets need the data.
+    pub(crate) read_at: BTreeMap<u32, u64>,
     /// Last time at which a block was being written, as far as the engine knows. Hashes requested before then are
     /// stale.
     written: BTreeMap<(u64, LegId), u64>,
@@ -41,21 +44,20 @@ impl KnownHashes {
     }
 
     /// Records the response to a hash request that was sent at `sent`.
-    fn learn(&mut self, leg: LegId, (lba, sent): (u64, u64), values: &[u64]) {
+    fn learn(&mut self, leg: LegId, (lba, sent): (u64, u64), values: &[u64], now: u64) {
         for (lba, value) in (lba..).zip(values) {
             if self.written.get(&(lba, leg)).is_none_or(|until| *until < sent) {
-                self.values.insert((lba, leg), *value);
+                self.values.insert((lba, leg), (*value, now));
             }
         }
     }
 
-    /// Returns whether one of `members` reported the same contents for the block as `leg` did, and none reported
-    /// different contents. In-sync replicas may disagree in a region that awaits a resync.
-    fn is_known(&self, lba: u64, leg: LegId, members: &[LegId]) -> bool {
-        let Some(mine) = self.values.get(&(lba, leg)) else { return false };
-        let all = (lba, LegId(0))..=(lba, LegId(u32::MAX));
-        let mut known_hashes = self.values.range(all).filter(|((_, l), _)| members.contains(l)).peekable();
-        known_hashes.peek().is_some() && known_hashes.all(|(_, value)| value == mine)
+    /// Returns whether, by the time `at`, one of `members` had reported the same contents for the block as `leg`, and
+    /// none has reported different contents. In-sync replicas may disagree in a region that awaits a resync.
+    fn is_known(&self, lba: u64, leg: LegId, members: &[LegId], at: u64) -> bool {
+        let Some((mine, _)) = self.values.get(&(lba, leg)) else { return false };
+        let mut reports = members.iter().filter_map(|member| self.values.get(&(lba, *member)));
+        reports.clone().any(|(_, learned)| *learned <= at) && reports.all(|(value, _)| value == mine)
     }
 }
 
@@ -115,7 +117,7 @@ impl World {
         asked: (u64, u64),
         result: Result<Vec<u64>, LegError>,
     ) {
-        let has_extents = self.scenario.extent_regions() > 1;
+        let (has_extents, now) = (self.scenario.extent_regions() > 1, self.now);
         let Some(process) = self.process(me) else { return };
         // A rebuild does not see the hashes that a resync has requested.
         let may_be_resync =
@@ -123,7 +125,7 @@ impl World {
         let input = match result {
             Ok(values) => {
                 if !may_be_resync {
-                    process.known_hashes.learn(leg, asked, &values);
+                    process.known_hashes.learn(leg, asked, &values, now);
                 }
                 self.outcome.hashed += values.len() as u64;
                 let data: Arc<[u8]> = values.iter().flat_map(|value| hash(*value)).collect();
@@ -147,14 +149,18 @@ impl World {
         (lba, blocks): (u64, u32),
     ) {
         let now = self.now;
-        let copies = matches!(payload, Payload::Copy(CopySlot(slot)) if slot < COPY_QUEUE_DEPTH);
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let in_sync = &core.config().in_sync;
         let is_member = |l: &LegState| in_sync.contains(&replica_id(l.replica));
         let members: Vec<LegId> = process.legs.iter().filter(|(_, l)| is_member(l)).map(|(id, _)| *id).collect();
-        let vain =
-            (lba..lba + u64::from(blocks)).find(|lba| copies && process.known_hashes.is_known(*lba, leg, &members));
+        let vain = match payload {
+            Payload::Copy(CopySlot(slot)) if slot < COPY_QUEUE_DEPTH => {
+                let decided = process.known_hashes.read_at.get(&slot).copied().unwrap_or(0);
+                (lba..lba + u64::from(blocks)).find(|lba| process.known_hashes.is_known(*lba, leg, &members, decided))
+            }
+            _ => None,
+        };
         if matches!(payload, Payload::Host(_)) {
             // A failed in-sync replica does not receive the write, so its contents become stale.
             process.legs.keys().for_each(|other| process.known_hashes.outdate(*other, (lba, blocks), now));

@@ -158,6 +158,8 @@ pub(crate) struct MetaState {
     pub(crate) reverted: bool,
     /// At open, the superblock of an in-sync replica still listed a removed replica.
     pub(crate) outdated: bool,
+    /// This engine has removed a replica that the superblock of an in-sync replica may still list.
+    pub(crate) shrunk: bool,
     /// An in-sync replica that cannot be ejected has no space for its metadata.
     pub(crate) blocked: bool,
     /// Number of metadata writes sent.
@@ -176,6 +178,7 @@ impl MetaState {
             closing: false,
             reverted,
             outdated,
+            shrunk: false,
             blocked: false,
             writes: 0,
             read: None,
@@ -228,7 +231,7 @@ impl Mirror {
         self.settle_bits();
         if !self.meta.carried && self.is_record_stored() {
             self.meta.carried = true;
-            (self.meta.reverted, self.meta.outdated) = (false, false);
+            (self.meta.reverted, self.meta.outdated, self.meta.shrunk) = (false, false, false);
             self.rescan = true;
         }
     }

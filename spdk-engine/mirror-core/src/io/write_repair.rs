@@ -256,8 +256,9 @@ impl Mirror {
     /// Completes the host commands of finished repairs once the failed legs are removed. If a leg's ejection was
     /// canceled, the range is repaired again for it.
     fn finish_settled(&mut self, out: &mut Vec<Action>) {
-        // Until its removal commits, a failed leg with different data could still be read by the next engine.
-        if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() {
+        // Until its removal commits, a failed leg with different data could still be read by the next engine. The
+        // same holds for a record that is recovered from superblocks until they contain the removal (rules 6 and 21).
+        if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() || self.meta.shrunk {
             return;
         }
         for Settled { slot, skipped } in std::mem::take(&mut self.repairs.settling) {

@@ -570,6 +570,7 @@ impl Mirror {
             self.refresh_grace(self.now); // Legs that were lost together get a full grace window from now.
         }
         let gone = self.legs.mask(|l| l.role == Role::Member && !config.in_sync.contains(&l.replica));
+        self.meta.shrunk |= !gone.is_empty();
         for id in gone.iter() {
             // Recorded before the drop, which may free the leg.
             self.note_gone(id);

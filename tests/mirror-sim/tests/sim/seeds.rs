@@ -64,6 +64,13 @@ fn rule_18_a_full_replica_without_the_bitmap_delays_writes_after_a_join() {
     assert_eq!(run(&Scenario::new(19_846)).violation, None);
 }
 
+/// The data of a failed write became readable before any superblock recorded the removal of the replica that lacked
+/// it. A record that was recovered from those superblocks then brought the old data back.
+#[test]
+fn rule_06_a_failed_write_waits_until_the_survivors_have_stored_a_removal() {
+    assert_eq!(run(&Scenario::new(32_014)).violation, None);
+}
+
 /// Rule 18: an engine that crashes with writes in flight leaves the in-sync replicas different. The next engine
 /// resynchronizes only the dirty regions, which every run checks, and copies no replica in full.
 #[test]
