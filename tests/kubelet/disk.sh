@@ -3,8 +3,8 @@
 # images, because there is no registry. The Addax images are built by the last stages of the Containerfile from the
 # binaries under test.
 set -euo pipefail
-# The image builder leaks mounts, so use a separate mount namespace.
-[ -n "${IS_APART:-}" ] || IS_APART=1 exec unshare --mount "$0"
+# The image builder leaks mounts, so use a separate mount namespace. Downloads need the host's network (tests/apart.sh).
+[ -n "${IS_APART:-}" ] || IS_APART=1 exec nsenter --net="${ADDAX_HOST_NETNS:-/proc/self/ns/net}" unshare --mount "$0"
 root=$WORK/root
 
 for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client; do
