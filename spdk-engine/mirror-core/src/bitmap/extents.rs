@@ -4,8 +4,8 @@
 //! of it therefore takes the same metadata writes as activating one region, and a single table entry. Extents exist
 //! only in memory.
 //!
-//! - *Growth.* A *miss* is a small, non-sequential write to a cold region. While misses arrive faster than the table
-//!   can absorb them, a miss activates its whole extent if another region of that extent is active.
+//! - *Growth.* A *miss* is a small, non-sequential write to a cold region. While misses arrive at a sustained high
+//!   rate, a miss activates its whole extent if another region of that extent is active.
 //! - *Merging.* Once the bits of the extent are durable, its entry replaces the ready entries within the extent.
 //! - *Shrinking.* An idle extent is cleared like a region. When the regions that are still written fit into the table
 //!   again, they get their own entries, so that the rest of their extents becomes idle.
@@ -21,6 +21,10 @@ use crate::events::Nanos;
 use crate::format::RegionBits;
 use crate::mirror::Mirror;
 use crate::mirror::params::Options;
+
+/// Number of idle periods in which the leaky bucket of misses drains. A host at queue depth 1 is slowed down by its own
+/// misses, so the tolerated rate must be well below the rate at which metadata can be written.
+const DRAIN_PERIODS: u64 = 4;
 
 /// The miss rate, and the regions that were written through the entry of an extent.
 #[derive(Debug)]
@@ -48,16 +52,18 @@ impl Extents {
     pub(super) fn new(regions: u32, options: &Options) -> Self {
         let [recent, written, covering] = [regions; 3].map(RegionBits::empty);
         let (size, idle_ns) = (options.extent_regions, options.clear_idle_ns);
-        let miss_ns = idle_ns.checked_div(u64::from(options.misses_max)).unwrap_or(Nanos::MAX);
+        let miss_ns =
+            idle_ns.saturating_mul(DRAIN_PERIODS).checked_div(u64::from(options.misses_max)).unwrap_or(Nanos::MAX);
         Self { size, idle_ns, miss_ns, drained_at: 0, grow_until: 0, split_at: 0, recent, written, covering }
     }
 
     /// Counts a miss, and returns whether misses activate extents.
     fn record_miss(&mut self, now: Nanos) -> bool {
-        let full = now.saturating_add(self.idle_ns);
+        let full = now.saturating_add(self.idle_ns.saturating_mul(DRAIN_PERIODS));
         self.drained_at = self.drained_at.max(now).saturating_add(self.miss_ns);
         if self.drained_at > full {
-            (self.drained_at, self.grow_until, self.split_at) = (full, full, full);
+            let until = now.saturating_add(self.idle_ns);
+            (self.drained_at, self.grow_until, self.split_at) = (full, until, until);
         }
         now < self.grow_until
     }

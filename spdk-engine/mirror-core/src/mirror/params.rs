@@ -84,8 +84,8 @@ pub struct Options {
     /// Number of neighboring regions that are activated together when scattered writes overrun the table. It must
     /// divide [`STAMPS_PER_BLOCK`]. 1 disables extents, and with them the comparison of hashes in a resync.
     pub extent_regions: u32,
-    /// Number of scattered writes to inactive regions that is tolerated per `clear_idle_ns`, and again as a burst,
-    /// before extents are activated.
+    /// Number of scattered writes to inactive regions that is tolerated per four times `clear_idle_ns`, and again as a
+    /// burst, before extents are activated.
     pub misses_max: u32,
     /// Time without writes after which a region stops being active.
     pub clear_idle_ns: Nanos,
@@ -123,7 +123,7 @@ impl Default for Options {
             live_regions_max: 8192,
             // The largest volume has 2081 such extents, which take a quarter of the table.
             extent_regions: STAMPS_PER_BLOCK,
-            // A workload that fits into the table never activates an extent.
+            // Filling the table once does not activate an extent.
             misses_max: 8192,
             clear_idle_ns: 5_000_000_000,
             // A rollback by up to 10 s may go undetected. This interval takes half of that time, and leaves the other

@@ -70,7 +70,7 @@ fn sustained_random_writes_stop_waiting_for_metadata_and_idle_extents_are_cleare
 #[test]
 fn slow_and_sequential_writes_activate_no_extent() {
     let mut volume = Volume::new();
-    volume.scatter(2 * TABLE, 5 * MS);
+    volume.scatter(2 * TABLE, 20 * MS);
     assert!(volume.active() <= TABLE);
     for region in 0..2 * TABLE {
         volume.write(region, MS / 10);
