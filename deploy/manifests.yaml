@@ -2,7 +2,7 @@
 ---
 # Source: addax/templates/network-policies.yaml
 # Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/guide/install.md lists their
-# ports.
+# ports. This includes the NFS servers of shares; examples/deny-share-ports.yaml blocks them for the pods of a namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -203,8 +203,8 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
-  # It formats a path, runs a binary or opens a backup store only if the API declares it.
-  - { apiGroups: [addax.io], resources: [backuptargets, engineimages, nodes], verbs: [get] }
+  # It formats a path, runs a binary, downloads an image or opens a backup store only if the API declares it.
+  - { apiGroups: [addax.io], resources: [backingimages, backuptargets, engineimages, nodes], verbs: [get] }
   # An incremental backup needs a base snapshot that the replica is known to hold.
   - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, list, watch] }
@@ -228,10 +228,14 @@ rules:
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
   # The backup controller.
-  - { apiGroups: [addax.io], resources: ["backups","backuptargets","backupvolumes","systembackups","systemrestores","snapshots"], verbs: [list, watch, create, patch, delete] }
-  - { apiGroups: [addax.io], resources: [backups/status, backuptargets/status, backupvolumes/status, systembackups/status, systemrestores/status, volumes/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: ["backups","backupbackingimages","backuptargets","backupvolumes","systembackups","systemrestores","snapshots"], verbs: [list, watch, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [backups/status, backupbackingimages/status, backuptargets/status, backupvolumes/status, systembackups/status, systemrestores/status, volumes/status], verbs: [patch] }
   - { apiGroups: [addax.io], resources: [recurringjobs, settings, volumeattachments, volumes], verbs: [list, watch, create, patch] }
   - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, replicas], verbs: [list, watch] }
+  # It imports backing images through temporary volumes.
+  - { apiGroups: [addax.io], resources: [backingimages], verbs: [list, watch, create, patch] }
+  - { apiGroups: [addax.io], resources: [backingimages/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [volumes], verbs: [delete] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 ---
 # Source: addax/templates/csi-controller.yaml
@@ -248,6 +252,11 @@ rules:
   - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
+  # ReadWriteMany file systems and their stable addresses.
+  - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }
+  - { apiGroups: [""], resources: [services], verbs: [get, create] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [get, create, patch] }
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
   # Leader election of the sidecars.
@@ -263,6 +272,9 @@ metadata:
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
+  # The plugins elect the NFS server of a share in its status, and the elected plugin attaches the volume.
+  - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch] }
+  - { apiGroups: [addax.io], resources: [sharemanagers/status, volumeattachments], verbs: [patch] }
   # It reads the CA bundle and writes its registration. Some API servers require the right to delete in order to change an owner.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, create, patch, delete] }
 ---
@@ -274,11 +286,11 @@ metadata:
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 rules:
-  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes","engineimages","recurringjobs","supportbundles"], verbs: [get, list, watch, patch, delete] }
+  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes","backingimages","engineimages","recurringjobs","supportbundles"], verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes"], verbs: [create] }
-  - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, volumes/status, engineimages/status, recurringjobs/status, supportbundles/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, volumes/status, backingimages/status, engineimages/status, recurringjobs/status, supportbundles/status], verbs: [patch] }
   # Required to set owner references if the API server enforces owner reference permissions.
-  - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
+  - { apiGroups: [addax.io], resources: [backingimages/finalizers, nodes/finalizers, volumes/finalizers], verbs: [update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }
@@ -412,11 +424,13 @@ spec:
             - { name: state, mountPath: "/var/lib/addax" }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: HostToContainer }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
       volumes:
         - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
-        # Contains the mounted file systems that the agent trims.
+        # These two contain the mounted file systems that the agent trims.
+        - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }
 ---
 # Source: addax/templates/csi-node.yaml
@@ -439,6 +453,8 @@ spec:
       # Kernel connections belong to the network namespace of the process that created them, and must outlive this pod.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # The plugin stops its NFS servers and releases their volumes before it exits.
+      terminationGracePeriodSeconds: 60
       containers:
         - name: driver
           image: "localhost/addax-node:0.1.0"
@@ -449,6 +465,7 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --node-id=$(NODE_NAME)
             - --state-dir=/var/lib/addax/csi
+            - --share-dir=/run/addax/shares
             - --token-file=/etc/addax/token/token
             - --frontend=auto
           env:
@@ -478,6 +495,9 @@ spec:
             - { name: sys, mountPath: /sys }
             - { name: modules, mountPath: /lib/modules, readOnly: true }
             - { name: run, mountPath: /run }
+            # NFS-Ganesha uses the kernel's file locks only if it can test them in this directory.
+            - { name: run, mountPath: /tmp }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
           imagePullPolicy: IfNotPresent
@@ -512,6 +532,8 @@ spec:
         - { name: modules, hostPath: { path: /lib/modules } }
         # Contains the lock files of cryptsetup and mount.
         - { name: run, emptyDir: { medium: Memory } }
+        # Contains the mounts of the NFS servers, which outlive this pod, and passphrases, which must stay in memory.
+        - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
 ---
 # Source: addax/templates/manager.yaml
 apiVersion: apps/v1
@@ -841,7 +863,7 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes, recurringjobs] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [backingimages, engineimages, nodes, recurringjobs] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
@@ -878,6 +900,9 @@ spec:
     # Every agent would run the binary as root.
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # The spec determines which URL an agent downloads, and which contents it accepts.
+    - message: a node may not change the spec of a BackingImage
+      expression: variables.resource != 'addax.io/backingimages' || oldObject != null && object.spec == oldObject.spec
     # A shorter retention would make the backup controller delete backups.
     - message: a node may not change the spec of a RecurringJob
       expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec
@@ -908,6 +933,7 @@ spec:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
       - { apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [namespaces, persistentvolumeclaims, persistentvolumes] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: [CREATE], resources: [storageclasses] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [DELETE], resources: [volumes] }
       - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -963,6 +989,8 @@ spec:
       expression: >-
         variables.resource != 'storage.k8s.io/storageclasses' || object.provisioner == 'csi.addax.io' &&
         object.metadata.?annotations.orValue({}).all(name, !name.endsWith('/is-default-class'))
+    - message: the cluster controller may delete only the temporary volumes of image imports
+      expression: variables.resource != 'addax.io/volumes' || variables.name.startsWith('import-')
     # A redirected webhook would see and change objects of the whole cluster.
     - message: the cluster controller may change only the caBundle of a webhook configuration
       expression: >-
@@ -987,7 +1015,8 @@ spec:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
   matchConstraints:
     resourceRules:
-      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes] }
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes, services] }
+      - { apiGroups: [discovery.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [endpointslices] }
       - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -1026,6 +1055,15 @@ spec:
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||
         variables.keepsMetadata && object.spec == oldObject.spec
+    # An external IP address or a foreign endpoint would divert other traffic, such as that of the webhooks.
+    - message: the CSI controller may create only the ClusterIP Services of shares
+      expression: >-
+        variables.resource != '/services' || variables.name.startsWith('share-') && object.spec.type == 'ClusterIP' &&
+        !has(object.spec.externalIPs) && !has(object.spec.selector)
+    - message: the CSI controller may write only the EndpointSlices of shares
+      expression: >-
+        variables.resource != 'discovery.k8s.io/endpointslices' || variables.name.startsWith('share-') &&
+        object.metadata.?labels[?'kubernetes.io/service-name'].orValue('') == variables.name
     - message: the CSI controller may change only the attachments and snapshot contents of csi.addax.io
       expression: >-
         !variables.resource.matches('(attachments|contents)$') ||

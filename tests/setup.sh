@@ -34,6 +34,7 @@ need cryptsetup cryptsetup-bin
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
 need curl curl
+need arping iputils-arping
 need ganesha.nfsd nfs-ganesha
 dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing nfs-ganesha-vfs"

@@ -1,5 +1,5 @@
 //! Validation of CSI volume capabilities. A single node can use a volume in any mode. Multiple nodes can share it
-//! read-only, or read-write as a block device.
+//! read-only, read-write as a block device, or read-write as a file system over NFS.
 
 use addax_api::MIB;
 use serde::{Deserialize, Serialize};
@@ -55,6 +55,9 @@ pub struct VolumeAccess {
     pub shared: bool,
     /// Whether only one workload can use the volume (`ReadWriteOncePod`).
     pub exclusive: bool,
+    /// Whether nodes mount the volume's NFS share instead of its device.
+    #[serde(default)]
+    pub nfs: bool,
 }
 
 impl VolumeAccess {
@@ -79,13 +82,10 @@ impl VolumeAccess {
             AccessType::Block(_) => return Ok(Self { block: true, ..how }),
             AccessType::Mount(mount) => mount,
         };
-        if how.shared && !how.read_only {
-            return Err(refused(
-                ": concurrent writes from several nodes would corrupt the file system; ReadWriteMany needs \
-                 volumeMode: Block",
-            ));
+        let (file_system, nfs) = (FileSystem::named(&mount.fs_type), mode == Mode::MultiNodeMultiWriter);
+        if nfs && file_system == Some(FileSystem::Btrfs) {
+            return Err(refused(".fs_type is \"btrfs\": a ReadWriteMany file system must be ext4 or xfs"));
         }
-        let file_system = FileSystem::named(&mount.fs_type);
         if file_system.is_none() && !mount.fs_type.is_empty() {
             return Err(refused(&format!(".fs_type is {:?}: must be ext4, xfs or btrfs", mount.fs_type)));
         }
@@ -95,7 +95,7 @@ impl VolumeAccess {
             return Err(refused(&format!(".volume_mount_group is {given:?}: must be a numeric group ID")));
         }
         let read_only = how.read_only || mount.mount_flags.iter().any(|flags| flags.split(',').any(|one| one == "ro"));
-        Ok(Self { file_system, flags: mount.mount_flags.clone(), group, read_only, ..how })
+        Ok(Self { file_system, flags: mount.mount_flags.clone(), group, read_only, nfs, ..how })
     }
 
     /// Minimum volume size for this capability, in bytes.
@@ -121,13 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn several_nodes_never_write_one_file_system() {
+    fn several_nodes_write_one_file_system_only_over_nfs() {
         let mount = |name: &str| AccessType::Mount(MountVolume { fs_type: name.into(), ..MountVolume::default() });
-        assert!(of(Mode::MultiNodeMultiWriter, mount("")).unwrap_err().message().contains("volumeMode: Block"));
+        assert!(of(Mode::MultiNodeMultiWriter, mount("")).unwrap().nfs);
+        assert!(of(Mode::MultiNodeMultiWriter, mount("btrfs")).is_err());
         assert!(of(Mode::MultiNodeSingleWriter, mount("")).is_err());
         assert!(of(Mode::MultiNodeMultiWriter, AccessType::Block(BlockVolume {})).unwrap().shared);
         let readers = of(Mode::MultiNodeReaderOnly, mount("xfs")).unwrap();
-        assert!(readers.shared && readers.read_only);
+        assert!(readers.shared && readers.read_only && !readers.nfs);
         assert!(
             of(Mode::SingleNodeWriter, mount("vfat")).unwrap_err().message().contains("\"vfat\": must be ext4, xfs")
         );

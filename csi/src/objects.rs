@@ -69,6 +69,11 @@ impl Objects {
         ask(self.api::<K>().patch(name, &PatchParams::default(), &Patch::Merge(patch))).await
     }
 
+    /// Applies a merge patch to the status subresource.
+    pub async fn patch_status<K: Kind>(&self, name: &str, patch: Value) -> Result<K> {
+        ask(self.api::<K>().patch_status(name, &PatchParams::default(), &Patch::Merge(patch))).await
+    }
+
     /// Requests the deletion of an object, if it exists.
     pub async fn delete<K: Kind>(&self, name: &str) -> Result<()> {
         match ask(self.api::<K>().delete(name, &DeleteParams::default())).await {

@@ -7,6 +7,7 @@
 use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
 use addax_api::recurring_job::{LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX};
+use addax_api::volume::SECTOR_SIZES;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -15,8 +16,9 @@ use crate::{Map, Result};
 /// Prefix of the parameters that Kubernetes adds.
 pub(crate) const KUBERNETES: &str = "csi.storage.k8s.io/";
 pub(crate) const REPLICAS: &str = "numberOfReplicas";
+pub(crate) const SECTOR_SIZE: &str = "sectorSize";
 const ENCRYPTED: &str = "encrypted";
-const MKFS_OPTIONS: &str = "mkfsOptions";
+pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 const CLONE_MODE: &str = "cloneMode";
 
 /// Size of the LUKS header at the start of an encrypted volume, in bytes.
@@ -41,6 +43,8 @@ pub struct Parameter {
 pub enum Values {
     /// An integer in an inclusive range.
     Count(u32, u32),
+    /// One of two integers.
+    Either([u32; 2]),
     /// One of the listed values.
     Words(&'static [&'static str]),
     /// `true` or `false`.
@@ -88,6 +92,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("minInSync", Count(1, 20), Fixed, "1", "minimum number of replicas that must have a write before it is acknowledged"),
         row("checksums", Switch, Spec, "false", "store and verify block checksums; takes effect at the next attachment"),
         row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
+        row(SECTOR_SIZE, Values::Either(SECTOR_SIZES), Fixed, "4096, or that of the source", "[logical sector size](concepts.md#sector-size) in bytes"),
         row("reservations", Switch, Spec, "false", "enable NVMe reservations; takes effect at the next attachment"),
         row("frontend", Words(&["nvmf", "rdma"]), Fixed, "nvmf", "rdma connects over [NVMe/RDMA](data-planes.md#nvmerdma); nvmf uses the frontend of the node plugin"),
         row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "keep a replica on the node of the pod"),
@@ -109,6 +114,13 @@ pub const PARAMETERS: &[Parameter] = {
         row("burstSeconds", Count(0, 3600), Qos, "0", "seconds of unused I/O allowance that can be spent in a burst"),
         row("recurringJobs", Names, Labels(LABEL_JOB_PREFIX), "none", "recurring jobs that apply to the volume"),
         row("recurringJobGroups", Names, Labels(LABEL_GROUP_PREFIX), "default", "recurring job groups to which the volume belongs"),
+        row("backingImage", Text, Driver, "none", "[backing image](backing-images.md#kubernetes) with whose contents the volume starts"),
+        row("backingImageDataSourceType", Words(&["download", "export-from-volume"]), Driver, "none", "source from which the image is created if it does not exist"),
+        row("backingImageDataSourceParameters", Text, Driver, "none", "JSON object with the `url` or `volume-name` of the source"),
+        row("backingImageChecksum", Text, Driver, "none", "SHA-256 or SHA-512 checksum of the downloaded file"),
+        row("backingImageMinNumberOfCopies", Count(1, 20), Driver, "2", "minimum number of copies of a new image"),
+        row("backingImageNodeSelector", Names, Driver, "none", "tags that a node must have to hold one of these copies"),
+        row("backingImageDiskSelector", Names, Driver, "none", "tags that a disk must have to hold one of these copies"),
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
         row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
@@ -119,6 +131,7 @@ impl std::fmt::Display for Values {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Count(least, most) => write!(f, "{least} to {most}"),
+            Self::Either([one, other]) => write!(f, "{one} or {other}"),
             Self::Words(words) => f.write_str(&words.join(" or ")),
             Self::Switch => f.write_str("true or false"),
             Self::Names => f.write_str("a comma-separated list of names"),
@@ -131,6 +144,7 @@ impl Values {
     fn parse(self, name: &str, text: &str) -> Result<Value> {
         let value = match self {
             Self::Count(least, most) => text.parse().ok().filter(|n| (least..=most).contains(n)).map(Value::from),
+            Self::Either(both) => text.parse::<u32>().ok().filter(|n| both.contains(n)).map(Value::from),
             Self::Words(words) => words.contains(&text).then(|| text.into()),
             Self::Switch => text.parse::<bool>().ok().map(Value::from),
             Self::Names => Some(names(text).collect()).filter(|_| names(text).all(|one| one.len() <= MAX_LABEL)),
@@ -140,7 +154,7 @@ impl Values {
     }
 }
 
-fn names(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn names(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|name| !name.is_empty())
 }
 
@@ -294,6 +308,7 @@ mod tests {
         {
             let text = match known.values {
                 Values::Count(_, most) => most.to_string(),
+                Values::Either([one, _]) => one.to_string(),
                 Values::Words(words) => words[1].to_owned(),
                 _ => "true".to_owned(),
             };

@@ -2,6 +2,8 @@
 //!
 //! The ConfigMap belongs to the Node and is deleted with it. The Secret of the same name holds the node's host keys.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
 use addax_api::access::Frontend;
 use addax_api::kubernetes::csi_object_name;
 use addax_api::{Node, ObjectMeta, Resource, ResourceExt};
@@ -15,6 +17,8 @@ use crate::objects::Objects;
 
 /// The entry of the ConfigMap that holds [`Abilities`] as JSON.
 const ENTRY: &str = "capabilities";
+/// The entry that holds the IP address from which the node connects to Services. It is empty outside Kubernetes.
+const SOURCE_ENTRY: &str = "serviceSourceAddress";
 
 /// The features that a node supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,9 +39,10 @@ pub async fn register(objects: &Objects, node: &str, abilities: Abilities) -> Re
     let name = csi_object_name(node);
     let owner = objects.find::<Node>(node).await?.and_then(|found| found.owner_ref(&()));
     let owner_references = owner.clone().map(|owner| vec![owner]);
+    let source = local_source_address().map(|address| address.to_string()).unwrap_or_default();
     let desired = ConfigMap {
         metadata: ObjectMeta { name: Some(name.clone()), owner_references, ..ObjectMeta::default() },
-        data: Some([(ENTRY.to_owned(), json!(abilities).to_string())].into()),
+        data: Some([(ENTRY.to_owned(), json!(abilities).to_string()), (SOURCE_ENTRY.to_owned(), source)].into()),
         ..ConfigMap::default()
     };
     let Some(found) = objects.find::<ConfigMap>(&name).await? else { return objects.create(&desired).await.map(drop) };
@@ -53,4 +58,20 @@ pub async fn abilities(objects: &Objects, node: &str) -> Result<Abilities> {
     found.and_then(|found| serde_json::from_str(found.data?.get(ENTRY)?).ok()).ok_or_else(|| {
         Status::not_found(format!("node {node:?} has no registered CSI plugin; start `addax csi node` on it"))
     })
+}
+
+/// Returns the source address of this node's route to Services. Connecting a UDP socket sends no packet.
+fn local_source_address() -> Option<IpAddr> {
+    let service: IpAddr = std::env::var("KUBERNETES_SERVICE_HOST").ok()?.parse().ok()?;
+    let any: IpAddr = if service.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((service, 443)).ok()?;
+    // With IPVS, every node has the Service's address, which therefore identifies none of them.
+    Some(socket.local_addr().ok()?.ip()).filter(|source| *source != service)
+}
+
+/// Returns the address from which `node` connects to Services, if it has registered one.
+pub async fn source_address(objects: &Objects, node: &str) -> Result<Option<IpAddr>> {
+    let found = objects.find::<ConfigMap>(&csi_object_name(node)).await?;
+    Ok(found.and_then(|found| found.data?.get(SOURCE_ENTRY)?.parse().ok()))
 }

@@ -106,8 +106,8 @@ spec:
             properties:
               backingImage:
                 description: >-
-                  Name of the backing image that the backup depends on. Such a backup cannot be
-                  restored to a volume.
+                  Name of the backing image in the store that the backup depends on. The backup
+                  holds only the changes to it.
                 type: string
               completedAt:
                 description: Time at which the backup was completed.
@@ -167,6 +167,13 @@ spec:
                 description: Progress in percent.
                 format: int32
                 maximum: 100.0
+                minimum: 0.0
+                type: integer
+              sectorSize:
+                description: >-
+                  Logical sector size of the volume that was backed up, in bytes. Longhorn
+                  records none, so its backups have 512.
+                format: int32
                 minimum: 0.0
                 type: integer
               size:

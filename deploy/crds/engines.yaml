@@ -183,6 +183,11 @@ spec:
                   Whether NVMe reservations are enabled, copied from the Volume when it was
                   attached.
                 type: boolean
+              sectorSize:
+                description: Logical sector size that hosts see, in bytes. Defaults to 4096.
+                format: int32
+                minimum: 0.0
+                type: integer
               size:
                 description: Size of the volume, in bytes.
                 format: int64

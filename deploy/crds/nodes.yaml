@@ -239,7 +239,7 @@ spec:
                   description: Observed state of a disk. All sizes are in bytes.
                   properties:
                     blockSize:
-                      description: Block size of the disk's lvols, in bytes. Replicas require 4096.
+                      description: Block size of the disk's lvols, in bytes. Replicas require at most 4096.
                       format: int32
                       minimum: 0.0
                       type: integer

@@ -81,6 +81,30 @@ spec:
                 x-kubernetes-validations:
                 - message: fullCloneOf cannot change
                   rule: self == oldSelf
+              imageCopy:
+                description: >-
+                  If set, this object is the copy of a backing image on its disk, and belongs to
+                  no volume.
+                nullable: true
+                properties:
+                  allocatedBytes:
+                    description: Bytes that the complete copy is expected to occupy.
+                    format: int64
+                    type: integer
+                  size:
+                    description: Size of the contents in bytes.
+                    format: int64
+                    type: integer
+                  snapshot:
+                    description: UUID of the snapshot that holds the contents.
+                    maxLength: 36
+                    minLength: 36
+                    type: string
+                required:
+                - allocatedBytes
+                - size
+                - snapshot
+                type: object
               lastFailedAt:
                 description: >-
                   Time of the last failure. Unlike `failedAt`, it is kept when the replica is
@@ -273,6 +297,32 @@ spec:
                 description: >-
                   UUID of the lvstore in which the replica last ran. The replica follows this
                   lvstore when the disk moves.
+                type: string
+              flatten:
+                description: >-
+                  Progress of flattening. Once it is complete, no entry of `spec.sources` backs
+                  the replica.
+                nullable: true
+                properties:
+                  complete:
+                    default: false
+                    description: Whether the replica is independent of its source.
+                    type: boolean
+                  message:
+                    description: Reason why copying is stalled.
+                    type: string
+                  remainingBytes:
+                    default: 0
+                    description: Upper bound of the data that remains to be copied, in bytes.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                type: object
+              flattenedSource:
+                description: >-
+                  Nearest replica in `spec.sources` that has been flattened. The entries after it
+                  no longer back this replica.
+                maxLength: 63
                 type: string
               fresh:
                 description: >-

@@ -98,6 +98,13 @@ spec:
                 maxItems: 64
                 type: array
                 x-kubernetes-list-type: set
+              backingImage:
+                description: >-
+                  BackingImage whose contents the volume starts with. The replicas share one copy
+                  of the image per disk. Immutable.
+                maxLength: 40
+                minLength: 1
+                type: string
               checksums:
                 default: false
                 description: |-
@@ -129,6 +136,11 @@ spec:
                   An engine that already has a dedicated process is upgraded live.
                 maxLength: 63
                 type: string
+              flatten:
+                description: |-
+                  Whether a linked clone copies the data that it shares with its source snapshot, which can then be deleted. The
+                  volume can stay in use, and the `Flattened` condition shows the progress. Clearing the field stops the copying.
+                type: boolean
               fromBackup:
                 description: >-
                   Backup from which the volume is restored. Hosts cannot connect until the
@@ -420,6 +432,20 @@ spec:
                 - id
                 - snapshot
                 type: object
+              sectorSize:
+                default: 4096
+                description: |-
+                  Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. A clone needs
+                  the sector size of its source. Defaults to 4096. Immutable.
+                enum:
+                - 512
+                - 4096
+                format: int32
+                minimum: 0.0
+                type: integer
+                x-kubernetes-validations:
+                - message: "sectorSize cannot change: partition tables and file systems depend on it"
+                  rule: self == oldSelf
               size:
                 description: |-
                   Size of the volume: a whole number of `Mi`, `Gi` or `Ti`, such as `10Gi`, or a number of bytes. It must be a multiple of 1 MiB,
@@ -459,7 +485,7 @@ spec:
                     description: |-
                       Whether to create a full clone, which can be placed on any disks and does not depend on the snapshot. If false,
                       the first replicas are linked clones on the disks that hold the snapshot, and the snapshot cannot be deleted
-                      while they exist.
+                      until they are deleted or flattened.
                     type: boolean
                   snapshot:
                     description: |-
@@ -540,6 +566,19 @@ spec:
                 self.fromBackup == oldSelf.fromBackup)
             - message: fromBackup and source cannot both be set
               rule: "!has(self.fromBackup) || !has(self.source) || has(self.adoption)"
+            - message: backingImage cannot be added, changed or removed
+              rule: >-
+                has(self.backingImage) == has(oldSelf.backingImage) && (!has(self.backingImage)
+                || self.backingImage == oldSelf.backingImage)
+            - message: >-
+                backingImage and source cannot both be set; a clone already has the contents of
+                its source's image
+              rule: "!has(self.backingImage) || !has(self.source)"
+            - message: >-
+                a volume with a backing image cannot be flattened, because its rebuilds and
+                backups rely on the image; create an independent volume with `addax volume clone
+                --full`
+              rule: "!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''"
             - message: standby requires fromBackup
               rule: "!has(self.standby) || has(self.fromBackup)"
             - message: standby cannot be added or removed; set it to activate to use the volume
@@ -1529,6 +1568,10 @@ spec:
             self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
         - message: status.config cannot be removed once it is set
           rule: "!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))"
+        - message: >-
+            metadata.name must not begin with addax-image-, which is reserved for the
+            copies of backing images
+          rule: "!self.metadata.name.matches('^addax-image-')"
         - message: size cannot shrink below the current size (status.config.size)
           rule: "(self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= (oldSelf.spec.size == string(oldSelf.spec.size) ? quantity(oldSelf.spec.size).asInteger() : oldSelf.spec.size) || (has(self.status) && has(self.status.config) && (self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= self.status.config.size)"
         - message: >-

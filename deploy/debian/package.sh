@@ -37,7 +37,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: The Addax authors
 Installed-Size: $(du -sk root | cut -f 1)
 Depends: $(dpkg-shlibdeps -O root/usr/bin/addax* | sed 's/^shlibs:Depends=//')
-Recommends: nvme-cli
+Recommends: nvme-cli, qemu-utils
 Section: admin
 Priority: optional
 Description: replicated block storage over NVMe/TCP

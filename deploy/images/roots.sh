@@ -6,7 +6,9 @@
 set -eu
 programs=$1 out=$2
 PATH="$PATH:/usr/sbin:/sbin"
-tools="blockdev btrfs cryptsetup e2fsck fsfreeze fstrim mkfs.btrfs mkfs.ext4 mkfs.xfs modprobe mount nbd-client resize2fs umount xfs_growfs"
+tools="blockdev btrfs cryptsetup e2fsck fsfreeze fstrim mkfs.btrfs mkfs.ext4 mkfs.xfs modprobe mount nbd-client qemu-img resize2fs umount xfs_growfs"
+# The servers of shared file systems need these.
+tools="$tools arping ganesha.nfsd ip setpriv"
 
 # Copies a file from this machine, to the same path or to the path in the second argument.
 take() {
@@ -48,6 +50,11 @@ for tool in $tools; do
 	libraries "$path"
 done
 take /etc/mke2fs.conf
+take /etc/netconfig
+# NFS-Ganesha loads its file system backend with dlopen.
+backend=$(dpkg-query -L nfs-ganesha-vfs | grep '/libfsalvfs\.so$')
+take "$backend"
+libraries "$backend"
 # The C library loads libgcc_s with dlopen when a cryptsetup thread exits.
 take "$(ldconfig -p | sed -n 's/.*libgcc_s\.so\.1 .*=> //p' | head -n 1)"
 ln -s /proc/self/mounts "$root/etc/mtab"

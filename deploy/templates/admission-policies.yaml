@@ -9,7 +9,7 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes, recurringjobs] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [backingimages, engineimages, nodes, recurringjobs] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
@@ -42,6 +42,9 @@ spec:
     # Every agent would run the binary as root.
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # The spec determines which URL an agent downloads, and which contents it accepts.
+    - message: a node may not change the spec of a BackingImage
+      expression: variables.resource != 'addax.io/backingimages' || oldObject != null && object.spec == oldObject.spec
     # A shorter retention would make the backup controller delete backups.
     - message: a node may not change the spec of a RecurringJob
       expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec
@@ -71,6 +74,7 @@ spec:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
       - { apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [namespaces, persistentvolumeclaims, persistentvolumes] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: [CREATE], resources: [storageclasses] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [DELETE], resources: [volumes] }
       - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -107,6 +111,8 @@ spec:
       expression: >-
         variables.resource != 'storage.k8s.io/storageclasses' || object.provisioner == 'csi.addax.io' &&
         object.metadata.?annotations.orValue({}).all(name, !name.endsWith('/is-default-class'))
+    - message: the cluster controller may delete only the temporary volumes of image imports
+      expression: variables.resource != 'addax.io/volumes' || variables.name.startsWith('import-')
     # A redirected webhook would see and change objects of the whole cluster.
     - message: the cluster controller may change only the caBundle of a webhook configuration
       expression: >-
@@ -130,7 +136,8 @@ spec:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
   matchConstraints:
     resourceRules:
-      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes] }
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes, services] }
+      - { apiGroups: [discovery.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [endpointslices] }
       - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -151,6 +158,15 @@ spec:
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||
         variables.keepsMetadata && object.spec == oldObject.spec
+    # An external IP address or a foreign endpoint would divert other traffic, such as that of the webhooks.
+    - message: the CSI controller may create only the ClusterIP Services of shares
+      expression: >-
+        variables.resource != '/services' || variables.name.startsWith('share-') && object.spec.type == 'ClusterIP' &&
+        !has(object.spec.externalIPs) && !has(object.spec.selector)
+    - message: the CSI controller may write only the EndpointSlices of shares
+      expression: >-
+        variables.resource != 'discovery.k8s.io/endpointslices' || variables.name.startsWith('share-') &&
+        object.metadata.?labels[?'kubernetes.io/service-name'].orValue('') == variables.name
     - message: the CSI controller may change only the attachments and snapshot contents of csi.addax.io
       expression: >-
         !variables.resource.matches('(attachments|contents)$') ||

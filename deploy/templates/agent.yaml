@@ -10,8 +10,8 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
-  # It formats a path, runs a binary or opens a backup store only if the API declares it.
-  - { apiGroups: [addax.io], resources: [backuptargets, engineimages, nodes], verbs: [get] }
+  # It formats a path, runs a binary, downloads an image or opens a backup store only if the API declares it.
+  - { apiGroups: [addax.io], resources: [backingimages, backuptargets, engineimages, nodes], verbs: [get] }
   # An incremental backup needs a base snapshot that the replica is known to hold.
   - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   {{- include "addax.readCA" . | nindent 2 }}
@@ -86,6 +86,7 @@ spec:
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
             {{- range $place, $directory := .Values.agent.diskDirs }}
             - { name: disks-{{ $place }}, mountPath: {{ quote $directory }}, mountPropagation: HostToContainer }
             {{- end }}
@@ -104,7 +105,8 @@ spec:
         {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
-        # Contains the mounted file systems that the agent trims.
+        # These two contain the mounted file systems that the agent trims.
+        - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
         {{- range $place, $directory := .Values.agent.diskDirs }}
         - { name: disks-{{ $place }}, hostPath: { path: {{ quote $directory }}, type: DirectoryOrCreate } }

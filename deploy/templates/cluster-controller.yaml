@@ -15,11 +15,15 @@ rules:
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
   # The backup controller.
-  {{- $backups := list "backups" "backuptargets" "backupvolumes" "systembackups" "systemrestores" }}
+  {{- $backups := list "backups" "backupbackingimages" "backuptargets" "backupvolumes" "systembackups" "systemrestores" }}
   - { apiGroups: [addax.io], resources: {{ append $backups "snapshots" | toJson }}, verbs: [list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [{{ append $backups "volumes" | join "/status, " }}/status], verbs: [patch] }
   - { apiGroups: [addax.io], resources: [recurringjobs, settings, volumeattachments, volumes], verbs: [list, watch, create, patch] }
   - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, replicas], verbs: [list, watch] }
+  # It imports backing images through temporary volumes.
+  - { apiGroups: [addax.io], resources: [backingimages], verbs: [list, watch, create, patch] }
+  - { apiGroups: [addax.io], resources: [backingimages/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [volumes], verbs: [delete] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 ---
 {{ include "addax.clusterBinding" "addax-cluster-controller" }}

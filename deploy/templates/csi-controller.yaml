@@ -23,6 +23,11 @@ rules:
   - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
+  # ReadWriteMany file systems and their stable addresses.
+  - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }
+  - { apiGroups: [""], resources: [services], verbs: [get, create] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [get, create, patch] }
   {{- if $metadata }}
   - { apiGroups: [addax.io], resources: [instancemanagers, replicas], verbs: [get] }
   {{- include "addax.readCA" . | nindent 2 }}

@@ -7,11 +7,14 @@ metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
+  # The plugins elect the NFS server of a share in its status, and the elected plugin attaches the volume.
+  - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch] }
+  - { apiGroups: [addax.io], resources: [sharemanagers/status, volumeattachments], verbs: [patch] }
   # It reads the CA bundle and writes its registration. Some API servers require the right to delete in order to change an owner.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, create, patch, delete] }
   {{- if .Values.csi.ephemeralMaxSize }}
   - { apiGroups: [addax.io], resources: [volumes], verbs: [create, delete] }
-  - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [list, patch] }
+  - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [list] }
   - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [nodes, replicas, settings, snapshots], verbs: [list] }
   {{- end }}
@@ -29,6 +32,8 @@ spec:
       # Kernel connections belong to the network namespace of the process that created them, and must outlive this pod.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      # The plugin stops its NFS servers and releases their volumes before it exits.
+      terminationGracePeriodSeconds: 60
       containers:
         - name: driver
           {{- include "addax.image" (list . "addax-node") | nindent 10 }}
@@ -38,6 +43,7 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --node-id=$(NODE_NAME)
             - --state-dir={{ .Values.stateDir }}/csi
+            - --share-dir=/run/addax/shares
             - --token-file=/etc/addax/token/token
             - --frontend={{ .Values.csi.frontend }}
             {{- if not .Values.csi.hostKeys }}
@@ -72,6 +78,9 @@ spec:
             - { name: sys, mountPath: /sys }
             - { name: modules, mountPath: /lib/modules, readOnly: true }
             - { name: run, mountPath: /run }
+            # NFS-Ganesha uses the kernel's file locks only if it can test them in this directory.
+            - { name: run, mountPath: /tmp }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
         {{- include "addax.sidecar" (list . "registrar" (printf "--kubelet-registration-path=%s/csi.sock" $plugin) "--timeout=30s") | nindent 8 }}
           # Runs as root, without capabilities, because root owns the sockets and their directories.
           securityContext: &bare-root
@@ -98,3 +107,5 @@ spec:
         - { name: modules, hostPath: { path: /lib/modules } }
         # Contains the lock files of cryptsetup and mount.
         - { name: run, emptyDir: { medium: Memory } }
+        # Contains the mounts of the NFS servers, which outlive this pod, and passphrases, which must stay in memory.
+        - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }

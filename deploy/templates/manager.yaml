@@ -5,12 +5,12 @@ kind: Role
 metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
 rules:
   {{- $made := list "engines" "instancemanagers" "nodes" "orphans" "replicas" "settings" "snapshots" "volumeattachments" "volumes" }}
-  {{- $all := concat $made (list "engineimages" "recurringjobs" "supportbundles") }}
+  {{- $all := concat $made (list "backingimages" "engineimages" "recurringjobs" "supportbundles") }}
   - { apiGroups: [addax.io], resources: {{ toJson $all }}, verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: {{ toJson $made }}, verbs: [create] }
   - { apiGroups: [addax.io], resources: [{{ join "/status, " $all }}/status], verbs: [patch] }
   # Required to set owner references if the API server enforces owner reference permissions.
-  - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
+  - { apiGroups: [addax.io], resources: [backingimages/finalizers, nodes/finalizers, volumes/finalizers], verbs: [update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }

@@ -136,6 +136,37 @@ classes() {
 	all_is_gone
 }
 
+shared() {
+	step "two pods share a ReadWriteMany file system"
+	# This cluster has no service proxy. The only node accepts the dynamically allocated Service addresses itself.
+	for range in 16/28 32/27 64/26 128/25; do on_node "ip route replace local 10.0.0.$range dev lo src 192.0.2.2 table 255"; done
+	kubectl apply -f deploy/examples/shared.yaml
+	await condition=Ready pod/shared-{a,b}
+	local service
+	service=share-$(kubectl get pvc shared -o 'jsonpath={.spec.volumeName}')
+	await 'jsonpath={.endpoints[0].addresses[0]}=192.0.2.2' -n addax-system "endpointslice/$service"
+	inside shared-a 'grep " /data nfs4 " /proc/mounts; umask 002; echo a >/data/log'
+	inside shared-b 'flock /data/log echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
+
+	step "the NFS server is killed"
+	on_node 'killall -KILL ganesha.nfsd'
+	[ "$(timeout 900 kubectl exec shared-a -- sh -ec 'echo c >>/data/log; xargs </data/log')" = "a b c" ]
+
+	step "expansion and a clone of the shared file system"
+	kubectl patch pvc shared -p '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
+	await 'jsonpath={.status.capacity.storage}=2Gi' pvc/shared
+	(($(inside shared-b 'df -m /data' | awk 'END { print $(NF - 4) }') > 1800))
+	sed 's/first/shared/; s/storage: [0-9]*Gi/storage: 2Gi/' deploy/examples/clone.yaml | kubectl apply -f -
+	await condition=Ready pod/clone
+	[ "$(inside clone 'xargs </data/log')" = "a b c" ]
+
+	kubectl delete -f deploy/examples/clone.yaml -f deploy/examples/shared.yaml
+	all_is_gone
+	eventually none kubectl -n addax-system get sharemanagers
+	eventually none kubectl -n addax-system get --ignore-not-found "service/$service" "endpointslice/$service"
+	on_node '! grep " nfs4 " /proc/mounts && ! pidof ganesha.nfsd'
+}
+
 # Upgrades the chart to add the required certificate. This cluster has no DNS or service proxy, so use a forwarded port.
 metadata() {
 	step "changed blocks, as a backup asks for them"
@@ -224,6 +255,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides care migration classes benchmark metadata deaths
+[ $# != 0 ] || set -- install guides care migration classes shared benchmark metadata deaths
 for part; do $part; done
 step passed

@@ -4,6 +4,7 @@
 //	longhorn inspect BACKUP_URL
 //	longhorn backup TARGET VOLUME NAME IMAGE [BASE_SNAPSHOT OFFSET:LENGTH...]
 //	longhorn restore BACKUP_URL IMAGE
+//	longhorn restore-image BACKING_IMAGE_URL IMAGE
 //	longhorn delete BACKUP_URL
 //	longhorn lock TARGET VOLUME backup|deletion
 //
@@ -25,6 +26,7 @@ import (
 	"time"
 
 	"github.com/longhorn/backupstore"
+	"github.com/longhorn/backupstore/backupbackingimage"
 	"github.com/longhorn/backupstore/types"
 	_ "github.com/longhorn/backupstore/vfs"
 	"github.com/sirupsen/logrus"
@@ -181,6 +183,26 @@ func restore(url, path string) error {
 	return err
 }
 
+// The restore of a backing image has ended when the reported bytes equal its size.
+func (t *transfer) UpdateRestoreProgress(restored int, err error) {
+	if err != nil || int64(restored) == t.size {
+		t.finish(err)
+	}
+}
+
+func restoreImage(url, path string) error {
+	info, err := backupbackingimage.InspectBackupBackingImage(url)
+	if err != nil {
+		return err
+	}
+	t := &transfer{size: info.Size, done: make(chan error, 1)}
+	config := &backupbackingimage.RestoreConfig{BackupURL: url, Filename: path, ConcurrentLimit: workers}
+	if err := backupbackingimage.RestoreBackingImageBackup(config, t); err != nil {
+		return err
+	}
+	return <-t.done
+}
+
 // hold takes a lock, prints a line, and keeps the lock until standard input ends.
 func hold(target, volume, kind string) error {
 	driver, err := backupstore.GetBackupStoreDriver(target)
@@ -213,6 +235,8 @@ func run(args []string) (any, error) {
 		return backup(args[1], args[2], args[3], args[4], args[5:])
 	case n == 3 && args[0] == "restore":
 		return nil, restore(args[1], args[2])
+	case n == 3 && args[0] == "restore-image":
+		return nil, restoreImage(args[1], args[2])
 	case n == 4 && args[0] == "lock":
 		return nil, hold(args[1], args[2], args[3])
 	case n == 2 && args[0] == "delete":

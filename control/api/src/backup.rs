@@ -108,6 +108,12 @@ impl BackupSpec {
 }
 
 impl Backup {
+    /// The default sector size of a volume that is restored from this backup, in bytes.
+    pub fn sector_size(&self) -> u32 {
+        let recorded = self.status.as_ref().map(|status| status.sector_size);
+        recorded.filter(|size| *size != 0).unwrap_or(crate::volume::DEFAULT_SECTOR_SIZE)
+    }
+
     /// Returns the location of the backup in its store.
     pub fn location(&self) -> BackupReference {
         let backup = if self.spec.stored_name.is_empty() { self.name_any() } else { self.spec.stored_name.clone() };
@@ -189,6 +195,10 @@ pub struct BackupStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub volume_size: i64,
 
+    /// Logical sector size of the volume that was backed up, in bytes. Longhorn records none, so its backups have 512.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sector_size: u32,
+
     /// Uncompressed size of the blocks that the backup refers to, in bytes. Other backups may share these blocks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub size: i64,
@@ -201,7 +211,7 @@ pub struct BackupStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub incremental: bool,
 
-    /// Name of the backing image that the backup depends on. Such a backup cannot be restored to a volume.
+    /// Name of the backing image in the store that the backup depends on. The backup holds only the changes to it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub backing_image: String,
 

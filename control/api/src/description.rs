@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::backing_image::{BackingImageSpec, ImageCopy, ImportStatus};
 use crate::recovery::RecordSummary;
 use crate::replica::ReplicaSource;
 use crate::types::is_default;
@@ -36,6 +37,20 @@ pub struct VolumeDescription {
     pub sources: Vec<ReplicaSource>,
     /// The snapshots that the replica holds, by UUID.
     pub snapshots: BTreeMap<String, SnapshotDescription>,
+    /// Set if the replica is a complete copy of a backing image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageDescription>,
+}
+
+/// The description of a backing image, as each of its copies stores it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ImageDescription {
+    /// `spec.imageCopy` of the replica.
+    pub contents: ImageCopy,
+    /// The image's spec, without its source.
+    pub spec: BackingImageSpec,
+    /// `status.import` of the image.
+    pub import: Option<ImportStatus>,
 }
 
 /// The description of a snapshot. The fields mean the same as in the Snapshot object.

@@ -94,6 +94,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_through: bool,
 
+    /// Logical sector size that hosts see, in bytes. Defaults to 4096.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sector_size: u32,
+
     /// Whether connections to replicas on other nodes use TLS, copied from the setting `replica-traffic-encryption`
     /// when the volume was attached.
     #[serde(default, skip_serializing_if = "is_default")]

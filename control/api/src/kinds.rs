@@ -6,8 +6,9 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 
 use crate::{
-    Backup, BackupTarget, BackupVolume, Engine, EngineImage, InstanceManager, Node, Orphan, RecurringJob, Replica,
-    Setting, Snapshot, SupportBundle, SystemBackup, SystemRestore, Volume, VolumeAttachment, conversion,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, Engine, EngineImage, InstanceManager, Node,
+    Orphan, RecurringJob, Replica, Setting, ShareManager, Snapshot, SupportBundle, SystemBackup, SystemRestore, Volume,
+    VolumeAttachment, conversion,
 };
 
 /// The names of a kind.
@@ -23,7 +24,9 @@ pub struct KindInfo {
 
 /// Every kind of the API.
 pub const KINDS: &[KindInfo] = &[
+    KindInfo { kind: "BackingImage", plural: "backingimages", short_name: "axbi" },
     KindInfo { kind: "Backup", plural: "backups", short_name: "axb" },
+    KindInfo { kind: "BackupBackingImage", plural: "backupbackingimages", short_name: "axbbi" },
     KindInfo { kind: "BackupTarget", plural: "backuptargets", short_name: "axbt" },
     KindInfo { kind: "BackupVolume", plural: "backupvolumes", short_name: "axbv" },
     KindInfo { kind: "Engine", plural: "engines", short_name: "axe" },
@@ -34,6 +37,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo { kind: "RecurringJob", plural: "recurringjobs", short_name: "axrj" },
     KindInfo { kind: "Replica", plural: "replicas", short_name: "axr" },
     KindInfo { kind: "Setting", plural: "settings", short_name: "axset" },
+    KindInfo { kind: "ShareManager", plural: "sharemanagers", short_name: "axsm" },
     KindInfo { kind: "Snapshot", plural: "snapshots", short_name: "axsnap" },
     KindInfo { kind: "SupportBundle", plural: "supportbundles", short_name: "axsb" },
     KindInfo { kind: "SystemBackup", plural: "systembackups", short_name: "axsysb" },
@@ -46,7 +50,9 @@ pub const KINDS: &[KindInfo] = &[
 /// formats cause API server warnings.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     let mut crds = vec![
+        BackingImage::crd(),
         Backup::crd(),
+        BackupBackingImage::crd(),
         BackupTarget::crd(),
         BackupVolume::crd(),
         Engine::crd(),
@@ -57,6 +63,7 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
         RecurringJob::crd(),
         Replica::crd(),
         Setting::crd(),
+        ShareManager::crd(),
         Snapshot::crd(),
         SupportBundle::crd(),
         SystemBackup::crd(),

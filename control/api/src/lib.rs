@@ -37,7 +37,9 @@ macro_rules! spelled {
 }
 
 pub mod access;
+pub mod backing_image;
 pub mod backup;
+pub mod backup_backing_image;
 pub mod backup_target;
 pub mod backup_volume;
 pub mod condition;
@@ -62,6 +64,7 @@ pub mod replica;
 pub mod restore;
 pub mod revert;
 pub mod setting;
+pub mod share_manager;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod system_backup;
@@ -70,7 +73,9 @@ pub mod types;
 pub mod volume;
 pub mod volume_attachment;
 
+pub use backing_image::{BackingImage, BackingImageSpec, BackingImageStatus};
 pub use backup::{Backup, BackupSpec, BackupStatus};
+pub use backup_backing_image::{BackupBackingImage, BackupBackingImageSpec};
 pub use backup_target::{BackupTarget, BackupTargetSpec};
 pub use backup_volume::{BackupVolume, BackupVolumeSpec};
 pub use condition::{Condition, ConditionStatus};
@@ -85,6 +90,7 @@ pub use orphan::{Orphan, OrphanSpec};
 pub use recurring_job::{RecurringJob, RecurringJobSpec, RecurringJobStatus};
 pub use replica::{Replica, ReplicaSpec, ReplicaStatus};
 pub use setting::{Setting, SettingSpec, SettingStatus};
+pub use share_manager::{ShareManager, ShareManagerSpec, ShareManagerStatus};
 pub use snapshot::{Snapshot, SnapshotSpec, SnapshotStatus};
 pub use support_bundle::{SupportBundle, SupportBundleSpec};
 pub use system_backup::{SystemBackup, SystemBackupSpec};

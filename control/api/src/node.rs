@@ -17,7 +17,7 @@ use crate::types::is_default;
 pub const CONDITION_READY: &str = "Ready";
 /// Condition of a cordoned node: whether its drain can proceed, and if not, what it is waiting for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
-/// Block size that a disk must have to store replicas, in bytes.
+/// Block size of replicas, in bytes. A disk's block size must divide it.
 pub const BLOCK_SIZE: u32 = 4096;
 /// Condition of a node or a disk: whether new replicas can be scheduled on it.
 pub const CONDITION_SCHEDULABLE: &str = "Schedulable";
@@ -393,7 +393,7 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub cluster_size: i64,
 
-    /// Block size of the disk's lvols, in bytes. Replicas require 4096.
+    /// Block size of the disk's lvols, in bytes. Replicas require at most 4096.
     #[serde(default, skip_serializing_if = "is_default")]
     pub block_size: u32,
 

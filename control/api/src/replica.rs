@@ -75,6 +75,10 @@ pub struct ReplicaSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("fullCloneOf cannot change"))]
     pub full_clone_of: String,
 
+    /// If set, this object is the copy of a backing image on its disk, and belongs to no volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_copy: Option<crate::backing_image::ImageCopy>,
+
     /// Unmanaged lvol on the disk that was adopted as the replica's data. See `spec.adoption.lvol` of the Volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
@@ -213,6 +217,15 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<SnapshotProgress>,
 
+    /// Progress of flattening. Once it is complete, no entry of `spec.sources` backs the replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flatten: Option<FlattenProgress>,
+
+    /// Nearest replica in `spec.sources` that has been flattened. The entries after it no longer back this replica.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub flattened_source: String,
+
     /// The latest rollback that was detected. It no longer matters once the replica has been rebuilt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<crate::volume::Rollback>,
@@ -247,6 +260,22 @@ pub struct SnapshotCopy {
     /// Error of the last attempt to delete the snapshot from this replica.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub deletion_error: String,
+}
+
+/// Progress of copying the data that a linked clone shares with its source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct FlattenProgress {
+    /// Whether the replica is independent of its source.
+    #[serde(default)]
+    pub complete: bool,
+    /// Upper bound of the data that remains to be copied, in bytes.
+    #[serde(default)]
+    #[schemars(range(min = 0))]
+    pub remaining_bytes: i64,
+    /// Reason why copying is stalled.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
 }
 
 /// Progress of copying a snapshot from other replicas.

@@ -34,6 +34,11 @@ use crate::types::{Address, is_default};
 /// Maximum volume size, in bytes (64 TiB).
 pub const MAX_SIZE_BYTES: i64 = 64 * 1024 * 1024 * 1024 * 1024;
 
+/// Default logical sector size of a volume, in bytes.
+pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
+/// The logical sector sizes that a volume can have, in bytes.
+pub const SECTOR_SIZES: [u32; 2] = [512, DEFAULT_SECTOR_SIZE];
+
 /// Condition: whether all requested replicas are scheduled.
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
 /// Condition: whether the replicas that an engine needs are running.
@@ -55,6 +60,9 @@ pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
 pub const CONDITION_INITIALIZED: &str = "Initialized";
 /// Condition: why the volume does not have the requested size yet. Absent once it does.
 pub const CONDITION_EXPANDED: &str = "Expanded";
+/// Condition: whether all replicas are independent of the source snapshot, and the progress of those that are not.
+/// Absent unless `spec.flatten` is set.
+pub const CONDITION_FLATTENED: &str = "Flattened";
 /// Condition: whether the replicas are free of known data corruption. Absent until corruption is detected or a
 /// verification has run.
 pub const CONDITION_INTACT: &str = "Intact";
@@ -86,6 +94,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     doc = "A block device that is replicated across nodes.",
     validation = Rule::new("self.metadata.name.size() <= 52 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 52 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
     validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config cannot be removed once it is set"),
+    validation = Rule::new("!self.metadata.name.matches('^addax-image-')").message("metadata.name must not begin with addax-image-, which is reserved for the copies of backing images"),
     validation = Rule::new(no_shrink_rule()).message("size cannot shrink below the current size (status.config.size)"),
     validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has a membership record (status.config.minInSync)"),
     validation = Rule::new("!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name").message("spec.recovery.confirm must be the volume's name"),
@@ -105,6 +114,9 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change after the volume is created"),
     validation = Rule::new("has(self.fromBackup) == has(oldSelf.fromBackup) && (!has(self.fromBackup) || self.fromBackup == oldSelf.fromBackup)").message("fromBackup cannot be added, changed or removed; use restore to restore an existing volume"),
     validation = Rule::new("!has(self.fromBackup) || !has(self.source) || has(self.adoption)").message("fromBackup and source cannot both be set"),
+    validation = Rule::new("has(self.backingImage) == has(oldSelf.backingImage) && (!has(self.backingImage) || self.backingImage == oldSelf.backingImage)").message("backingImage cannot be added, changed or removed"),
+    validation = Rule::new("!has(self.backingImage) || !has(self.source)").message("backingImage and source cannot both be set; a clone already has the contents of its source's image"),
+    validation = Rule::new("!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''").message("a volume with a backing image cannot be flattened, because its rebuilds and backups rely on the image; create an independent volume with `addax volume clone --full`"),
     validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
     validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
@@ -121,6 +133,16 @@ pub struct VolumeSpec {
     /// Snapshot from which the volume is cloned. If unset, the volume starts empty. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeSource>,
+
+    /// Whether a linked clone copies the data that it shares with its source snapshot, which can then be deleted. The
+    /// volume can stay in use, and the `Flattened` condition shows the progress. Clearing the field stops the copying.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flatten: bool,
+
+    /// BackingImage whose contents the volume starts with. The replicas share one copy of the image per disk. Immutable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(min = 1, max = 40))]
+    pub backing_image: String,
 
     /// If set, the volume is created from data that already exists on disks, and never starts empty. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -192,6 +214,13 @@ pub struct VolumeSpec {
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("writeThrough cannot change: hosts rely on it for the durability of earlier writes"))]
     pub write_through: bool,
+
+    /// Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. A clone needs
+    /// the sector size of its source. Defaults to 4096. Immutable.
+    #[serde(default = "default_sector_size")]
+    #[schemars(extend("enum" = [512, 4096]))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("sectorSize cannot change: partition tables and file systems depend on it"))]
+    pub sector_size: u32,
 
     /// Whether replicas may share a node if no other node is eligible.
     #[serde(default)]
@@ -281,6 +310,8 @@ impl VolumeSpec {
         Self {
             size,
             source: None,
+            flatten: false,
+            backing_image: String::new(),
             adoption: None,
             from_backup: None,
             standby: None,
@@ -295,6 +326,7 @@ impl VolumeSpec {
             min_in_sync: default_min_in_sync(),
             checksums: false,
             write_through: false,
+            sector_size: DEFAULT_SECTOR_SIZE,
             replica_soft_anti_affinity: false,
             replica_zone_soft_anti_affinity: None,
             replica_disk_soft_anti_affinity: None,
@@ -322,6 +354,10 @@ fn no_shrink_rule() -> String {
 
 fn default_number_of_replicas() -> u32 {
     3
+}
+
+fn default_sector_size() -> u32 {
+    DEFAULT_SECTOR_SIZE
 }
 
 fn default_min_in_sync() -> u32 {
@@ -381,7 +417,7 @@ pub struct VolumeSource {
 
     /// Whether to create a full clone, which can be placed on any disks and does not depend on the snapshot. If false,
     /// the first replicas are linked clones on the disks that hold the snapshot, and the snapshot cannot be deleted
-    /// while they exist.
+    /// until they are deleted or flattened.
     #[serde(default, skip_serializing_if = "is_default")]
     pub full: bool,
 }

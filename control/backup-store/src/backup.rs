@@ -12,6 +12,10 @@
 //! A stored block is reused only if the newest backup or the base lists it, or if this backup uploaded it before an
 //! interruption. Other files may be the truncated remains of a crash, and are overwritten. No request per block is
 //! needed to decide that.
+//!
+//! A backup that is based on a backing image lists the blocks that differ from the image, including blocks of zeroes.
+//! Longhorn applies the image in `volume.cfg` to all backups of a volume, so that image is never changed. If a later
+//! volume of the same name has another image, its backups are self-contained.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
@@ -26,7 +30,7 @@ use crate::layout::{self, VolumeDir, check_name};
 use crate::lock::{Kind, Lock};
 use crate::store::Fetched;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{BackupInfo, Error, Result, Source, Store, Transfer, ranges};
+use crate::{BackingImageReference, BackupInfo, Error, Result, Source, Store, Transfer, ranges};
 
 /// The number of recent backups that are considered as the base.
 const BASE_CANDIDATES: usize = 32;
@@ -47,6 +51,8 @@ pub struct BackupRequest {
     pub snapshot_created_at: Timestamp,
     /// The UID of the volume, or an empty string.
     pub volume_uid: String,
+    /// The logical sector size of the volume in bytes.
+    pub sector_size: u64,
     /// The labels of the backup, which also replace those of the volume.
     pub labels: Labels,
     /// The name of the volume's StorageClass, or an empty string.
@@ -57,6 +63,8 @@ pub struct BackupRequest {
     pub block_size: u64,
     /// Whether to read and upload all blocks, which replaces stored copies that were damaged unnoticed.
     pub full: bool,
+    /// The stored backing image of the volume, and the base by which [`Source::extents`] knows its contents.
+    pub backing_image: Option<(BackingImageReference, String)>,
 }
 
 impl BackupRequest {
@@ -68,11 +76,13 @@ impl BackupRequest {
             snapshot: snapshot.into(),
             snapshot_created_at: Timestamp::now(),
             volume_uid: String::new(),
+            sector_size: SECTOR_SIZE,
             labels: Labels::new(),
             storage_class: String::new(),
             compression: Compression::default(),
             block_size: format::DEFAULT_BLOCK_SIZE,
             full: false,
+            backing_image: None,
         }
     }
 
@@ -109,16 +119,20 @@ impl Store {
     ) -> Result<BackupInfo> {
         request.check(source.size())?;
         let dir = VolumeDir::new(&request.volume)?;
+        let image_lock = request.backing_image.as_ref().map(|_| self.lock_backing_images()).transpose()?;
         let lock = Lock::request(self, &dir, Kind::Shared);
         let (meter, pool) = (Meter::new(transfer), Pool::default());
-        let backup = Backup { store: self, dir, lock, request, source, transfer, meter, pool };
+        let backup = Backup { store: self, dir, lock, image_lock, request, source, transfer, meter, pool };
         let result = transfer.run(backup.run()).await;
         backup.lock.release().await;
+        if let Some(lock) = backup.image_lock {
+            lock.release().await;
+        }
         result
     }
 
     /// Lists the block files below a directory with their modification times. An empty file counts as missing.
-    async fn list_blocks(&self, dir: &VolumeDir, directory: &str) -> Result<HashMap<Checksum, Timestamp>> {
+    pub(crate) async fn list_blocks(&self, dir: &VolumeDir, directory: &str) -> Result<HashMap<Checksum, Timestamp>> {
         let objects = self.list_all(directory).await?.into_iter().filter(|object| object.size > 0);
         Ok(objects.filter_map(|object| Some((dir.block_at(&object.key)?, object.modified))).collect())
     }
@@ -160,6 +174,7 @@ struct Backup<'a> {
     store: &'a Store,
     dir: VolumeDir,
     lock: Lock,
+    image_lock: Option<Lock>,
     request: &'a BackupRequest,
     source: &'a dyn Source,
     transfer: &'a Transfer,
@@ -214,9 +229,21 @@ impl Backup<'_> {
             {
                 pass = self.pass().await?;
             }
+            self.confirm_backing_image().await?;
             self.commit(pass).await
         };
         self.lock.guard(commit).await
+    }
+
+    /// Checks that the image still exists once no deletion is running. Later deletions see the backup's marker.
+    async fn confirm_backing_image(&self) -> Result<()> {
+        let (Some((image, _)), Some(lock)) = (&self.request.backing_image, &self.image_lock) else { return Ok(()) };
+        lock.acquired().await?;
+        match self.store.backing_image(&image.name).await {
+            Ok(file) if file.info().checksum == image.checksum => Ok(()),
+            Err(error @ Error::Target(_)) => Err(error),
+            _ => Err(Error::Inconsistent(format!("backing image {} vanished during the backup", image.name))),
+        }
     }
 
     /// Reads the backup's own file, and refuses that of another snapshot.
@@ -237,7 +264,11 @@ impl Backup<'_> {
         let (store, dir, request, size) = (self.store, &self.dir, self.request, self.source.size());
         let started_with_lock = self.lock.is_held();
         let volume = store.volume_cfg(dir).await?;
-        let history = self.history(volume.as_ref()).await?;
+        let is_usable = |image: &BackingImageReference| {
+            volume.as_ref().is_none_or(|volume| volume.backing_image().as_ref() == Some(image))
+        };
+        let (image, image_base) = request.backing_image.clone().filter(|(image, _)| is_usable(image)).unzip();
+        let history = self.history(volume.as_ref(), image.as_ref()).await?;
         let reference = history.reference.as_ref().map(|(_, cfg)| cfg);
         let block_size = reference.map_or(request.block_size, BackupCfg::block_size);
         let resumed_at = match self.existing().await? {
@@ -251,7 +282,7 @@ impl Backup<'_> {
                 self.prepare_volume(block_size, reference.map_or(request.compression, BackupCfg::compression)).await?
             }
         };
-        let mut cfg = self.marker(block_size, volume.compression(), &history.names);
+        let mut cfg = self.marker(block_size, volume.compression(), &history.names, image.clone());
         if resumed_at.is_none() {
             store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
         }
@@ -291,29 +322,35 @@ impl Backup<'_> {
                 offsets
             }
             None => {
-                let extents = self.source.extents(None).await.map_err(Error::Source)?;
+                let extents = self.source.extents(image_base.as_deref()).await.map_err(Error::Source)?;
                 ranges::blocks(extents.unwrap_or_else(|| std::iter::once(0..size).collect()), block_size, size)
             }
         };
         self.transfer.progress.start(offsets.len() as u64 * block_size);
         let (blocks, compression) = (Mutex::new(blocks), volume.compression());
         let copy = |offset| self.copy(offset, block_size, compression, &blocks);
-        cfg.blocks.extend(concurrently(offsets, store.width(block_size), copy).await?.into_iter().flatten());
+        cfg.blocks.extend(concurrently(offsets.clone(), store.width(block_size), copy).await?.into_iter().flatten());
         cfg.blocks.sort_unstable_by_key(|entry| entry.offset);
 
-        // Longhorn reads the unlisted blocks of such a volume from the backing image.
-        if !volume.backing_image_name.is_empty() {
+        // Unlisted blocks of a volume with a backing image read as the image, so zeroes must be listed.
+        let mut zeroed = match image {
+            Some(_) => offsets,
+            None if volume.backing_image_name.is_empty() => Vec::new(),
+            None => (0..size).step_by(block_size as usize).collect(),
+        };
+        zeroed.retain(|offset| cfg.block_at(*offset).is_none());
+        if !zeroed.is_empty() {
             let zeroes = vec![0; block_size as usize];
             let zero = Checksum::of(&zeroes);
             self.upload(zero, zeroes, compression, &blocks).await?;
-            let entry = |offset| Entry { offset, checksum: cfg.block_at(offset).unwrap_or(zero) };
-            cfg.blocks = (0..size).step_by(block_size as usize).map(entry).collect();
+            cfg.blocks.extend(zeroed.into_iter().map(|offset| Entry { offset, checksum: zero }));
+            cfg.blocks.sort_unstable_by_key(|entry| entry.offset);
         }
         let blocks = std::mem::take(&mut *locked(&blocks));
         Ok(Some(Pass { cfg, blocks, unconfirmed_reference, listed_all: !sampled }))
     }
 
-    async fn history(&self, volume: Option<&VolumeCfg>) -> Result<History> {
+    async fn history(&self, volume: Option<&VolumeCfg>, image: Option<&BackingImageReference>) -> Result<History> {
         let mut entries = self.store.list_backups(&self.dir.name).await?;
         entries.sort_by_key(|entry| std::cmp::Reverse(entry.modified));
         // The last backup is read directly, so that an incomplete listing does not cause a full backup.
@@ -331,7 +368,7 @@ impl Backup<'_> {
             };
             let block_size = history.reference.as_ref().map_or(&cfg, |(_, newest)| newest).block_size();
             let fits = match &cfg.addax {
-                Some(extras) => extras.volume_size <= size,
+                Some(extras) => extras.volume_size <= size && extras.backing_image.as_ref() == image,
                 None => {
                     volume.is_some_and(|volume| volume.backing_image_name.is_empty())
                         && cfg.blocks.last().is_none_or(|last| last.offset + block_size <= size)
@@ -369,7 +406,13 @@ impl Backup<'_> {
         Ok(sample.peek().is_some() && sample.all(|entry| found.contains_key(&entry.checksum)))
     }
 
-    fn marker(&self, block_size: u64, compression: Compression, earlier: &[String]) -> BackupCfg {
+    fn marker(
+        &self,
+        block_size: u64,
+        compression: Compression,
+        earlier: &[String],
+        backing_image: Option<BackingImageReference>,
+    ) -> BackupCfg {
         let (request, volume_size) = (self.request, self.source.size());
         let mode = if request.full { "full" } else { "incremental" };
         BackupCfg {
@@ -386,11 +429,12 @@ impl Backup<'_> {
             addax: Some(Extras {
                 volume_size,
                 block_size,
-                sector_size: SECTOR_SIZE,
+                sector_size: request.sector_size,
                 map_checksum: format::map_checksum(volume_size, block_size, &[]),
                 volume_uid: request.volume_uid.clone(),
                 snapshot_uuid: request.snapshot.clone(),
                 earlier_backups: earlier.iter().take(EARLIER_BACKUPS).cloned().collect(),
+                backing_image,
             }),
             ..BackupCfg::default()
         }
@@ -465,12 +509,15 @@ impl Backup<'_> {
 
     /// Creates `volume.cfg` or enlarges its size. The size never shrinks, because older backups restore at that size.
     async fn prepare_volume(&self, block_size: u64, compression: Compression) -> Result<VolumeCfg> {
+        let image = self.request.backing_image.as_ref().map(|(image, _)| image);
         let mut volume = self.store.volume_cfg(&self.dir).await?.unwrap_or_else(|| VolumeCfg {
             name: self.request.volume.clone(),
             labels: self.request.labels.clone(),
             created_time: format_time(Timestamp::now()),
             compression_method: compression.to_string(),
             storage_class_name: self.request.storage_class.clone(),
+            backing_image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
+            backing_image_checksum: image.map(|image| image.checksum.clone()).unwrap_or_default(),
             data_engine: "v1".to_owned(),
             ..VolumeCfg::default()
         });
@@ -495,7 +542,7 @@ impl Backup<'_> {
                 cfg.newly_uploaded_data_size = blocks.new_bytes;
                 cfg.re_uploaded_data_size = blocks.replaced_bytes;
                 if let Some(extras) = &mut cfg.addax {
-                    extras.map_checksum = format::map_checksum(extras.volume_size, block_size, &cfg.blocks);
+                    extras.map_checksum = extras.checksum_of(&cfg.blocks);
                 }
                 store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
                 (cfg, Some((listed_all.then_some(blocks.files.len() as u64), blocks.new_files)))

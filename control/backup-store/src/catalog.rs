@@ -32,7 +32,7 @@ pub struct VolumeInfo {
     pub block_count: u64,
     /// The compression of new blocks.
     pub compression: Compression,
-    /// The name of the Longhorn backing image that the volume is based on.
+    /// The name of the backing image that the volume is based on.
     pub backing_image: Option<String>,
     /// The name of the volume's StorageClass.
     pub storage_class: Option<String>,
@@ -82,6 +82,8 @@ pub struct BackupInfo {
     pub size: u64,
     /// Whether `size` is the size at the time of the backup. Longhorn records only the volume's newest size.
     pub exact_size: bool,
+    /// The logical sector size of the volume in bytes. Longhorn records none, so its backups have 512.
+    pub sector_size: u64,
     /// The uncompressed bytes of the blocks that the backup lists.
     pub stored_size: u64,
     /// The compressed bytes that the backup uploaded.
@@ -92,8 +94,10 @@ pub struct BackupInfo {
     pub compression: Compression,
     /// Whether the backup read only the changes since another backup. It does not depend on that backup.
     pub incremental: bool,
-    /// The Longhorn backing image that holds the data of the unlisted blocks. Without it, the image is incomplete.
+    /// The backing image that holds the data of the unlisted blocks. Without it, the image is incomplete.
     pub backing_image: Option<String>,
+    /// The SHA-512 checksum of that backing image, or an empty string.
+    pub backing_image_checksum: String,
     /// The UID of the Addax volume that was backed up.
     pub volume_uid: Option<String>,
     /// The number of listed blocks that a verification or a restore found missing or corrupt.
@@ -112,6 +116,7 @@ impl BackupInfo {
         volume: &VolumeCfg,
         bad: &BTreeSet<Checksum>,
     ) -> Self {
+        let image = cfg.addax.as_ref().map_or_else(|| volume.backing_image(), |extras| extras.backing_image.clone());
         Self {
             volume: dir.name.clone(),
             name: name.to_owned(),
@@ -122,12 +127,14 @@ impl BackupInfo {
             labels: cfg.labels.clone(),
             size: cfg.addax.as_ref().map_or(volume.size, |extras| extras.volume_size),
             exact_size: cfg.addax.is_some(),
+            sector_size: cfg.addax.as_ref().map_or(512, |extras| extras.sector_size),
             stored_size: cfg.blocks.len() as u64 * cfg.block_size(),
             uploaded_size: cfg.newly_uploaded_data_size + cfg.re_uploaded_data_size,
             block_size: cfg.block_size(),
             compression: cfg.compression(),
             incremental: cfg.is_incremental,
-            backing_image: non_empty(&volume.backing_image_name).filter(|_| cfg.addax.is_none()),
+            backing_image: image.as_ref().map(|image| image.name.clone()),
+            backing_image_checksum: image.map(|image| image.checksum).unwrap_or_default(),
             volume_uid: cfg.addax.as_ref().and_then(|extras| non_empty(&extras.volume_uid)),
             bad_blocks: cfg.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64,
         }
@@ -146,7 +153,7 @@ impl Store {
     }
 
     /// Returns the directories that are `depth` levels below `root`.
-    async fn descend(&self, root: &str, depth: usize) -> Result<Vec<String>> {
+    pub(crate) async fn descend(&self, root: &str, depth: usize) -> Result<Vec<String>> {
         let mut level = vec![root.to_owned()];
         for _ in 0..depth {
             let list = |directory: String| async move { Ok(self.list(&directory).await?.directories) };

@@ -112,7 +112,7 @@ impl Store {
         }
     }
 
-    async fn lock_exclusively(&self, dir: &VolumeDir) -> Result<Lock> {
+    pub(crate) async fn lock_exclusively(&self, dir: &VolumeDir) -> Result<Lock> {
         let lock = Lock::request(self, dir, Kind::Deletion);
         match lock.acquired().await {
             Ok(()) => Ok(lock),
@@ -123,7 +123,7 @@ impl Store {
         }
     }
 
-    async fn delete_all(&self, keys: Vec<String>) -> Result<()> {
+    pub(crate) async fn delete_all(&self, keys: Vec<String>) -> Result<()> {
         concurrently(keys, self.options.concurrency, |key| async move { self.delete(&key).await }).await.map(drop)
     }
 

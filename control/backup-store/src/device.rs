@@ -42,7 +42,7 @@ pub trait Sink: Send + Sync {
     /// Makes a range read as zeroes, preferably by deallocating it. The range can be as large as the sink.
     async fn zero(&self, range: Range<u64>) -> io::Result<()>;
 
-    /// Fills all of `buffer` with the data at `offset` and returns it. Only [`Mode::Compare`](crate::Mode) reads.
+    /// Fills all of `buffer` with the data at `offset` and returns it.
     async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>>;
 
     /// Returns the ranges that may differ from zeroes, in any order. Only [`Mode::Compare`](crate::Mode) calls it.

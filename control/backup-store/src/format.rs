@@ -11,14 +11,14 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::block::{Checksum, Compression};
-use crate::{Error, Result};
+use crate::{BackingImageReference, Error, Result};
 
 /// The labels of a backup or a volume.
 pub type Labels = BTreeMap<String, String>;
 
 /// The block size in bytes of backups that do not specify one.
 pub const DEFAULT_BLOCK_SIZE: u64 = 2 << 20;
-/// The sector size in bytes of Addax volumes.
+/// The physical sector size in bytes of Addax volumes, which is also their default logical sector size.
 pub const SECTOR_SIZE: u64 = 4096;
 
 const MAX_BLOCK_SIZE: u64 = 64 << 20;
@@ -56,6 +56,11 @@ pub(crate) struct VolumeCfg {
 }
 
 impl VolumeCfg {
+    pub fn backing_image(&self) -> Option<BackingImageReference> {
+        let (name, checksum) = (self.backing_image_name.clone(), self.backing_image_checksum.clone());
+        (!name.is_empty()).then_some(BackingImageReference { name, checksum })
+    }
+
     pub fn parse(file: &[u8]) -> Result<Self, String> {
         let cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
         if !(1..=MAX_SIZE).contains(&cfg.size) {
@@ -96,6 +101,18 @@ pub(crate) struct Extras {
     /// The backups that existed when this one was made. Garbage collection uses them to detect incomplete listings.
     #[serde(default)]
     pub earlier_backups: Vec<String>,
+    /// The image that holds the data of the unlisted blocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backing_image: Option<BackingImageReference>,
+}
+
+impl Extras {
+    /// Computes `map_checksum`. It covers the backing image, so that a release without backing images rejects the
+    /// backup instead of restoring zeroes in place of the image.
+    pub fn checksum_of(&self, blocks: &[Entry]) -> Checksum {
+        let map = map_checksum(self.volume_size, self.block_size, blocks);
+        self.backing_image.as_ref().map_or(map, |image| Checksum::of(&[&map.0[..], image.checksum.as_bytes()].concat()))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -149,7 +166,7 @@ impl BackupCfg {
         if let Some(extras) = &cfg.addax
             && (extras.block_size != block_size
                 || extras.volume_size != size
-                || extras.map_checksum != map_checksum(size, block_size, &cfg.blocks))
+                || extras.map_checksum != extras.checksum_of(&cfg.blocks))
         {
             return Err("the block map does not match its checksum".to_owned());
         }
@@ -228,11 +245,13 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|error| Error::Invalid(format!("cannot encode JSON: {error}")))
 }
 
-fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+pub(crate) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-mod decimal {
+pub(crate) mod decimal {
     use super::*;
 
     pub fn serialize<S: Serializer>(value: &u64, serializer: S) -> Result<S::Ok, S::Error> {
@@ -286,6 +305,7 @@ mod tests {
         BackupCfg {
             created_time: "2026-01-01T00:00:00Z".to_owned(),
             addax: extras.then(|| Extras {
+                backing_image: None,
                 volume_size: 9 << 20,
                 block_size: 2 << 20,
                 sector_size: SECTOR_SIZE,

@@ -9,6 +9,7 @@
 //! | Back up | [`backup`](Store::backup) |
 //! | Read | [`image`](Store::image), [`restore`](Store::restore), [`export`](Store::export) |
 //! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_volume`](Store::delete_volume) |
+//! | Backing images | [`backup_backing_image`](Store::backup_backing_image), [`restore_backing_image`](Store::restore_backing_image), [`restore_over`](Store::restore_over), [`delete_backing_image`](Store::delete_backing_image) |
 //! | System backups | [`put_system_backup`](Store::put_system_backup), [`get_system_backup`](Store::get_system_backup) |
 //!
 //! # Guarantees
@@ -19,6 +20,7 @@
 //! - Every request has a deadline and a bounded number of retries. [`Error::is_transient`] classifies what remains.
 //! - Listing, reading and restoring work with read-only credentials.
 
+mod backing_image;
 mod backup;
 mod block;
 mod catalog;
@@ -39,6 +41,7 @@ pub mod testing;
 mod transfer;
 mod verify;
 
+pub use backing_image::{BackingImageFile, BackingImageInfo, BackingImageReference};
 pub use backup::BackupRequest;
 pub use block::Compression;
 pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};

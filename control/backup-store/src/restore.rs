@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::block::{Checksum, is_zero};
 use crate::lock::{Kind, Lock};
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{Error, FileSink, Image, Result, Sink, Store, Transfer, ranges};
+use crate::{Error, FileSink, Image, Result, Sink, Source, Store, Transfer, ranges};
 
 /// The unit in bytes in which zeroes within a block are skipped, so that an empty sink stays sparse.
 const HOLE_SIZE: usize = 64 << 10;
@@ -24,7 +24,7 @@ const HOLE_SIZE: usize = 64 << 10;
 /// What a sink holds before a restore.
 #[derive(Clone, Copy, Debug)]
 pub enum Mode<'a> {
-    /// The sink reads as zeroes.
+    /// The sink reads as zeroes, or as the backing image if one is given.
     Empty,
     /// The sink holds exactly this image. Only differing blocks are downloaded, and vanished blocks are zeroed.
     Increment(&'a Image),
@@ -56,9 +56,26 @@ impl Store {
         keep_going: bool,
         transfer: &Transfer,
     ) -> Result<RestoreReport> {
+        self.restore_over(image, None, sink, mode, keep_going, transfer).await
+    }
+
+    /// Like [`restore`](Self::restore), but the blocks that the backup does not list get the contents of
+    /// `backing_image` instead of zeroes. They are written only if they differ, so a clone of the image stays thin.
+    ///
+    /// # Errors
+    /// As for [`restore`](Self::restore), or [`Error::Source`].
+    pub async fn restore_over(
+        &self,
+        image: &Image,
+        backing_image: Option<&dyn Source>,
+        sink: &dyn Sink,
+        mode: Mode<'_>,
+        keep_going: bool,
+        transfer: &Transfer,
+    ) -> Result<RestoreReport> {
         let lock = Lock::request(self, &image.0.dir, Kind::Shared);
         let (meter, pool, bad) = (Meter::new(transfer), Pool::default(), Mutex::default());
-        let restore = Restore { store: self, image, sink, mode, keep_going, transfer, meter, pool, bad };
+        let restore = Restore { store: self, image, backing_image, sink, mode, keep_going, transfer, meter, pool, bad };
         let result = transfer.run(restore.run()).await;
         lock.release().await;
         result
@@ -75,11 +92,27 @@ impl Store {
         keep_going: bool,
         transfer: &Transfer,
     ) -> Result<RestoreReport> {
+        self.export_over(image, None, path, keep_going, transfer).await
+    }
+
+    /// Like [`export`](Self::export), but the blocks that the backup does not list come from `backing_image`.
+    ///
+    /// # Errors
+    /// As for [`restore_over`](Self::restore_over).
+    pub async fn export_over(
+        &self,
+        image: &Image,
+        backing_image: Option<&dyn Source>,
+        path: &Path,
+        keep_going: bool,
+        transfer: &Transfer,
+    ) -> Result<RestoreReport> {
         let (file, size) = (path.to_owned(), image.size());
         let sink = compute(move || FileSink::open(&file, 0).and_then(|_| FileSink::open(&file, size))).await?;
         let named = |error: std::io::Error| std::io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let sink = sink.map_err(|error| Error::Sink(named(error)))?;
-        self.restore(image, &sink, Mode::Empty, keep_going, transfer).await
+        let mode = if backing_image.is_some() { Mode::Compare } else { Mode::Empty };
+        self.restore_over(image, backing_image, &sink, mode, keep_going, transfer).await
     }
 }
 
@@ -98,7 +131,7 @@ fn plan(image: &Image, mode: Mode<'_>) -> Vec<(Checksum, Vec<u64>)> {
 }
 
 /// Returns the ranges of a block that are not all zeroes.
-fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
+pub(crate) fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
     let pieces = data.chunks(HOLE_SIZE).zip((0..).step_by(HOLE_SIZE)).filter(|(piece, _)| !is_zero(piece));
     ranges::normalize(pieces.map(|(piece, start)| start..start + piece.len() as u64).collect())
 }
@@ -106,6 +139,7 @@ fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
 struct Restore<'a> {
     store: &'a Store,
     image: &'a Image,
+    backing_image: Option<&'a dyn Source>,
     sink: &'a dyn Sink,
     mode: Mode<'a>,
     keep_going: bool,
@@ -118,10 +152,14 @@ struct Restore<'a> {
 impl Restore<'_> {
     async fn run(&self) -> Result<RestoreReport> {
         let (dir, info) = (&self.image.0.dir, self.image.info());
+        let covered_size = self.backing_image.map_or(0, |source| source.size().next_multiple_of(info.block_size));
+        let covered = ranges::normalize(std::iter::once(0..covered_size.min(info.size)).collect());
         let occupied = match self.mode {
             Mode::Empty => Vec::new(),
             Mode::Increment(old) => old.extents(),
-            Mode::Compare => ranges::normalize(self.sink.extents().await.map_err(Error::Sink)?),
+            Mode::Compare => {
+                ranges::normalize([self.sink.extents().await.map_err(Error::Sink)?, covered.clone()].concat())
+            }
         };
         let groups = plan(self.image, self.mode);
         self.transfer.progress.start(groups.iter().map(|(_, offsets)| offsets.len() as u64 * info.block_size).sum());
@@ -141,7 +179,12 @@ impl Restore<'_> {
         result?;
 
         let vanished = ranges::subtract(&occupied, &self.image.extents());
-        concurrently(vanished, width, |range| async { self.sink.zero(range).await.map_err(Error::Sink) }).await?;
+        let zeroed = ranges::subtract(&vanished, &covered);
+        if let Some(source) = self.backing_image {
+            let offsets = ranges::blocks(ranges::subtract(&vanished, &zeroed), info.block_size, info.size);
+            concurrently(offsets, width, |offset| self.reset(source, offset)).await?;
+        }
+        concurrently(zeroed, width, |range| async { self.sink.zero(range).await.map_err(Error::Sink) }).await?;
         self.sink.flush().await.map_err(Error::Sink)?;
         let mut bad_offsets: Vec<u64> = bad.into_iter().flat_map(|(_, offsets)| offsets).collect();
         bad_offsets.sort_unstable();
@@ -186,10 +229,28 @@ impl Restore<'_> {
         Ok(())
     }
 
+    /// Gives a block the contents of the backing image.
+    async fn reset(&self, source: &dyn Source, offset: u64) -> Result<()> {
+        let range = self.image.block_range(offset);
+        let (length, available) = ((range.end - offset) as usize, (range.end.min(source.size()) - offset) as usize);
+        // A damaged image in the store is a permanent error.
+        let failed = |error: std::io::Error| error.downcast::<Error>().unwrap_or_else(Error::Source);
+        let mut wanted = source.read(offset, self.pool.take(available)).await.map_err(failed)?;
+        wanted.resize(length, 0);
+        let found = self.sink.read(offset, self.pool.take(length)).await.map_err(Error::Sink)?;
+        let wanted = Bytes::from(wanted);
+        if wanted != found {
+            self.write(range, wanted.clone(), &[]).await.map_err(Error::Sink)?;
+        }
+        self.pool.give(found);
+        self.pool.reclaim(wanted);
+        Ok(())
+    }
+
     async fn write(&self, range: Range<u64>, data: Bytes, occupied: &[Range<u64>]) -> std::io::Result<()> {
         // Only an empty sink is known to be unwritten: an interrupted increment leaves data outside the old extents.
         let is_blank = !matches!(self.mode, Mode::Increment(_)) && !ranges::overlaps(occupied, &range);
-        if is_blank {
+        if is_blank && self.backing_image.is_none_or(|source| range.start >= source.size()) {
             for run in data_runs(&data) {
                 self.sink.write(range.start + run.start, data.slice(run.start as usize..run.end as usize)).await?;
             }

@@ -35,6 +35,12 @@ impl Progress {
         self.transferred.load(Relaxed)
     }
 
+    /// Reports the progress of work that is done outside the store.
+    pub fn set(&self, done: u64, total: u64) {
+        self.total.store(total, Relaxed);
+        self.done.store(done, Relaxed);
+    }
+
     pub(crate) fn start(&self, total: u64) {
         self.done.store(0, Relaxed);
         self.total.store(total, Relaxed);

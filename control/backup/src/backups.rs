@@ -25,6 +25,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::catalog::{STORED_LABEL_JOB, describe};
+use crate::image_backups::image_below;
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, is_held};
@@ -107,7 +108,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
 }
 
 /// Whether the object is so new that the cache may lack what it refers to. If so, plans it again later.
-fn is_new<K: ResourceExt>(plan: &mut Plan, object: &K) -> bool {
+pub fn is_new<K: ResourceExt>(plan: &mut Plan, object: &K) -> bool {
     let end = object.creation_timestamp().map(|created| after(created.0, GRACE_SECONDS));
     end.filter(|end| *end > plan.now).inspect(|end| plan.wake_at(*end)).is_some()
 }
@@ -246,7 +247,7 @@ impl<'a> Source<'a> {
         if let Some(replica) = replica {
             // The job leaves a marker in the store, which the deletion of the object must remove.
             plan.hold(old, true);
-            plan.start(&id, name(self.target), &replica.spec.node_id, self.task(replica));
+            plan.start(&id, name(self.target), &replica.spec.node_id, self.task(plan.observed, replica));
         }
         Ok(())
     }
@@ -269,7 +270,8 @@ impl<'a> Source<'a> {
         replicas.retain(|replica| self.taken.replicas.contains_key(name(*replica)));
         replicas.sort_by_key(|replica| {
             let serves_hosts = replica.spec.node_id == self.volume.spec.node_id;
-            (base.is_some_and(|base| !holds(base, replica)), serves_hosts, !holds(self.taken, replica))
+            let lacks_image = image_below(observed, self.volume, replica).is_none();
+            (lacks_image, base.is_some_and(|base| !holds(base, replica)), serves_hosts, !holds(self.taken, replica))
         });
         (failures as usize).checked_rem(replicas.len()).map(|index| replicas[index]).ok_or_else(|| {
             let snapshot = name(self.snapshot);
@@ -279,7 +281,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    fn task(&self, replica: &Replica) -> Task {
+    fn task(&self, observed: &Observed, replica: &Replica) -> Task {
         let mut labels = self.backup.spec.labels.clone();
         labels.extend(self.backup.labels().get(LABEL_TAKEN_BY).map(|job| (STORED_LABEL_JOB.to_owned(), job.clone())));
         if let Some(workload) = self.volume.status.as_ref().and_then(|status| status.kubernetes.as_ref()) {
@@ -301,9 +303,11 @@ impl<'a> Source<'a> {
             snapshot: self.taken.uuid.clone(),
             snapshot_created_unix_ms: self.taken.created_at.as_ref().map_or(0, |time| time.0.as_millisecond()),
             size_bytes: self.taken.size.unsigned_abs(),
+            sector_size: self.volume.spec.sector_size,
             full: self.backup.spec.full,
             compression: self.target.spec.compression.as_str().to_owned(),
             labels: labels.into_iter().collect(),
+            backing_image: image_below(observed, self.volume, replica),
         })
     }
 }

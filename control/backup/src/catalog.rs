@@ -93,6 +93,7 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
     status.snapshot_created_at = time_of(info.snapshot_created_unix_ms);
     status.completed_at = time_of(info.completed_unix_ms);
     status.volume_size = signed(info.volume_size_bytes);
+    status.sector_size = info.sector_size;
     status.size = signed(info.size_bytes);
     status.uploaded_bytes = signed(info.uploaded_bytes);
     status.incremental = info.incremental;
@@ -111,10 +112,7 @@ fn is_corrupt(backup: &Backup) -> bool {
 
 fn set_intact(backup: &mut Backup, now: Timestamp) {
     let status = backup.status.get_or_insert_default();
-    match restore::backing_image_obstacle(&status.backing_image) {
-        Some(why) => condition::set(&mut status.conditions, CONDITION_READY, false, "BackingImage", &why, now),
-        None => condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now),
-    };
+    condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now);
 }
 
 /// Whether this cluster began the backup and did not see it complete, so that the store may hold its marker.

@@ -227,16 +227,18 @@ impl Executor {
     fn start(self: &Arc<Self>, key: &Key, id: String, target: &str, node: String, task: Task) {
         let mut observed = self.store.lock();
         // If the target or the agent is gone, that change has woken the key again.
-        let Some((found, address)) = observed.target(target).cloned().zip(observed.agent(&node).map(str::to_owned))
+        let found = observed.target(target).cloned();
+        let Some(address) = observed.agent(&node).map(str::to_owned).filter(|_| found.is_some() || target.is_empty())
         else {
             return;
         };
+        let access = found.as_ref().map(access).unwrap_or_default();
         let job = observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
-        let is_retry = job.access == access(&found) && job.state != State::Finished;
+        let is_retry = job.access == access && job.state != State::Finished;
         let earlier = if is_retry { std::mem::take(job) } else { Job::default() };
         *job = Job {
             target: target.to_owned(),
-            access: access(&found),
+            access,
             node: node.clone(),
             began: Timestamp::now(),
             deleting: if let Task::Delete(task) = &task { task.backups.clone() } else { Vec::new() },

@@ -115,24 +115,27 @@ pub struct Call {
     pub node: String,
     /// `ip:port` of the agent.
     pub address: String,
-    /// The target.
-    pub target: BackupTarget,
+    /// The target, if the job accesses one.
+    pub target: Option<BackupTarget>,
 }
 
 impl Call {
     /// Runs the task to its end, and reports its progress at most once a second.
     pub async fn run(&self, task: pb::job::Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
-        let credentials = self.credentials().await?;
+        let Some(object) = &self.target else {
+            return self.stream(pb::Job { target: Some(pb::Target::default()), task: Some(task) }, progress).await;
+        };
+        let credentials = self.credentials(&object.spec.credential_secret).await?;
         let target = pb::Target {
-            name: name(&self.target).to_owned(),
-            url: self.target.spec.url.clone(),
+            name: name(object).to_owned(),
+            url: object.spec.url.clone(),
             credentials: credentials.clone().into_iter().collect(),
-            bytes_per_second: u64::from(self.target.spec.mib_per_second) * MIB.unsigned_abs(),
+            bytes_per_second: u64::from(object.spec.mib_per_second) * MIB.unsigned_abs(),
         };
         let rotated = async {
             loop {
                 sleep(SECRET_INTERVAL).await;
-                if self.credentials().await.is_ok_and(|current| current != credentials) {
+                if self.credentials(&object.spec.credential_secret).await.is_ok_and(|current| current != credentials) {
                     return Status::aborted("the job was restarted because the Secret of the backup target changed");
                 }
             }
@@ -143,8 +146,7 @@ impl Call {
         }
     }
 
-    async fn credentials(&self) -> Result<BTreeMap<String, String>, Status> {
-        let name = &self.target.spec.credential_secret;
+    async fn credentials(&self, name: &str) -> Result<BTreeMap<String, String>, Status> {
         if name.is_empty() {
             return Ok(BTreeMap::new());
         }

@@ -19,6 +19,8 @@
 mod backups;
 mod catalog;
 mod executor;
+mod image_backups;
+mod import;
 mod job;
 mod observed;
 mod plan;

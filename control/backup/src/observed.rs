@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::restore::BackupReference;
 use addax_api::{
-    Backup, BackupTarget, BackupVolume, InstanceManager, InstanceState, Node, RecurringJob, Replica, Resource,
-    ResourceExt, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, InstanceState, Node,
+    RecurringJob, Replica, Resource, ResourceExt, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment,
+    condition, node,
 };
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -61,8 +62,10 @@ observed! {
     backup_volumes: BackupVolume by volume,
     backups: Backup by volume,
     system_backups: SystemBackup by backup_target,
+    image_backups: BackupBackingImage by backup_target,
     system_restores: SystemRestore,
     recurring_jobs: RecurringJob,
+    backing_images: BackingImage,
     volumes: Volume,
     attachments: VolumeAttachment,
     snapshots: Snapshot by volume,
@@ -144,6 +147,8 @@ pub struct Listing {
     pub volumes: BTreeMap<String, pb::VolumeInfo>,
     /// The system backups, without their documents.
     pub system_backups: Vec<pb::SystemBackupInfo>,
+    /// The backing images.
+    pub image_backups: Vec<pb::ImageBackupInfo>,
     /// Start times of up to [`ABSENT_LISTINGS`] consecutive non-empty listings, oldest first, ending with this one.
     pub non_empty: Vec<Timestamp>,
 }

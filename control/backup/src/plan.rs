@@ -22,7 +22,7 @@ use sha2::{Digest, Sha256};
 
 use crate::job::{Job, State};
 use crate::observed::{Observed, name, uid};
-use crate::{backups, catalog, recurring, restore, system, target};
+use crate::{backups, catalog, image_backups, import, recurring, restore, system, target};
 
 /// The unit of reconciliation. The named object does not have to exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,6 +35,10 @@ pub enum Key {
     Backups(String),
     /// The restore of a Volume.
     Restore(String),
+    /// The import of a BackingImage's source file.
+    Import(String),
+    /// The backups of backing images in a BackupTarget.
+    ImageBackups(String),
     /// A RecurringJob.
     RecurringJob(String),
     /// The runs of recurring jobs on a Volume.
@@ -110,6 +114,8 @@ pub fn plan<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Plan<'a> {
         Key::Catalog(volume) => catalog::plan(&mut plan, volume),
         Key::Backups(volume) => backups::plan(&mut plan, volume),
         Key::Restore(volume) => restore::plan(&mut plan, volume),
+        Key::Import(image) => import::plan(&mut plan, image),
+        Key::ImageBackups(target) => image_backups::plan(&mut plan, target),
         Key::RecurringJob(name) => recurring::plan_job(&mut plan, name),
         Key::RecurringRuns(volume) => recurring::plan_runs(&mut plan, volume),
         Key::SystemCatalog(target) => system::plan_catalog(&mut plan, target),
@@ -193,7 +199,9 @@ impl<'a> Plan<'a> {
     /// Returns this key's job with the ID, and keeps it. The ID should contain the UID of the object that it serves.
     pub fn job(&mut self, id: &str) -> Option<&'a Job> {
         let job = self.observed.jobs.get(&self.key)?.get(id)?;
-        self.observed.target(&job.target).filter(|target| access(target) == job.access)?;
+        if !job.target.is_empty() {
+            self.observed.target(&job.target).filter(|target| access(target) == job.access)?;
+        }
         self.wanted.insert(id.to_owned());
         Some(job)
     }
@@ -211,7 +219,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Starts a job on the node's agent.
+    /// Starts a job on the node's agent. `target` is empty if the job accesses no backup target.
     pub fn start(&mut self, id: &str, target: &str, node: &str, task: Task) {
         self.wanted.insert(id.to_owned());
         let (id, target, node) = (id.to_owned(), target.to_owned(), node.to_owned());

@@ -9,22 +9,24 @@
 //! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
 //! reverted to its restore point. A standby volume never goes back to an older backup.
 
+use addax_api::backing_image::ImageState;
 use addax_api::restore::{
     BackupReference, LABEL_RESTORE_POINT, RestorePhase, RestoreRequest, RestoreStatus, Standby, TICKET,
 };
 use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::volume::{CONDITION_EXPANDED, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
+use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::attachment_obstacle;
 use addax_proto::backup_v1::job::Task;
 use addax_proto::backup_v1::restore_task::Contents;
-use addax_proto::backup_v1::{BackupInfo, ListTask, RestoreTask, VolumeInfo};
+use addax_proto::backup_v1::{BackupInfo, ListTask, LocalImage, RestoreTask, VolumeInfo};
 use jiff::Timestamp;
 use tonic::Code;
 
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
+use crate::image_backups::{local_image, restored_spec};
 use crate::job::{Job, State};
 use crate::observed::{is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, signed, time_of};
@@ -49,12 +51,6 @@ enum Obstacle {
     Failed(String),
 }
 
-/// Why a backup with this backing image cannot be restored; `None` if the name is empty.
-pub fn backing_image_obstacle(image: &str) -> Option<String> {
-    (!image.is_empty())
-        .then(|| format!("the backup holds only the changes to backing image {image}, and Addax has no backing images"))
-}
-
 /// Whether a restore of the volume reads the stored backup, or is about to.
 pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
     let status = volume.status.as_ref().and_then(|status| status.restore.as_deref());
@@ -72,7 +68,10 @@ pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
 
 /// Plans the restore of a volume.
 pub fn plan(plan: &mut Plan, volume: &str) {
-    let Some(old) = plan.observed.volumes.get(volume) else { return };
+    // The restore ticket of a staging volume belongs to its import.
+    let Some(old) = plan.observed.volumes.get(volume).filter(|found| crate::import::image_of(found).is_none()) else {
+        return;
+    };
     let before = old.status.as_ref().and_then(|status| status.restore.as_deref());
     let attachment = plan.observed.attachments.get(volume);
     let status = before.cloned().unwrap_or_default();
@@ -147,7 +146,7 @@ fn select<'a>(
     } else {
         find(wanted)?
     };
-    backing_image_obstacle(&backup.backing_image).map_or(Ok(backup), |why| Err(Obstacle::Failed(why)))
+    Ok(backup)
 }
 
 /// One plan of a volume's restore.
@@ -549,6 +548,7 @@ impl<'a> Pass<'_, 'a> {
         }
         let size = signed(backup.volume_size_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
         self.new.spec.size = self.old.spec.size.max(size);
+        let backing_image = self.backing_image(source, backup)?;
         self.attach()?;
         let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
         if status.config.as_ref().is_none_or(|config| config.size < size) {
@@ -565,6 +565,14 @@ impl<'a> Pass<'_, 'a> {
                 backup.name, source.volume, source.backup_target
             );
             self.events.push((Severity::Normal, "RestoreStarted", message));
+            if ![0, self.old.spec.sector_size].contains(&backup.sector_size) {
+                let message = format!(
+                    "backup {} has {}-byte sectors, but sectorSize is {}; if hosts cannot use the data, restore it to a \
+                     volume with the backup's sector size",
+                    backup.name, backup.sector_size, self.old.spec.sector_size
+                );
+                self.events.push((Severity::Warning, "SectorSizeMismatch", message));
+            }
             (self.status.incomplete, self.status.backup) = (true, backup.name.clone());
             (self.status.progress, self.status.downloaded_bytes) = (0, 0);
         }
@@ -576,10 +584,37 @@ impl<'a> Pass<'_, 'a> {
                 stored_volume: source.volume.clone(),
                 backup: backup.name.clone(),
                 contents: contents.filter(|_| is_first),
+                backing_image,
             };
             self.start = Some((id, source.backup_target.clone(), task));
         }
         Err(Obstacle::Waiting(job.map(|job| job.error.clone()).unwrap_or_default()))
+    }
+
+    /// Waits for the volume's backing image, if it has one. A missing image is restored from the backup's target.
+    fn backing_image(&mut self, source: &BackupReference, backup: &BackupInfo) -> Result<Option<LocalImage>, Obstacle> {
+        let wanted = &self.old.spec.backing_image;
+        if wanted.is_empty() {
+            return Ok(None);
+        }
+        let Some(image) = self.plan.observed.backing_images.get(wanted) else {
+            if backup.backing_image.is_empty() {
+                return Err(Obstacle::Waiting(format!("backing image {wanted} does not exist; create it")));
+            }
+            let spec = restored_spec(&source.backup_target, &backup.backing_image, &backup.backing_image_checksum);
+            self.plan.create(BackingImage::new(wanted, spec));
+            return Err(Obstacle::Busy);
+        };
+        if let Some(failed) = image.status.as_ref().filter(|status| status.state == ImageState::Failed) {
+            return Err(Obstacle::Failed(format!("backing image {wanted} has failed: {}", failed.message)));
+        }
+        local_image(image).map(Some).ok_or_else(|| {
+            let import = image.status.as_ref().and_then(|status| status.import.as_ref());
+            let error = import.map(|import| &import.error).filter(|error| !error.is_empty());
+            self.status.progress = import.map_or(0, |import| import.progress.min(99));
+            self.status.error = error.map(|error| format!("backing image {wanted}: {error}")).unwrap_or_default();
+            Obstacle::Busy
+        })
     }
 
     /// Records that the volume holds exactly the backup.

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use addax_api::backup::BackupState;
 use addax_api::restore::BackupReference;
 use addax_api::{
-    Backup, BackupTarget, BackupVolume, InstanceManager, NAMESPACE, Node, RecurringJob, Replica, Snapshot,
-    SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, NAMESPACE, Node,
+    RecurringJob, Replica, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
 };
 use addax_manager::queue::Queue;
 use futures::StreamExt;
@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
-use crate::{recurring, system};
+use crate::{image_backups, import, recurring, system};
 
 /// The state that the watches, the jobs and the executor share.
 #[derive(Default)]
@@ -65,12 +65,15 @@ pub fn everything(observed: &Observed) -> Vec<Key> {
     let mut keys: Vec<Key> = observed.jobs.keys().cloned().collect();
     let targets = observed.targets.iter().map(name).chain(observed.system_backups.groups().map(String::as_str));
     keys.extend(targets.flat_map(|name| [Key::Target(name.to_owned()), Key::SystemCatalog(name.to_owned())]));
+    keys.extend(observed.listings.keys().chain(observed.image_backups.groups()).cloned().map(Key::ImageBackups));
     let listed = observed.listings.values().flat_map(|listing| listing.volumes.keys());
     let stored = observed.backups.groups().chain(observed.backup_volumes.groups()).chain(listed);
     keys.extend(stored.cloned().map(Key::Catalog));
     keys.extend(observed.backups.groups().chain(observed.snapshots.groups()).cloned().map(Key::Backups));
     keys.extend(observed.volumes.iter().flat_map(|volume| of_volume(name(volume))));
     keys.extend(observed.recurring_jobs.iter().map(|job| Key::RecurringJob(name(job).to_owned())));
+    keys.extend(observed.backing_images.iter().map(|image| Key::Import(name(image).to_owned())));
+    keys.extend(observed.volumes.iter().filter_map(import::image_of).cloned().map(Key::Import));
     keys.extend(observed.system_backups.iter().map(|backup| Key::SystemBackup(name(backup).to_owned())));
     keys.extend(observed.system_restores.iter().map(|restore| Key::SystemRestore(name(restore).to_owned())));
     keys
@@ -78,6 +81,19 @@ pub fn everything(observed: &Observed) -> Vec<Key> {
 
 fn of_volume(volume: &str) -> Vec<Key> {
     [Key::Backups, Key::Restore, Key::RecurringRuns].map(|key| key(volume.to_owned())).into()
+}
+
+/// The import whose staging volume has this name.
+fn of_staging(observed: &Observed, volume: &str) -> Option<Key> {
+    observed.volumes.get(volume).and_then(import::image_of).cloned().map(Key::Import)
+}
+
+impl Wakes for BackingImage {
+    fn wakes(observed: &mut Observed, image: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        let mut keys = image_backups::woken_by_image(observed, name(image));
+        keys.push(Key::Import(name(image).to_owned()));
+        keys
+    }
 }
 
 impl Wakes for BackupTarget {
@@ -134,6 +150,19 @@ impl Wakes for SystemBackup {
     }
 }
 
+impl Wakes for BackupBackingImage {
+    fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let target = &backup.spec.backup_target;
+        let has_changed = new.is_none() || old.is_some_and(|old| old.stored_name().is_none());
+        if let Some(stored) = backup.stored_name().filter(|_| has_changed) {
+            observed.changed.insert(image_backups::location(target, stored), Timestamp::now());
+        }
+        let mut keys = system::unfinished(observed);
+        keys.push(Key::ImageBackups(target.clone()));
+        keys
+    }
+}
+
 impl Wakes for SystemRestore {
     fn wakes(_: &mut Observed, restore: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
         vec![Key::SystemRestore(name(restore).to_owned())]
@@ -149,6 +178,7 @@ impl Wakes for RecurringJob {
 impl Wakes for Volume {
     fn wakes(observed: &mut Observed, volume: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
         let mut keys = of_volume(name(volume));
+        keys.extend(import::image_of(volume).cloned().map(Key::Import));
         // A deletion waits for the restores that read the backup.
         let sources = volume.spec.from_backup.iter().chain(volume.spec.restore.iter().map(|request| &request.from));
         let earlier = old.and_then(|old| old.spec.restore.as_ref()).map(|request| &request.from);
@@ -160,19 +190,22 @@ impl Wakes for Volume {
 }
 
 impl Wakes for VolumeAttachment {
-    fn wakes(_: &mut Observed, attachment: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
-        vec![Key::Restore(name(attachment).to_owned())]
+    fn wakes(observed: &mut Observed, attachment: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        vec![of_staging(observed, name(attachment)).unwrap_or_else(|| Key::Restore(name(attachment).to_owned()))]
     }
 }
 
 impl Wakes for Snapshot {
-    fn wakes(_: &mut Observed, snapshot: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
-        of_volume(&snapshot.spec.volume)
+    fn wakes(observed: &mut Observed, snapshot: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        of_volume(&snapshot.spec.volume).into_iter().chain(of_staging(observed, &snapshot.spec.volume)).collect()
     }
 }
 
 impl Wakes for Replica {
-    fn wakes(_: &mut Observed, replica: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+    fn wakes(observed: &mut Observed, replica: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        if let Some(image) = replica.spec.volume_name.strip_prefix(addax_api::backing_image::COPY_PREFIX) {
+            return image_backups::woken_by_image(observed, image);
+        }
         [Key::Backups, Key::Restore].map(|key| key(replica.spec.volume_name.clone())).into()
     }
 }
@@ -221,9 +254,11 @@ impl Kind {
             Self::of::<BackupTarget>(),
             Self::of::<BackupVolume>(),
             Self::of::<Backup>(),
+            Self::of::<BackupBackingImage>(),
             Self::of::<SystemBackup>(),
             Self::of::<SystemRestore>(),
             Self::of::<RecurringJob>(),
+            Self::of::<BackingImage>(),
         ]
     }
 
@@ -295,9 +330,12 @@ pub fn is_needed(observed: &Observed) -> bool {
     let has_no_backups = observed.targets.is_empty()
         && observed.backup_volumes.is_empty()
         && observed.backups.is_empty()
+        && observed.image_backups.is_empty()
         && observed.system_backups.is_empty()
         && observed.system_restores.is_empty();
     !has_no_backups
+        || observed.backing_images.iter().any(BackingImage::is_importing)
+        || observed.volumes.iter().any(|volume| import::image_of(volume).is_some())
         || observed.recurring_jobs.iter().any(|job| job.spec.task.is_backup())
         || observed.volumes.iter().any(Volume::is_restoring)
         || observed.snapshots.iter().any(|snapshot| is_held(&snapshot.metadata))

@@ -80,9 +80,10 @@ pub fn record_listing(observed: &mut Observed, target: &str, id: &str) -> Vec<Ke
         node: job.node.clone(),
         volumes: std::mem::take(&mut job.volumes),
         system_backups: std::mem::take(&mut job.update.system_backups),
+        image_backups: std::mem::take(&mut job.update.image_backups),
         non_empty: Vec::new(),
     };
-    if !listing.volumes.is_empty() || !listing.system_backups.is_empty() {
+    if !listing.volumes.is_empty() || !listing.system_backups.is_empty() || !listing.image_backups.is_empty() {
         listing.non_empty = observed.listings.remove(target).map(|previous| previous.non_empty).unwrap_or_default();
         listing.non_empty.push(listing.began);
         listing.non_empty.drain(..listing.non_empty.len().saturating_sub(ABSENT_LISTINGS));

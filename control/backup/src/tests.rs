@@ -92,7 +92,9 @@ impl World {
 
     fn set(&mut self, kind: &str, name: &str, patch: Value) {
         let write = match kind {
+            "BackingImage" => write::<addax_api::BackingImage>,
             "Backup" => write::<Backup>,
+            "BackupBackingImage" => write::<addax_api::BackupBackingImage>,
             "BackupTarget" => write::<addax_api::BackupTarget>,
             "BackupVolume" => write::<addax_api::BackupVolume>,
             "InstanceManager" => write::<addax_api::InstanceManager>,
@@ -135,7 +137,8 @@ impl World {
             }
             Action::Delete { object } => self.delete(&object.resource.kind, &object.name),
             Action::StartJob { id, target, node, task } => {
-                let (access, began) = (access(self.observed.target(&target).unwrap()), self.now());
+                let (access, began) = (self.observed.target(&target).map(access).unwrap_or_default(), self.now());
+                assert_eq!(target.is_empty(), access[0].is_empty(), "target {target} does not exist");
                 let deleting = if let Task::Delete(task) = &*task { task.backups.clone() } else { Vec::new() };
                 let job = self.observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
                 let (failures, error) = (job.failures, job.error.clone());
@@ -532,4 +535,53 @@ fn a_forced_activation_reverts_a_partly_applied_backup() {
     world.revert();
     assert!(world.job(&job).is_none());
     assert_eq!((world.restore().restored_backup.as_str(), world.volume().is_restoring()), ("b1", false));
+}
+
+#[test]
+fn an_import_takes_its_snapshot_only_after_a_complete_write_and_removes_its_staging_volume() {
+    let (mut world, staging) = (World::new(json!({})), "import-i-i");
+    world.set("BackingImage", "i", json!({"spec": {"source": {"url": "https://example.com/i"}}}));
+    let check = world.started();
+    assert!(world.observed.volumes.get(staging).is_none());
+    let imported = addax_proto::backup_v1::ImportedImage { size_bytes: MIB + 512, checksum: "c".to_owned() };
+    world.job(&check).unwrap().update.imported = Some(imported);
+    world.finish(&check, &[]);
+    assert_eq!(world.observed.volumes.get(staging).unwrap().spec.size, 2 << 20);
+    world.set("VolumeAttachment", staging, json!({"spec": {"volume": staging}}));
+    world.assert_idle();
+    world.set("Volume", staging, json!({"status": {"state": "attached", "currentNodeID": check.node}}));
+    world.started();
+
+    // A restarted controller cannot know how far the job got.
+    world.observed.jobs.remove(&check.key);
+    let write = world.started();
+    assert!(matches!(&write.task, Task::ImportImage(task) if task.write) && world.observed.snapshots.is_empty());
+    world.finish(&write, &[]);
+    assert_eq!(world.observed.snapshots.of(staging).count(), 1);
+    world.delete("BackingImage", "i");
+    world.assert_idle();
+    assert!(world.observed.volumes.get(staging).is_none());
+}
+
+#[test]
+fn a_stored_image_is_imported_and_is_deleted_only_with_the_delete_policy() {
+    let (mut world, kind) = (World::new(json!({})), "BackupBackingImage");
+    let listing = world.sync();
+    let info = addax_proto::backup_v1::ImageBackupInfo { name: "os".to_owned(), ..Default::default() };
+    world.job(&listing).unwrap().update.image_backups.push(info);
+    world.finish(&listing, &[]);
+    world.delete(kind, "os");
+    world.assert_idle();
+    assert_eq!(world.observed.image_backups.get("os").unwrap().state(), BackupState::Completed);
+
+    world.set(kind, "os", json!({"spec": {"deletionPolicy": "Delete"}}));
+    world.assert_idle();
+    world.delete(kind, "os");
+    let refused = world.started();
+    world.fail(&refused, &Status::invalid_argument("a backup depends on the image"));
+    world.list(&[]);
+    let deletion = world.started();
+    assert_eq!(deletion.task, Task::DeleteImageBackup("os".to_owned()));
+    world.finish(&deletion, &[]);
+    assert!(world.observed.image_backups.is_empty());
 }

@@ -59,6 +59,10 @@ pub enum CsiCommand {
         /// Allow inline ephemeral volumes up to this size, such as 10GiB. They are disabled by default.
         #[arg(long, value_name = "SIZE", value_parser = output::parse_size)]
         ephemeral_max_size: Option<i64>,
+        /// Serve shared volumes with NFS-Ganesha, and keep their mounts and passphrases in this directory. It should be
+        /// on a tmpfs, such as /run/addax/shares.
+        #[arg(long, value_name = "DIR")]
+        share_dir: Option<PathBuf>,
         #[command(flatten)]
         token: serve::TokenArgs,
     },
@@ -110,6 +114,7 @@ pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option
             no_host_keys,
             max_volumes,
             ephemeral_max_size,
+            share_dir,
             token,
         } => {
             addax_api::name::validate_node_name(&node_id).context("--node-id")?;
@@ -128,7 +133,7 @@ pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option
             let options = node::Options { node: node_id, state: state_dir, can, ephemeral_max_size };
             let keys =
                 token.controller(&client).map_or_else(|| KeySource::Secrets(client.clone()), KeySource::Controller);
-            (node::run(&endpoint, client, keys, host, options, shutdown).await, endpoint)
+            (node::run(&endpoint, client, keys, host, options, share_dir, shutdown).await, endpoint)
         }
     };
     ended.with_context(|| format!("CSI plugin at {}", endpoint.display()))

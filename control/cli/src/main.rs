@@ -84,7 +84,12 @@ enum Command {
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
-        command: commands::volume::VolumeCommand,
+        command: Box<commands::volume::VolumeCommand>,
+    },
+    /// Manage backing images: disk images from which volumes are created as thin clones.
+    BackingImage {
+        #[command(subcommand)]
+        command: commands::backing_image::BackingImageCommand,
     },
     /// Manage volume snapshots.
     Snapshot {
@@ -289,8 +294,14 @@ async fn run(cli: Cli) -> Result<()> {
             Ok(())
         }
         Command::Volume { command } => {
-            commands::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
-                .await
+            let layout = layout?;
+            let client = client(&layout, cli.kubeconfig.as_deref()).await?;
+            commands::volume::run(&client, &layout.pki(), *command, cli.output, cli.quiet).await
+        }
+        Command::BackingImage { command } => {
+            let layout = layout?;
+            let client = client(&layout, cli.kubeconfig.as_deref()).await?;
+            commands::backing_image::run(&client, &layout.pki(), command, cli.output, cli.quiet).await
         }
         Command::Snapshot { command } => {
             commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)

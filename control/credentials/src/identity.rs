@@ -26,7 +26,7 @@ pub enum Identity {
     CsiNode(String),
     /// The CSI controller plugin.
     CsiController,
-    /// The owner of a local cluster.
+    /// The owner of a local cluster, or a user who can read the CA's key.
     Admin,
 }
 

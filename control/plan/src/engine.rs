@@ -275,6 +275,7 @@ impl<'a> Pass<'a> {
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
+            sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             replica_count: self.replica_count(),
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),

@@ -25,6 +25,7 @@ pub mod engine;
 mod engine_image;
 pub mod event_recorder;
 pub mod health;
+pub mod image;
 mod injected;
 pub mod instance_manager;
 pub mod loss;
@@ -76,6 +77,7 @@ fn plan_owned(observed: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
         Kind::RecurringJob => recurring::plan(observed, name, now),
         Kind::Orphan => orphan::plan(observed, name, now),
         Kind::EngineImage => engine_image::plan(observed, name, now),
+        Kind::BackingImage => image::plan(observed, name, now),
         Kind::SupportBundle => support_bundle::plan(observed, name, now),
     }
 }

@@ -138,8 +138,9 @@ pub fn of_removal(observed: &Observed, node: &str, disk: Option<&str>, now: Time
                 && !others.iter().filter(is_healthy).any(|other| holds(other, status))
         };
         let snapshots = wanted(observed, volume).filter(is_lost).map(|(snapshot, _)| snapshot.name_any()).collect();
-        let is_in_sync =
-            |other: &&&Replica| observed.config_of(volume).is_some_and(|config| config.is_in_sync(&other.name_any()));
+        let is_in_sync = |other: &&&Replica| {
+            other.holds_image() || observed.config_of(volume).is_some_and(|config| config.is_in_sync(&other.name_any()))
+        };
         let remaining = others.iter().filter(is_in_sync).filter(|other| !other.spec.confirm_loss);
         let status = observed.volumes.get(volume).and_then(|found| found.status.as_ref());
         let is_quarantined = |name: &&String| status.is_some_and(|status| status.is_discarded(name));

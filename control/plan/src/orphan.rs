@@ -6,6 +6,7 @@
 //! before the deletion, and the agent compares it with the replica's superblock. The record of a volume never
 //! authorizes deleting the data of an earlier volume with the same name.
 
+use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
 use addax_api::{NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
@@ -66,7 +67,10 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     }
     status.size = seen.map_or(status.size, |seen| seen.size_bytes);
     let mut more = Vec::new();
-    if std::mem::take(&mut new.spec.adopt) && observed.volumes.get(&old.spec.volume_name).is_none() {
+    if std::mem::take(&mut new.spec.adopt)
+        && image_of_copy(name).is_none()
+        && observed.volumes.get(&old.spec.volume_name).is_none()
+    {
         let uuid = old.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
         let found = uuid.map(|uuid| {
             FoundVolume::of(observed.orphans.of_volume(&old.spec.volume_name), &old.spec.volume_name, uuid)
@@ -136,6 +140,17 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
     let is_of_other = uuid.is_some_and(|uuid| !uuid.is_empty() && volume.is_some_and(|volume| volume.uuid() != uuid));
     if !is_of_other && volume.is_some_and(addax_api::Volume::is_adopting) {
         return Retention::Keep("Adopting", format!("volume {of} is being adopted; see `addax volume show {of}`"));
+    }
+    if let Some(image) = image_of_copy(&name) {
+        let what =
+            format!("the orphan is a copy of backing image {image}; `addax volume adopt --all` recreates the image");
+        return match patch::some(crate::image::copy::dependents(observed).remove(&name).into_iter().flatten()) {
+            Some(users) => Retention::Keep("Cloned", format!("{what}; the copy stays while it backs {users}")),
+            None if orphan.spec.delete_data => Retention::DeleteNow(None),
+            None => {
+                Retention::Keep("NotRequested", format!("{what}, and `addax orphan delete {name}` deletes the copy"))
+            }
+        };
     }
     if let Some(message) = source::keeps(observed, &name) {
         return Retention::Keep("Cloned", message);

@@ -58,6 +58,7 @@ pub fn of_secret(observed: &Observed, secret: &str) -> Vec<Key> {
 pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     let name = key.name.as_str();
     let mut keys = BTreeSet::from([key.clone()]);
+    keys.extend(crate::image::related(observed, key));
     let own_agent = || Key::new(Kind::InstanceManager, &observed.this_node.name);
     match key.kind {
         Kind::Volume => {
@@ -96,6 +97,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.extend(snapshots_of(observed, &replica.spec.volume_name));
                 keys.extend(orphans_of(observed, &replica.spec.volume_name));
                 keys.extend(copying_from(observed, replica));
+                keys.extend(crate::source::flatten::descendants(observed, replica));
                 keys.extend(
                     replica.spec.sources.iter().flat_map(|source| blocked_by_clones_of(observed, &source.replica)),
                 );
@@ -122,6 +124,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             let volume = observed.orphans.get(name).map(|orphan| Key::new(Kind::Volume, &orphan.spec.volume_name));
             keys.extend(volume.into_iter().chain([own_agent()]));
         }
+        Kind::BackingImage => {}
         Kind::SupportBundle => keys.extend([own_agent()]),
         Kind::Setting => keys.extend(everything(observed)),
         // A change to a snapshot affects its children, the next pending snapshot, the replicas that must delete it, and

@@ -34,7 +34,7 @@ use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
 use crate::model::predicates::{is_purging, removal_obstacle};
-use crate::{chain, description, health, loss, snapshot, source};
+use crate::{chain, description, health, image, loss, snapshot, source};
 
 /// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -49,6 +49,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut new = old.clone();
     let pass = Pass { observed, replica: old, name, now };
     let mut actions = pass.mirror(&mut new);
+    actions.extend(source::flatten::step(observed, &mut new, pass.agent(), now));
     if old.is_deleting() {
         match pass.delete(&mut new) {
             Some(last) => actions = last,
@@ -131,6 +132,14 @@ impl Pass<'_> {
                 status.source = source::first(self.replica).filter(|_| is_adopted).unwrap_or(&seen.source).to_owned();
             }
         }
+        let awaited = image::copy::awaited_by(self.observed, self.replica, self.now);
+        if let Some((message, has_failed)) = awaited.filter(|_| seen.is_none()) {
+            // The volume replaces a new replica that stays in the error state.
+            status.current_state = if has_failed { InstanceState::Error } else { InstanceState::Stopped };
+            condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, false, "NotRunning", &message, self.now);
+            status.copying = Some(SnapshotProgress { message, ..SnapshotProgress::default() });
+            return Vec::new();
+        }
         let message = match (seen, failure) {
             // Hide the error of an earlier failed start: the agent has since found the replica on its disk, and no call
             // is pending.
@@ -153,6 +162,7 @@ impl Pass<'_> {
             _ => actions.extend(self.ask(seen)),
         }
         if actions.iter().all(|action| !matches!(action, Action::Agent { .. })) {
+            actions.extend(image::copy::next(self.observed, self.replica, agent, self.now));
             actions.extend(chain::next(self.observed, self.replica, agent, self.now));
         }
         actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
@@ -191,7 +201,8 @@ impl Pass<'_> {
     fn failed_copy(&self, agent: &AgentView) -> Option<SnapshotProgress> {
         let lacks = |uuid: &str| {
             let mut all = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
-            let is_wanted = all.any(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.uuid == uuid));
+            let is_wanted = self.replica.spec.image_copy.is_some()
+                || all.any(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.uuid == uuid));
             !chain::has_copied(self.replica, uuid) && (self.replica.spec.full_clone_of == uuid || is_wanted)
         };
         agent.failures.iter().find_map(|(target, failure)| match target {
@@ -261,7 +272,7 @@ impl Pass<'_> {
             volume: spec.volume_name.clone(),
             disk: spec.disk_id.clone(),
             size_bytes: spec.size,
-            create: !reported && unnamed && is_new,
+            create: !reported && (unnamed || spec.image_copy.is_some()) && is_new,
             source: source::first(self.replica).map(|snapshot| ReplicaSource {
                 // If no source replica is named, the snapshot is copied from any holder.
                 replica: spec.sources.first().map(|source| source.replica.clone()).unwrap_or_default(),
@@ -298,13 +309,14 @@ impl Pass<'_> {
                 if failure.is_none() {
                     condition::remove(conditions, CONDITION_DELETION_BLOCKED);
                 }
-                let record = authorizing_record(volume, self.name).map(Box::new);
+                let record = volume.and_then(|volume| authorizing_record(volume, self.name)).map(Box::new);
                 let (name, disk) = (self.name.to_owned(), self.replica.spec.disk_id.clone());
                 let call = AgentCall::DeleteReplica { name, disk, record };
                 // Deleting data is irreversible, so confirm the cached objects first. The finalizer is removed only
                 // after the call succeeds.
                 let mut actions = confirmations;
-                actions.extend([Action::Confirm { object: volume.reference() }, self.call(call)]);
+                actions.extend(volume.map(|volume| Action::Confirm { object: volume.reference() }));
+                actions.push(self.call(call));
                 actions.extend(let_go(new));
                 Some(actions)
             }
@@ -313,6 +325,23 @@ impl Pass<'_> {
 
     fn verdict(&self) -> Removal<'_> {
         let node = self.replica.spec.node_id.as_str();
+        let node_down = || {
+            let message =
+                format!("the replica's data is on node {node}, which does not respond; {}", health::revive_node(node));
+            Removal::Blocked("NodeDown", message)
+        };
+        let image =
+            image::copy::image_of(self.observed, self.replica).filter(|_| self.replica.spec.image_copy.is_some());
+        if let Some(image) = image.filter(|_| self.observed.nodes.get(node).is_some()) {
+            return match self
+                .agent()
+                .map(|agent| image::copy::removal(self.observed, image, self.replica, agent, self.now))
+            {
+                None => node_down(),
+                Some(Ok(confirmations)) => Removal::Remove(None, confirmations),
+                Some(Err((reason, message))) => Removal::Blocked(reason, message),
+            };
+        }
         let Some(volume) = self.volume().filter(|volume| !volume.is_adopting()) else {
             return Removal::Keep;
         };
@@ -348,9 +377,7 @@ impl Pass<'_> {
             return Removal::Keep;
         }
         if self.agent().is_none() {
-            let message =
-                format!("the replica's data is on node {node}, which does not respond; {}", health::revive_node(node));
-            return Removal::Blocked("NodeDown", message);
+            return node_down();
         }
         if let Some(message) = source::keeps(self.observed, self.name) {
             return Removal::Blocked("Cloned", message);
@@ -369,7 +396,7 @@ impl Pass<'_> {
         }
         match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
             Some(due) => Removal::NotBefore(due),
-            None => Removal::Remove(volume, copies.confirmations().collect()),
+            None => Removal::Remove(Some(volume), copies.confirmations().collect()),
         }
     }
 
@@ -392,8 +419,8 @@ enum Removal<'a> {
     Blocked(&'static str, String),
     /// Wait until this time, unless the cache changes.
     NotBefore(Timestamp),
-    /// Delete the data, provided that the Volume is unchanged and these confirmations succeed.
-    Remove(&'a Volume, Vec<Action>),
+    /// Delete the data, provided that the Volume is unchanged and these confirmations succeed. An image copy has no Volume.
+    Remove(Option<&'a Volume>, Vec<Action>),
 }
 
 /// The membership record against which the agent checks the deletion again; `None` if the deletion is unconditional.

@@ -93,12 +93,7 @@ impl Controller {
         if backup.state() != BackupState::Completed {
             return Err(Status::unavailable(format!("backup {name} cannot be restored: {}", problem(&backup))));
         }
-        match backup.status.as_ref().map(|status| &status.backing_image).filter(|image| !image.is_empty()) {
-            None => Ok(backup),
-            Some(image) => Err(Status::invalid_argument(format!(
-                "backup {name} cannot be restored: it depends on backing image {image}, and backing images are not supported"
-            ))),
-        }
+        Ok(backup)
     }
 
     /// Starts a backup, or reports its progress. The caller must hold the lock of the volume.

@@ -3,12 +3,15 @@
 //! *Failures.* Retrying an interrupted call completes it. [`sweep`] removes the leftovers of calls that are never
 //! retried.
 
+mod backing_images;
 mod backups;
 mod capacity;
 mod health;
 mod metadata;
 pub(crate) mod publish;
 mod service;
+mod share_address;
+pub(crate) mod shares;
 mod snapshots;
 mod sweep;
 pub(crate) mod tickets;
@@ -44,6 +47,7 @@ pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) 
     }
     tokio::select! {
         ended = server::serve(socket, services, identity) => ended,
+        never = share_address::run(&controller.objects) => match never {},
         never = sweep::run(&controller) => match never {},
     }
 }

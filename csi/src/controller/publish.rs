@@ -1,4 +1,4 @@
-//! ControllerPublishVolume and ControllerUnpublishVolume, implemented with [`tickets`].
+//! ControllerPublishVolume and ControllerUnpublishVolume, implemented with [`tickets`] or, for NFS, with [`shares`].
 //!
 //! *Invariants.* Publishing completes when the engine admits the node. Unpublishing completes when the engine denies
 //! it, so a node that is still running can no longer write. An engine on an unresponsive node is not waited for,
@@ -12,9 +12,9 @@ use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::Controller;
 use super::tickets::{self, PublishMode};
 use super::volumes::pending_reason;
+use super::{Controller, shares};
 use crate::capability::VolumeAccess;
 use crate::objects::Backoff;
 use crate::registration::{self, Abilities};
@@ -22,6 +22,9 @@ use crate::{Map, Result, pb, required};
 
 /// Key of the publish context that restricts the node to read-only access.
 pub(crate) const READ_ONLY: &str = "readOnly";
+/// Key of the publish context that makes the node mount the NFS share. The node cannot rely on its capability, because
+/// the kubelet passes only the first access mode of a PersistentVolume.
+pub(crate) const NFS: &str = "nfs";
 
 /// Returns the host NQN by which an engine identifies a node.
 fn host(engine: &Engine, node: &str) -> Option<String> {
@@ -69,15 +72,21 @@ impl Controller {
         let volume = self.volume(id).await?;
         let found = self.objects.get::<Node>(node).await?;
         let can = registration::abilities(&self.objects, node).await?;
-        let can = Abilities { frontend: choose_frontend(&volume, &found, can.frontend)?, ..can };
         let read_only = how.read_only || request.readonly;
+        let keys = [read_only.then_some(READ_ONLY), how.nfs.then_some(NFS)];
+        let publish_context: Map = keys.into_iter().flatten().map(|key| (key.to_owned(), true.to_string())).collect();
+        if how.nfs {
+            self.add_client(&volume, &found, &VolumeAccess { read_only, ..how }, &request.volume_context).await?;
+            return Ok(pb::ControllerPublishVolumeResponse { publish_context });
+        }
+        shares::require_inactive(&self.objects, id).await?;
+        let can = Abilities { frontend: choose_frontend(&volume, &found, can.frontend)?, ..can };
         let terms = PublishMode { block: how.block, read_only, shared: how.shared, follows: can.multipath };
         self.add_ticket(&volume, node, terms, can).await?;
         let timeout = Backoff::new();
         while let Some(why) = self.publish_obstacle(id, node, can.frontend).await? {
             timeout.pause(format!("volume {id} is not attached for node {node} yet: {why}")).await?;
         }
-        let publish_context: Map = read_only.then(|| (READ_ONLY.to_owned(), true.to_string())).into_iter().collect();
         Ok(pb::ControllerPublishVolumeResponse { publish_context })
     }
 
@@ -150,6 +159,10 @@ impl Controller {
     /// Unpublishes a volume from `node`, or from all nodes if `node` is empty.
     pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<pb::ControllerUnpublishVolumeResponse> {
         let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
+        if let Some(share) = shares::find_active(&self.objects, id).await? {
+            self.remove_client(&share, node).await?;
+            return Ok(pb::ControllerUnpublishVolumeResponse {});
+        }
         let Some(attachment) = self.objects.find::<VolumeAttachment>(id).await? else {
             return Ok(pb::ControllerUnpublishVolumeResponse {});
         };

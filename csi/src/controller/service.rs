@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use addax_api::{ResourceExt, Volume, VolumeAttachment};
+use addax_api::{ResourceExt, ShareManager, Volume, VolumeAttachment};
 use tonic::{Request, Response, Status};
 
-use super::{Controller, health, page, tickets, volumes};
+use super::{Controller, health, page, shares, tickets, volumes};
 use crate::locks::run_to_completion;
 use crate::{Result, RpcResult, pb};
 
@@ -17,8 +17,11 @@ impl Controller {
     }
 }
 
-fn published(attachment: Option<&VolumeAttachment>) -> Vec<String> {
-    attachment.map(tickets::nodes).unwrap_or_default().into_keys().collect()
+fn published(attachment: Option<&VolumeAttachment>, share: Option<&ShareManager>) -> Vec<String> {
+    match share.filter(|share| shares::is_active(share)) {
+        Some(share) => share.spec.clients.keys().cloned().collect(),
+        None => attachment.map(tickets::nodes).unwrap_or_default().into_keys().collect(),
+    }
 }
 
 #[tonic::async_trait]
@@ -152,9 +155,12 @@ impl pb::controller_server::Controller for Controller {
         let (some, next_token) = self.volumes(&request.get_ref().starting_token, request.get_ref().max_entries).await?;
         let attachments: Vec<VolumeAttachment> = self.objects.list("").await?;
         let attachments: BTreeMap<_, _> = attachments.iter().map(|one| (one.name_any(), one)).collect();
+        let shares: Vec<ShareManager> = self.objects.list("").await?;
+        let shares: BTreeMap<_, _> = shares.iter().map(|one| (one.name_any(), one)).collect();
+        let nodes = |name: String| published(attachments.get(&name).copied(), shares.get(&name).copied());
         let entry = |volume: &Volume| Entry {
             volume: Some(volumes::describe(volume)),
-            status: Some(VolumeStatus { published_node_ids: published(attachments.get(&volume.name_any()).copied()) }),
+            status: Some(VolumeStatus { published_node_ids: nodes(volume.name_any()) }),
         };
         Ok(Response::new(pb::ListVolumesResponse { entries: some.iter().map(entry).collect(), next_token }))
     }
@@ -165,7 +171,8 @@ impl pb::controller_server::Controller for Controller {
     ) -> RpcResult<pb::ControllerGetVolumeResponse> {
         let id = &request.get_ref().volume_id;
         let volume = Some(volumes::describe(&self.volume(id).await?));
-        let published_node_ids = published(self.objects.find(id).await?.as_ref());
+        let published_node_ids =
+            published(self.objects.find(id).await?.as_ref(), self.objects.find(id).await?.as_ref());
         let status = Some(pb::controller_get_volume_response::VolumeStatus { published_node_ids });
         Ok(Response::new(pb::ControllerGetVolumeResponse { volume, status }))
     }

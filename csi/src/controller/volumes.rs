@@ -157,7 +157,7 @@ impl Controller {
     async fn declare(
         &self,
         name: &str,
-        class: Class,
+        mut class: Class,
         origin: &Origin,
         range: Option<pb::CapacityRange>,
         mut least: i64,
@@ -175,6 +175,12 @@ impl Controller {
                 return Err(Status::invalid_argument("parameter encrypted must be true, as it is for the source"));
             }
             least = least.max(backups::size(&backup) - overhead);
+            // The backup controller restores the image if it does not exist.
+            if let Some(status) = backup.status.as_ref().filter(|status| !status.backing_image.is_empty()) {
+                let image = addax_api::backup_backing_image::restored_name(&status.backing_image);
+                class.spec.insert("backingImage".to_owned(), image.into());
+            }
+            class.spec.entry(parameters::SECTOR_SIZE).or_insert(backup.sector_size().into());
         } else if let Some(source) = &origin.source {
             let (from, size, taken) = match source {
                 Source::Volume(id) => {
@@ -191,8 +197,18 @@ impl Controller {
                     "parameter encrypted must be {is}, as it is for the source"
                 )));
             }
+            let sector_size = from.spec.sector_size;
+            if *class.spec.entry(parameters::SECTOR_SIZE).or_insert(sector_size.into()) != sector_size {
+                return Err(Status::invalid_argument(format!(
+                    "parameter sectorSize must be {sector_size}, as it is for the source"
+                )));
+            }
             least = least.max(size - overhead);
             snapshot = Some(taken);
+        } else if let Some(image) = self.requested_image(&origin.parameters).await? {
+            least = least.max(image.stored().map_or(0, |status| status.size));
+            class.spec.insert("backingImage".to_owned(), image.name_any().into());
+            class.spec.entry(parameters::SECTOR_SIZE).or_insert(image.default_sector_size().into());
         }
         let room = CapacityView::load(&self.objects).await?;
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
@@ -209,6 +225,7 @@ impl Controller {
     pub(crate) async fn delete(&self, id: &str) -> Result<pb::DeleteVolumeResponse> {
         let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
         if let Some(volume) = self.objects.find::<Volume>(id).await?.filter(|found| !is_deleting(found)) {
+            super::shares::require_inactive(&self.objects, id).await?;
             if let Some(node) = self.objects.find(id).await?.as_ref().and_then(tickets::user) {
                 return Err(Status::failed_precondition(format!(
                     "volume {id} is in use on node {node}: detach it first"

@@ -20,6 +20,8 @@ pub struct Access {
     pub endpoint: Option<Endpoint>,
     /// Size that the engine exposes, in bytes.
     pub size: u64,
+    /// Logical sector size, in bytes.
+    pub sector_size: u32,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
 }
@@ -55,6 +57,7 @@ impl Cluster for Api {
                 is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
                 endpoint: status.endpoint,
                 size: status.config.map_or(0, |config| config.size.unsigned_abs()),
+                sector_size: found.spec.sector_size,
                 formatting,
             }
         }))

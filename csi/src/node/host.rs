@@ -90,6 +90,8 @@ pub struct Mounted {
     pub file_system: Option<FileSystem>,
     /// Whether the mount is read-only.
     pub read_only: bool,
+    /// Whether this is an NFS mount. Its device number is that of the kernel's anonymous device.
+    pub nfs: bool,
 }
 
 /// An idempotent change to a file or directory.
@@ -146,7 +148,7 @@ pub enum Change<'a> {
     /// Deletes a connection.
     Disconnect { connection: &'a str },
     /// Connects an NBD device to a volume's socket.
-    AttachNbd { volume: &'a str, socket: &'a str },
+    AttachNbd { volume: &'a str, socket: &'a str, sector_size: u32 },
     /// Disconnects an NBD device.
     DetachNbd { device: &'a Path },
     /// Sets or clears the read-only flag of a device.
@@ -169,6 +171,10 @@ pub enum Change<'a> {
     Check { device: &'a Path },
     /// Mounts a file system.
     Mount { device: &'a Path, path: &'a Path, file_system: FileSystem, options: &'a [String] },
+    /// Mounts an NFS export.
+    MountNfs { source: &'a str, path: &'a Path, options: &'a str },
+    /// Unmounts an NFS export, and fails the pending requests of all its mounts on this node.
+    AbortNfs { path: &'a Path },
     /// Expands a mounted file system to the size of its device.
     Grow { device: &'a Path, path: &'a Path, file_system: FileSystem },
     /// Gives a group read and write access to all files, unless the root directory shows that it already has it.
@@ -177,7 +183,7 @@ pub enum Change<'a> {
     Bind { from: &'a Path, to: &'a Path },
     /// Remounts a bind mount read-only.
     Restrict { path: &'a Path },
-    /// Removes the topmost mount at a path.
+    /// Removes the topmost mount at a path. For an NFS mount, this does not require the server.
     Unmount { path: &'a Path },
     /// Flushes a file system and blocks its writers.
     Freeze { path: &'a Path },

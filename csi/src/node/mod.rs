@@ -10,9 +10,11 @@ pub mod host;
 mod inline;
 mod keys;
 pub mod linux;
+mod nfs;
 mod paths;
 mod record;
 mod service;
+mod share;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -28,6 +30,7 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use self::keys::NodeKeys;
+use self::share::Shares;
 use self::steps::Steps;
 use crate::identity::Identity;
 use crate::locks::Locks;
@@ -49,6 +52,7 @@ pub struct Options {
 }
 
 /// Serves on `socket` until `shutdown`. On exit, all volumes stay mounted and frozen file systems are thawed.
+/// With a `share_directory`, the plugin also serves shared volumes over NFS, and hands them over to other nodes on exit.
 ///
 /// # Errors
 /// Fails if the socket or the state directory cannot be used.
@@ -58,6 +62,7 @@ pub async fn run(
     key_source: KeySource,
     host: Arc<dyn host::Host>,
     options: Options,
+    share_directory: Option<PathBuf>,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
     host::FileChange::Directory(&options.state).apply()?;
@@ -67,12 +72,14 @@ pub async fn run(
     let cluster =
         Arc::new(cluster::Api { objects: objects.clone(), node: options.node.clone(), keys: keys.clone(), runtime });
     let steps = Arc::new(Steps { host, cluster, can: options.can, state: options.state.clone() });
-    let plugin = Plugin { steps, objects, keys, locks: Locks::default(), options: Arc::new(options) };
+    let locks = Locks::default();
+    let shares = Shares::new(share_directory, &options.node, &steps, &objects, &locks)?;
+    let plugin = Plugin { steps, objects, keys, locks, shares, options: Arc::new(options) };
     plugin.thaw_all().await;
     let ended = tokio::select! {
         ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone())), Identity { has_metadata: false }) => ended,
         never = plugin.upkeep() => match never {},
-        () = shutdown.cancelled() => Ok(()),
+        () = plugin.shares.run(&shutdown) => Ok(()),
     };
     plugin.thaw_all().await;
     ended
@@ -84,6 +91,7 @@ struct Plugin {
     objects: Objects,
     keys: NodeKeys,
     locks: Locks,
+    shares: Shares,
     options: Arc<Options>,
 }
 

@@ -69,7 +69,7 @@ impl Steps {
             let reached = match &access.endpoint {
                 None => Err(Status::unavailable("no engine is serving it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
-                Some(endpoint) => self.reach_local(volume, endpoint),
+                Some(endpoint) => self.reach_local(volume, endpoint, access.sector_size),
             };
             match reached {
                 Ok(device) => return Ok((access, device)),
@@ -101,7 +101,7 @@ impl Steps {
         Err(Status::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
     }
 
-    fn reach_local(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint) -> Result<Device> {
+    fn reach_local(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint, sector_size: u32) -> Result<Device> {
         let found = match path.strip_prefix("nbd+unix:///?socket=") {
             Some(socket) => {
                 if self.host.nbd(volume)?.is_none() {
@@ -110,7 +110,7 @@ impl Steps {
                         let allowed = "the volume's socket in the agent's run directory (see --dir)";
                         return Err(Status::unavailable(format!("{socket:?} is not {allowed}")));
                     }
-                    self.change(Change::AttachNbd { volume, socket })?;
+                    self.change(Change::AttachNbd { volume, socket, sector_size })?;
                 }
                 self.host.nbd(volume)?
             }

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::steps::Stage;
 use super::{Plugin, inline};
 use crate::capability::VolumeAccess;
-use crate::controller::publish::READ_ONLY;
+use crate::controller::publish::{NFS, READ_ONLY};
 use crate::locks::run_to_completion;
 use crate::{Map, Result, RpcResult, names, pb, required};
 
@@ -25,7 +25,8 @@ fn absolute(field: &str, path: &str) -> Result<PathBuf> {
 
 fn how(capability: Option<&pb::VolumeCapability>, publish_context: &Map, read_only: bool) -> Result<VolumeAccess> {
     let how = VolumeAccess::of(capability)?;
-    Ok(VolumeAccess { read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
+    let nfs = how.nfs || publish_context.contains_key(NFS);
+    Ok(VolumeAccess { nfs, read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
 }
 
 #[tonic::async_trait]
@@ -71,7 +72,11 @@ impl pb::node_server::Node for Plugin {
                 (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
             let desired = Stage::new(path, how, &request.volume_context, &request.secrets)?;
-            this.with_lock(volume, move |steps, volume| steps.stage(volume, &desired)).await?;
+            if desired.how.nfs {
+                this.stage_nfs(volume, desired, &request.secrets).await?;
+            } else {
+                this.with_lock(volume, move |steps, volume| steps.stage(volume, &desired)).await?;
+            }
             Ok(pb::NodeStageVolumeResponse {})
         })
         .await
@@ -85,7 +90,12 @@ impl pb::node_server::Node for Plugin {
         run_to_completion("NodeUnstageVolume", request.volume_id.clone(), async move {
             let (volume, path) =
                 (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
-            this.with_lock(volume, move |steps, volume| steps.unstage(volume, &path)).await?;
+            let _turn = this.locks.take(&[&volume]).await?;
+            if this.uses_nfs(&volume, &path).await? {
+                this.unstage_nfs(volume, path).await?;
+            } else {
+                this.blocking(move |steps| steps.unstage(&volume, &path)).await?;
+            }
             Ok(pb::NodeUnstageVolumeResponse {})
         })
         .await
@@ -107,6 +117,7 @@ impl pb::node_server::Node for Plugin {
                 ));
             } else {
                 let staging = PathBuf::from(request.staging_target_path);
+                let how = this.prepare_nfs_publish(&volume, how).await?;
                 this.with_lock(volume, move |steps, volume| steps.publish(volume, &staging, &target, &how)).await?;
             }
             Ok(pb::NodePublishVolumeResponse {})
@@ -141,7 +152,11 @@ impl pb::node_server::Node for Plugin {
             let (volume, path) =
                 (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
             let least = request.capacity_range.unwrap_or_default().required_bytes.max(0).unsigned_abs();
-            let size = this.with_lock(volume, move |steps, volume| steps.expand(volume, &path, least)).await?;
+            let size = if this.nfs_record(&volume).await?.is_some() {
+                this.expand_nfs(&volume, path, least).await?
+            } else {
+                this.with_lock(volume, move |steps, volume| steps.expand(volume, &path, least)).await?
+            };
             Ok(pb::NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() })
         })
         .await
@@ -154,7 +169,11 @@ impl pb::node_server::Node for Plugin {
         let request = request.into_inner();
         let (volume, path) =
             (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
-        let usage = self.blocking(move |steps| steps.usage(&volume, &path)).await?;
+        let usage = if self.nfs_record(&volume).await?.is_some() {
+            self.nfs_usage(&volume, path).await?
+        } else {
+            self.blocking(move |steps| steps.usage(&volume, &path)).await?
+        };
         Ok(Response::new(pb::NodeGetVolumeStatsResponse { usage }))
     }
 
@@ -164,7 +183,10 @@ impl pb::node_server::Node for Plugin {
     ) -> RpcResult<pb::NodeGetVolumeHealthResponse> {
         let volume_id = request.into_inner().volume_id;
         let volume = volume(&volume_id)?;
-        let health_statuses = self.blocking(move |steps| steps.health(&volume)).await?;
+        let health_statuses = match self.nfs_record(&volume).await? {
+            Some(record) => self.nfs_health(&volume, record).await,
+            None => self.blocking(move |steps| steps.health(&volume)).await?,
+        };
         Ok(Response::new(pb::NodeGetVolumeHealthResponse {
             volume_health: Some(pb::VolumeHealth { volume_id, health_statuses }),
         }))

@@ -145,11 +145,11 @@ impl Steps {
         Ok(())
     }
 
-    fn load(&self, volume: &str) -> Result<Option<Record>> {
+    pub(super) fn load(&self, volume: &str) -> Result<Option<Record>> {
         Ok(record::load(&self.state, volume)?)
     }
 
-    fn save(&self, volume: &str, record: &Record) -> Result<()> {
+    pub(super) fn save(&self, volume: &str, record: &Record) -> Result<()> {
         if self.load(volume)?.as_ref() == Some(record) {
             return Ok(());
         }
@@ -167,7 +167,7 @@ impl Steps {
     }
 
     /// Whether `device` is mounted at `path`. If the path `is_ours`, a stale mount of an earlier device is removed.
-    fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
+    pub(super) fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
         match self.host.mounted(path)? {
             None => Ok(false),
             Some(found) if device.is_some() && found.device == device => Ok(true),
@@ -179,7 +179,8 @@ impl Steps {
         }
     }
 
-    pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
+    /// Returns the volume's current record and the desired one. Fails if the volume is staged differently.
+    pub(super) fn records(&self, volume: &str, desired: &Stage) -> Result<(Record, Record)> {
         let (how, old) = (VolumeAccess { group: None, ..desired.how.clone() }, self.load(volume)?.unwrap_or_default());
         let record = Record { path: desired.path.clone(), how, ..old.clone() };
         if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
@@ -194,6 +195,11 @@ impl Steps {
                 Status::failed_precondition(said)
             });
         }
+        Ok((old, record))
+    }
+
+    pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
+        let (old, record) = self.records(volume, desired)?;
         let (access, raw) = self.attach(volume)?;
         let (name, point) = (mapping_name(volume), record.point());
         let mapping = self.host.mapping(&name)?;
@@ -389,22 +395,28 @@ impl Steps {
         }
     }
 
-    fn give_to_group(&self, path: &Path, how: &VolumeAccess) -> Result<()> {
+    pub(super) fn give_to_group(&self, path: &Path, how: &VolumeAccess) -> Result<()> {
         how.group.filter(|_| !how.read_only).map_or(Ok(()), |group| self.change(Change::GiveToGroup { path, group }))
+    }
+
+    /// Returns false if the volume is staged at another path. Fails if it is still published.
+    pub(super) fn should_unstage(&self, volume: &str, record: Option<&Record>, path: &Path) -> Result<bool> {
+        let Some(record) = record else { return Ok(true) };
+        if record.path != path && self.host.mounted(&record.point())?.is_some() {
+            return Ok(false);
+        }
+        match self.published(record)?.first() {
+            Some((target, _)) => {
+                Err(Status::failed_precondition(format!("volume {volume} is still published at {}", target.display())))
+            }
+            None => Ok(true),
+        }
     }
 
     pub fn unstage(&self, volume: &str, path: &Path) -> Result<()> {
         let record = self.load(volume)?;
-        if let Some(record) = &record {
-            if record.path != path && self.host.mounted(&record.point())?.is_some() {
-                return Ok(());
-            }
-            if let Some((target, _)) = self.published(record)?.first() {
-                return Err(Status::failed_precondition(format!(
-                    "volume {volume} is still published at {}",
-                    target.display()
-                )));
-            }
+        if !self.should_unstage(volume, record.as_ref(), path)? {
+            return Ok(());
         }
         let name = &mapping_name(volume);
         let mapping = self.host.mapping(name)?.map(|(device, _)| device);
@@ -492,7 +504,7 @@ impl Steps {
     }
 
     /// Returns the record of a volume that is staged or published at `path`, or `NOT_FOUND`.
-    fn at(&self, volume: &str, path: &Path) -> Result<Record> {
+    pub(super) fn at(&self, volume: &str, path: &Path) -> Result<Record> {
         if let Some(record) =
             self.load(volume)?.filter(|record| record.path == path || record.targets.contains_key(path))
             && self.host.mounted(&if record.path == path { record.point() } else { path.to_owned() })?.is_some()
@@ -563,7 +575,9 @@ impl Steps {
 
     /// Freezes the volume's file system, if one is mounted.
     pub fn freeze(&self, volume: &str) -> Result<()> {
-        let Some(record) = self.load(volume)?.filter(|record| !record.how.block) else { return Ok(()) };
+        let Some(record) = self.load(volume)?.filter(|record| !record.how.block && !record.how.nfs) else {
+            return Ok(());
+        };
         // Without this check, the node's own file system could be frozen.
         if self.host.mounted(&record.path)?.is_some() {
             // Record the freeze first, so that a restarted plugin knows that it must thaw.

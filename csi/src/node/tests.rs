@@ -71,7 +71,7 @@ impl Scene {
             trsvcid: 1,
             ..Endpoint::default()
         });
-        let access = Access { is_published: true, endpoint, size: SIZE, formatting: None };
+        let access = Access { is_published: true, endpoint, size: SIZE, sector_size: 4096, formatting: None };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };

@@ -50,9 +50,17 @@ impl Plugin {
         loop {
             self.register_with_retries().await;
             for volume in self.recorded().await {
-                logged("cleaning up volumes", self.with_lock(volume, |steps, volume| steps.tidy(volume)).await);
+                logged("cleaning up volumes", self.tidy_volume(volume).await);
             }
             tokio::time::sleep(CLEANUP_INTERVAL).await;
+        }
+    }
+
+    async fn tidy_volume(&self, volume: String) -> Result<()> {
+        let _turn = self.locks.take(&[&volume]).await?;
+        match self.nfs_record(&volume).await? {
+            Some(record) => self.tidy_nfs(volume, record).await,
+            None => self.blocking(move |steps| steps.tidy(&volume)).await,
         }
     }
 
@@ -137,6 +145,8 @@ impl Plugin {
     async fn keep_frozen(&self, volume: &str, id: &str) -> Result<()> {
         let _turn = self.locks.take(&[volume]).await?;
         let (frozen, thawed) = (volume.to_owned(), volume.to_owned());
+        let share = self.shares.steps_of(volume);
+        let frozen_share = share.clone();
         let waited = async {
             freeze::answer(&self.objects, volume, Step::Freeze, id, Ok(())).await?;
             let timeout = Backoff::new();
@@ -148,7 +158,7 @@ impl Plugin {
                 }
             }
         };
-        let held = match self.blocking(move |steps| steps.freeze(&frozen)).await {
+        let held = match self.blocking(move |steps| share.as_deref().unwrap_or(steps).freeze(&frozen)).await {
             Ok(()) => tokio::time::timeout(freeze::LIMIT, waited).await.unwrap_or_else(|_| {
                 Err(Status::aborted(format!(
                     "the freeze timed out and the file system was thawed after {} s",
@@ -157,6 +167,6 @@ impl Plugin {
             }),
             failed => failed,
         };
-        self.blocking(move |steps| steps.thaw(&thawed)).await.and(held)
+        self.blocking(move |steps| frozen_share.as_deref().unwrap_or(steps).thaw(&thawed)).await.and(held)
     }
 }

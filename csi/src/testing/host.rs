@@ -65,6 +65,7 @@ pub struct Machine {
     /// Returns the UUID and size of the volume with an NQN.
     volumes: Box<dyn Fn(&str) -> (String, u64) + Send + Sync>,
     state: Mutex<State>,
+    stall: Mutex<()>,
 }
 
 impl State {
@@ -163,7 +164,12 @@ impl State {
 impl Machine {
     /// Creates a machine. `volumes` returns the UUID and size of the volume with an NQN.
     pub fn new(volumes: impl Fn(&str) -> (String, u64) + Send + Sync + 'static) -> Self {
-        Self { volumes: Box::new(volumes), state: Mutex::default() }
+        Self { volumes: Box::new(volumes), state: Mutex::default(), stall: Mutex::default() }
+    }
+
+    /// Blocks usage queries until the guard is dropped, as an unreachable NFS server does.
+    pub fn stall(&self) -> MutexGuard<'_, ()> {
+        self.stall.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the names of the changes applied so far.
@@ -249,18 +255,31 @@ impl Host for Machine {
                 state.mount(
                     device,
                     path,
-                    Mounted { device: Some(number), file_system: Some(file_system), read_only },
+                    Mounted { device: Some(number), file_system: Some(file_system), read_only, nfs: false },
                 )?;
+            }
+            Change::MountNfs { source, path, options } => {
+                let volume = source.rsplit('/').next().unwrap_or_default();
+                let size = (self.volumes)(&addax_api::nqn::volume_nqn(volume)).1;
+                // The entry represents the kernel's anonymous device.
+                state.add(Node { nqn: source.to_owned(), size, mapping: None });
+                let device = state.device(state.last).ok_or_else(missing)?;
+                let read_only = options.split(',').any(|option| option == "ro");
+                let mounted = Mounted { device: Some(device.number), file_system: None, read_only, nfs: true };
+                state.mount(&device.path, path, mounted)?;
             }
             Change::Grow { path, .. } | Change::GiveToGroup { path, .. } => {
                 state.mounts.get(path).filter(|found| !found.read_only).ok_or(io::ErrorKind::ReadOnlyFilesystem)?;
             }
             Change::Bind { from, to } => {
-                let file = Mounted { device: Some(state.number(from)?), file_system: None, read_only: false };
+                let file =
+                    Mounted { device: Some(state.number(from)?), file_system: None, read_only: false, nfs: false };
                 state.mount(from, to, state.mounts.get(from).cloned().unwrap_or(file))?;
             }
             Change::Restrict { path } => state.mounts.get_mut(path).ok_or_else(missing)?.read_only = true,
-            Change::Unmount { path } => state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?,
+            Change::Unmount { path } | Change::AbortNfs { path } => {
+                state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?
+            }
             Change::Freeze { path } => state.frozen.push(path.to_owned()),
             Change::Thaw { path } => state.frozen.retain(|other| other != path),
         }
@@ -341,6 +360,7 @@ impl Host for Machine {
     }
 
     fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>> {
+        drop(self.stall());
         let total = self.device(path)?.ok_or(io::ErrorKind::NotFound)?.size.cast_signed();
         Ok(vec![VolumeUsage { total, available: total, used: 0, unit: Unit::Bytes.into() }])
     }

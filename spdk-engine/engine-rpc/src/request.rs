@@ -67,6 +67,9 @@ pub struct CreateOptions {
     pub checksums: bool,
     /// Whether every write is durable on all in-sync replicas before it is acknowledged.
     pub write_through: bool,
+    /// The logical sector size that hosts see, in bytes. Absent for the block size. 512 requires 4096-byte blocks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
 }
 
 /// A leg in [`CreateMirror`].
@@ -128,6 +131,9 @@ pub struct AddLeg {
     /// The boot ID of the replica's node, if its disk has a volatile cache (consistency rule 1).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub boot_id: String,
+    /// Whether the replica is a clone that already has much of the volume's data. Only blocks that differ are then copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cloned: bool,
     /// The name of the mirror.
     pub name: String,
 }

@@ -38,8 +38,18 @@ pub struct DataPlane {
 impl Default for DataPlane {
     fn default() -> Self {
         use Capability::*;
-        let capabilities =
-            vec![Mirror, Lvstore, Qos, LocalFrontends, CachedKeys, Tls, HostTls, Reservations, EngineImages];
+        let capabilities = vec![
+            Mirror,
+            Lvstore,
+            Qos,
+            LocalFrontends,
+            CachedKeys,
+            Tls,
+            HostTls,
+            Reservations,
+            EngineImages,
+            Sectors512,
+        ];
         Self { name: "addax-engine".to_owned(), capabilities, embeds_spdk: false }
     }
 }

@@ -249,5 +249,7 @@ wire_enum! {
         Pci = "pci",
         /// Hosts can connect over NVMe/RDMA.
         Rdma = "rdma",
+        /// Volumes can have 512-byte sectors, and replicas on disks with 512-byte blocks.
+        Sectors512 = "sectors512",
     }
 }

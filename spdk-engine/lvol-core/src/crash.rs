@@ -53,7 +53,7 @@
 //! | clone | chain | exists or not |
 //! | delete without clone | root page zeroed, F; grace; clear, free; pages zeroed | intact or deleted |
 //! | delete with a clone | snapshot chain with SNAPRM; pause the clone's I/O; new merged extent pages; F; clone chain with inherited clusters and new parent; resume I/O; snapshot root page zeroed, F; grace; clear and free the rest | before the second chain: mark removed. After it: the snapshot is not the clone's parent, so its root is zeroed |
-//! | inflate, decouple | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
+//! | inflate, decouple, flatten | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
 //! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | content unchanged |
 //! | expand the store | super block with the new size, F | old or new size |
 //! | unload | masks, F; super block "clean", F | recovered, or clean |

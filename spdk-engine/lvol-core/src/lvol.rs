@@ -240,6 +240,23 @@ impl Lvol {
         inner.decouple(blob, progress).await
     }
 
+    /// Returns the number of clusters that this volume reads from its ancestors.
+    pub fn shared_clusters(&self) -> Result<u64, Error> {
+        let (inner, blob) = self.parts()?;
+        Ok(inner.shared(blob, 0..blob.num_clusters()).count() as u64)
+    }
+
+    /// Copies one batch of the clusters that this volume or snapshot reads from its ancestors, and removes the parent
+    /// when none remains. The volume stays thin, and concurrent writes are allowed. Returns the cluster at which to
+    /// continue, or `None` when the volume has no parent.
+    ///
+    /// Errors: [`Error::Invalid`] if the volume is backed by an external device; [`Error::NoSpace`]; [`Error::Busy`].
+    /// Clusters copied so far are kept.
+    pub async fn flatten(&self, part: CopyPart) -> Result<Option<u64>, Error> {
+        let (inner, blob) = self.parts()?;
+        inner.flatten(blob, part).await
+    }
+
     /// Makes another snapshot of the same size the parent of this thin volume. The volume's unallocated clusters then
     /// read from the new parent.
     ///

@@ -764,6 +764,12 @@ pub enum Input {
         /// See [`crate::ReplicaFacts`].
         instance: String,
     },
+    /// Reports that a rebuild target is a clone that already has much of the volume's data, so that only the blocks
+    /// whose hashes differ are copied. Send it directly after `AddLeg`.
+    LegCloned {
+        /// The leg.
+        leg: LegId,
+    },
     /// All hosts that were attached before this engine opened have detached or restarted.
     HostsDetached,
     /// The number of replicas that the volume should have, for rule 27. Until the driver reports it, the mirror uses

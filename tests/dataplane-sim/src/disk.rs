@@ -4,7 +4,8 @@
 //! bdev through which one process accesses it.
 //!
 //! *Power loss.* Each block that was written since the last flush independently takes any of the values that it had
-//! since then. Writes may therefore be lost, torn between blocks, and reordered. A single block is written atomically.
+//! since then. Writes may therefore be lost, torn between blocks, and reordered. A single block is written atomically,
+//! except with [`DiskImage::tear`].
 //!
 //! *Failures.* A disk may hang. I/O that is submitted meanwhile completes when the hang ends.
 
@@ -22,7 +23,7 @@ use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Block size in bytes. A power loss never tears a block.
+/// Block size in bytes.
 pub const BLOCK_BYTES: usize = 4096;
 /// Minimum and maximum I/O latency.
 const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
@@ -39,6 +40,8 @@ struct Medium {
     hangs_until: Nanos,
     /// The disk acknowledges flushes without performing them.
     ignores_flushes: bool,
+    /// Number of writes and flushes that the disk still receives before its power fails.
+    cut_after: Option<u64>,
 }
 
 /// The contents of a simulated disk.
@@ -81,6 +84,7 @@ impl DiskImage {
             rng: Rng::salted(seed),
             hangs_until: 0,
             ignores_flushes: false,
+            cut_after: None,
         })))
     }
 
@@ -91,6 +95,7 @@ impl DiskImage {
     /// Simulates a power loss.
     pub fn lose_power(&self) {
         let mut medium = self.lock();
+        medium.cut_after = None;
         let Medium { blocks, unflushed, rng, .. } = &mut *medium;
         for (lba, versions) in std::mem::take(unflushed) {
             let kept = rng.index(versions.len());
@@ -99,6 +104,38 @@ impl DiskImage {
                 None => blocks.remove(&lba),
             };
         }
+    }
+
+    /// Stops the disk during the `count`th write or flush from now. It responds again after [`Self::lose_power`].
+    pub fn cut_after(&self, count: u64) {
+        self.lock().cut_after = Some(count);
+    }
+
+    /// Whether the disk has stopped because of [`Self::cut_after`].
+    #[must_use]
+    pub fn is_cut(&self) -> bool {
+        self.lock().cut_after == Some(0)
+    }
+
+    /// Simulates a power loss for the unflushed blocks whose values all match `selects`. Each of their 512-byte sectors
+    /// independently takes one of its values.
+    pub fn tear(&self, selects: impl Fn(&[u8]) -> bool) {
+        let mut medium = self.lock();
+        let Medium { blocks, unflushed, rng, .. } = &mut *medium;
+        unflushed.retain(|lba, versions| {
+            let values = || versions.iter().filter_map(|(_, block)| block.as_deref());
+            if values().next().is_none() || !values().all(&selects) {
+                return true;
+            }
+            let mut torn = vec![0; BLOCK_BYTES];
+            for at in (0..BLOCK_BYTES).step_by(512) {
+                if let Some(block) = &versions[rng.index(versions.len())].1 {
+                    torn[at..at + 512].copy_from_slice(&block[at..at + 512]);
+                }
+            }
+            blocks.insert(*lba, torn.into());
+            false
+        });
     }
 
     /// Makes the disk ignore all further flushes.
@@ -196,6 +233,10 @@ impl Channel for SimChannel {
     fn submit(&self, core: &Core, io: Io) {
         let (disk_image, now) = (self.0.clone(), core.now());
         let mut medium = disk_image.lock();
+        if medium.cut_after == Some(0) {
+            return;
+        }
+        medium.cut_after = medium.cut_after.map(|left| left - u64::from(io.op != IoOp::Read));
         let status = Self::run(&mut medium, &io);
         let writes = medium.writes;
         let takes = medium.rng.range(LATENCY_NS.0, LATENCY_NS.1) + medium.hangs_until.saturating_sub(now);

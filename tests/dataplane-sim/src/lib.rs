@@ -16,6 +16,7 @@ pub mod driver;
 pub mod host;
 pub mod membership_store;
 pub mod net;
+pub mod power_cuts;
 pub mod replica;
 pub mod run;
 pub mod site;

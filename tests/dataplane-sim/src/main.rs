@@ -18,6 +18,9 @@ struct Args {
     /// Guarantee of the simulated environment to violate on purpose.
     #[arg(long)]
     broken: Option<dataplane_sim::Broken>,
+    /// Cut the power at every disk write of a series of partial-block writes, instead of injecting random faults.
+    #[arg(long)]
+    power_cuts: bool,
 }
 
 fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
@@ -31,8 +34,10 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
 fn main() -> ExitCode {
     let args = Args::parse();
     let (mut failed, mut sum) = (0, dataplane_sim::Outcome::default());
+    let run = if args.power_cuts { dataplane_sim::power_cuts::run } else { dataplane_sim::run };
+    let mode = if args.power_cuts { " --power-cuts" } else { "" };
     for seed in args.seeds.clone() {
-        match dataplane_sim::run(seed, args.trace, args.broken) {
+        match run(seed, args.trace, args.broken) {
             Ok(outcome) => {
                 sum.commands += outcome.commands;
                 sum.errors += outcome.errors;
@@ -42,7 +47,9 @@ fn main() -> ExitCode {
             }
             Err(error) => {
                 failed += 1;
-                println!("seed {seed} FAILED: {error}\nagain, with every event: dataplane-sim --seeds {seed} --trace");
+                println!(
+                    "seed {seed} FAILED: {error}\nagain, with every event: dataplane-sim --seeds {seed}{mode} --trace"
+                );
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::replica::{Replica, name};
 use crate::site::{Fleet, Order, Site};
 use crate::volume::{RECOVERY_TIMEOUT_NS, Serving, Volume};
 
-const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
+pub(crate) const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
 const HOSTS: [usize; 2] = [4, 5];
 const MACHINES: usize = 6;
 const CLIENTS: u64 = 6;
@@ -91,7 +91,7 @@ struct Run {
     end: RefCell<Option<Result<(), String>>>,
 }
 
-fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config, String> {
+pub(crate) fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config, String> {
     let in_sync = REPLICAS.map(|machine| ReplicaId::new(&name(machine))).collect::<Result<_, _>>();
     Ok(Config {
         lineage: Lineage::new("l").map_err(&trouble)?,

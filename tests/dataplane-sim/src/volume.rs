@@ -34,7 +34,7 @@ use crate::site::{CallError, Site};
 pub const PORT: u16 = 4421;
 /// Subsystem NQN of the volume.
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:v";
-const MIRROR: &str = "v.v";
+pub(crate) const MIRROR: &str = "v.v";
 
 /// An engine that serves the volume, as far as its agent knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +55,8 @@ pub struct Volume {
     pub site: Rc<Site>,
     pub membership_store: MembershipStore,
     pub replicas: BTreeMap<usize, Replica>,
+    /// The `options` of `addax_mirror_create`.
+    pub options: Value,
     openings: Cell<u64>,
     /// Incarnation ID of each replica's process when the replica was fenced.
     runs: RefCell<BTreeMap<usize, u64>>,
@@ -85,6 +87,7 @@ impl Volume {
             site,
             membership_store,
             replicas,
+            options: json!({ "checksums": true }),
             openings: Cell::new(0),
             runs: RefCell::default(),
             false_alarm: RefCell::default(),
@@ -244,7 +247,7 @@ impl Volume {
             "served_epoch": meta.and_then(|meta| meta.served).map(|epoch| epoch.0),
             "reverted": meta.is_some_and(|meta| meta.reverted),
             "outdated": meta.is_some_and(|meta| meta.outdated), "flushed": params.flushed,
-            "hosts_must_detach": params.hosts_must_detach, "options": { "checksums": true } });
+            "hosts_must_detach": params.hosts_must_detach, "options": self.options });
         self.call(serving.machine, "addax_mirror_create", request).await?;
         // Each engine uses a different range of controller IDs from its predecessors.
         let first = 1 + (serving.epoch % 60) * 1000;

@@ -30,6 +30,17 @@ fn whole_engines_survive_what_fails_around_them() {
     }
 }
 
+#[test]
+#[ignore = "needs a release build"]
+fn partial_block_writes_survive_a_power_cut_at_every_write() {
+    let (passed, text) = run(0, &["--power-cuts"]);
+    assert!(passed, "{text}");
+    let cuts: u64 = text.split_once(" faults").unwrap().0.rsplit(' ').next().unwrap().parse().unwrap();
+    assert!(cuts > 60, "{text}");
+    let (passed, text) = run(0, &["--power-cuts", "--broken", "flush"]);
+    assert!(!passed, "disks that ignore flushes were not detected: {text}");
+}
+
 fn is_found(broken: &str) {
     let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
     let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));

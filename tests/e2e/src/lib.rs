@@ -15,6 +15,7 @@ pub mod fio_rigs;
 pub mod flood;
 pub mod guest;
 pub mod helm;
+pub mod image_files;
 pub mod kube;
 pub mod kubectl;
 pub mod load;

@@ -50,7 +50,8 @@ impl Job<'_> {
                 }
             }
         }
-        Ok(pb::JobUpdate { system_backups, ..Default::default() })
+        let image_backups = self.list_image_backups().await?;
+        Ok(pb::JobUpdate { system_backups, image_backups, ..Default::default() })
     }
 
     /// Sends the updates for one volume, unless the volume does not exist.
@@ -143,10 +144,12 @@ pub(super) fn describe(info: BackupInfo) -> pb::BackupInfo {
         completed_unix_ms: info.created_at.map_or(0, Timestamp::as_millisecond),
         snapshot: info.snapshot,
         volume_size_bytes: info.size,
+        sector_size: u32::try_from(info.sector_size).unwrap_or(u32::MAX),
         size_bytes: info.stored_size,
         uploaded_bytes: info.uploaded_size,
         incremental: info.incremental,
         backing_image: info.backing_image.unwrap_or_default(),
+        backing_image_checksum: info.backing_image_checksum,
         labels: info.labels.into_iter().collect(),
     }
 }

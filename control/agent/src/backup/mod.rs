@@ -2,7 +2,8 @@
 //!
 //! A job is a task that lives as long as its gRPC stream. `source` backs up snapshots and repairs blocks from them,
 //! `restore` writes volumes, and `catalog` lists the store and keeps system backups. Data reaches the data plane through
-//! the exports in `export`, and the target through the clients in `targets`.
+//! the exports in `export`, and the target through the clients in `targets`. `import` reads the files of backing images,
+//! and `read` sends snapshots to the command line.
 //!
 //! *Invariants.*
 //! - A job uses only a URL that its BackupTarget declares, and changes no backup on a read-only target.
@@ -14,6 +15,9 @@
 
 mod catalog;
 mod export;
+mod image_backup;
+mod import;
+mod read;
 mod restore;
 mod source;
 mod targets;
@@ -30,7 +34,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::error::AgentError;
 use crate::server::Services;
@@ -72,6 +76,7 @@ pub struct Backups(Arc<Shared>);
 struct Shared {
     services: Services,
     clients: Clients,
+    imports: import::Imports,
     jobs: Arc<Semaphore>,
     transfers: Semaphore,
     deletions: Semaphore,
@@ -96,6 +101,7 @@ impl Backups {
         let shared = Shared {
             services,
             clients: Clients::default(),
+            imports: import::Imports::default(),
             jobs: Arc::new(Semaphore::new(JOBS_MAX)),
             transfers: Semaphore::new(TRANSFERS_MAX),
             deletions: Semaphore::new(DELETIONS_MAX),
@@ -103,13 +109,40 @@ impl Backups {
             system_backups: Semaphore::new(SYSTEM_BACKUPS_MAX),
             latest: Mutex::default(),
         };
-        BackupsServer::new(Self(Arc::new(shared))).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        let shared = Arc::new(shared);
+        let sweeper = shared.clone();
+        tokio::spawn(async move { sweeper.services.shutdown.run_until_cancelled(sweeper.sweep_imports()).await });
+        BackupsServer::new(Self(shared)).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
 #[tonic::async_trait]
 impl pb::backups_server::Backups for Backups {
     type RunJobStream = ReceiverStream<Result<pb::JobUpdate, Status>>;
+
+    type ReadSnapshotStream = ReceiverStream<Result<pb::SnapshotChunk, Status>>;
+
+    async fn upload_image(
+        &self,
+        request: Request<Streaming<pb::ImageChunk>>,
+    ) -> Result<Response<pb::UploadImageResponse>, Status> {
+        let upload = self.0.services.shutdown.run_until_cancelled(self.0.upload(request.into_inner()));
+        upload.await.ok_or_else(|| Status::aborted("the agent is shutting down"))??;
+        Ok(Response::new(pb::UploadImageResponse {}))
+    }
+
+    async fn read_snapshot(
+        &self,
+        request: Request<pb::ReadSnapshotRequest>,
+    ) -> Result<Response<Self::ReadSnapshotStream>, Status> {
+        let (services, (messages, stream)) = (self.0.services.clone(), mpsc::channel(4));
+        tokio::spawn(services.shutdown.clone().run_until_cancelled_owned(async move {
+            if let Err(status) = read::send_snapshot(&services, request.into_inner(), &messages).await {
+                let _ = messages.send_timeout(Err(status), 30 * UPDATE_INTERVAL).await;
+            }
+        }));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
 
     async fn run_job(&self, request: Request<pb::Job>) -> Result<Response<Self::RunJobStream>, Status> {
         let pb::Job { target: Some(target), task: Some(task) } = request.into_inner() else {
@@ -142,6 +175,7 @@ fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
     match task {
         Task::Backup(task) => Some(format!("backup {} {} {}", target.name, task.volume, task.backup)),
         Task::Verify(task) => Some(format!("verify {} {} {}", target.name, task.volume, task.backup)),
+        Task::ImportImage(task) => Some(format!("import {}", task.uid)),
         Task::Restore(task) => Some(format!("restore {}", task.volume)),
         _ => None,
     }
@@ -180,11 +214,13 @@ impl Shared {
         updates: &Updates,
     ) -> Result<pb::JobUpdate, Status> {
         let (class, changes_store) = match &task {
+            Task::ImportImage(task) if target.name.is_empty() => return self.import(task, None, &transfer).await,
+            Task::ImportImage(_) => (&self.transfers, false),
             Task::List(_) => (&self.listings, false),
-            Task::Backup(_) => (&self.transfers, true),
+            Task::Backup(_) | Task::BackupImage(_) => (&self.transfers, true),
             Task::Restore(_) => (&self.transfers, false),
             Task::Verify(task) => (&self.transfers, !task.read_only),
-            Task::Delete(_) => (&self.deletions, true),
+            Task::Delete(_) | Task::DeleteImageBackup(_) => (&self.deletions, true),
             Task::GetSystemBackup(_) => (&self.system_backups, false),
             Task::PutSystemBackup(_) | Task::DeleteSystemBackup(_) => (&self.system_backups, true),
         };
@@ -201,11 +237,16 @@ impl Shared {
         let client = self.clients.get(target).map_err(|error| store_error(error.into()))?;
         let job = Job { services: &self.services, store: client.store(changes_store), client, transfer, updates };
         match task {
+            Task::ImportImage(task) => self.import(&task, Some(&job.store), &job.transfer).await,
             Task::List(task) => job.list(&task.volume).await,
             Task::Backup(task) => job.backup(task).await,
             Task::Restore(task) => job.restore(&task).await,
             Task::Verify(task) => job.verify(&task).await,
             Task::Delete(task) => job.delete(&task).await,
+            Task::BackupImage(task) => job.backup_image(task).await,
+            Task::DeleteImageBackup(name) => {
+                job.store.delete_backing_image(&name).await.map(|()| pb::JobUpdate::default()).map_err(store_error)
+            }
             Task::PutSystemBackup(backup) => job.put_system_backup(backup).await,
             Task::GetSystemBackup(name) => job.get_system_backup(&name).await,
             Task::DeleteSystemBackup(name) => {

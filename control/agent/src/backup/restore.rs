@@ -9,12 +9,13 @@
 use std::io;
 use std::ops::Range;
 
-use addax_backup_store::{Error, Image, Mode, Sink, nbd};
+use addax_backup_store::{Error, Image, Mode, Sink, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use bytes::Bytes;
 use pb::restore_task::Contents;
 use tonic::Status;
 
+use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
 use crate::error::AgentError;
 use crate::steps;
@@ -55,15 +56,36 @@ impl Sink for VolumeSink {
 
 impl Job<'_> {
     pub(super) async fn restore(&self, task: &pb::RestoreTask) -> Result<pb::JobUpdate, Status> {
-        let pb::RestoreTask { volume, stored_volume, backup, contents } = task;
+        let pb::RestoreTask { volume, stored_volume, backup, contents, backing_image } = task;
         let image = self.store.image(stored_volume, backup).await.map_err(store_error)?;
-        if let Some(backing_image) = &image.info().backing_image {
-            return Err(Status::invalid_argument(format!(
-                "backup {backup} holds only the changes to backing image {backing_image:?}, and backing images are \
-                 not supported; restore it with Longhorn"
-            )));
-        }
-        let base = self.base_image(task).await?;
+        let shared_image = match backing_image {
+            Some(local) => self.is_based_on(image.info(), local).await?.then_some(local),
+            None => None,
+        };
+        let (replica, stored);
+        let local = match shared_image {
+            Some(local) => {
+                replica = self.local_replica(volume).await.map_err(local_error)?;
+                // A replica that was rebuilt without the image cannot provide it.
+                Some(ReplicaSource::open_image(self.services, volume, &replica, local).await)
+            }
+            None => None,
+        };
+        let below: Option<&dyn Source> = match &local {
+            Some(Ok(source)) => Some(source),
+            _ => {
+                stored = self.store.raw_backing_image_of(&image).await.map_err(|error| match &local {
+                    Some(Err(cause)) => Status::unavailable(format!("cannot read the backing image: {cause}")),
+                    _ => store_error(error),
+                })?;
+                stored.as_ref().map(|file| file as &dyn Source)
+            }
+        };
+        // Whether an unwritten block of the volume equals a block that the backup does not list.
+        let unwritten_matches = shared_image.is_some() || (backing_image.is_none() && below.is_none());
+        let image_of =
+            |image: &Image| (image.info().backing_image.clone(), image.info().backing_image_checksum.clone());
+        let base = self.base_image(task).await?.filter(|base| image_of(base) == image_of(&image));
         let connection = self.connect(task).await.map_err(local_error)?;
         let (size, volume_size) = (image.size(), connection.size());
         if size > volume_size {
@@ -74,19 +96,27 @@ impl Job<'_> {
         steps::before("restore_started");
         let (mode, allocated) = match (&base, contents) {
             (Some(base), _) => (Mode::Increment(base), Vec::new()),
-            (None, Some(Contents::Empty(true))) => (Mode::Empty, Vec::new()),
+            (None, Some(Contents::Empty(true))) if unwritten_matches => (Mode::Empty, Vec::new()),
             (None, _) => {
                 // The flush completes only after the writes of earlier connections.
                 connection.flush().await.map_err(|error| store_error(Error::Sink(error)))?;
                 let allocated = self.allocated_extents(volume).await.map_err(local_error)?;
-                (Mode::Compare, allocated.unwrap_or_else(|| std::iter::once(0..volume_size).collect()))
+                let mut allocated = allocated.unwrap_or_else(|| std::iter::once(0..volume_size).collect());
+                allocated.extend(backing_image.as_ref().map(|local| 0..local.size_bytes.min(volume_size)));
+                (Mode::Compare, allocated)
             }
         };
         let sink = VolumeSink { connection, allocated };
-        self.store.restore(&image, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
+        self.store.restore_over(&image, below, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
         steps::before("restore_flushed");
         tracing::info!(volume, backup, downloaded = self.transfer.progress.transferred(), "restored");
         Ok(pb::JobUpdate::default())
+    }
+
+    async fn local_replica(&self, volume: &str) -> Result<String, AgentError> {
+        let settled = self.services.engines.settled_replicas(volume).await?;
+        let local = settled.replicas.into_iter().find(|replica| self.services.replicas.has(replica));
+        local.ok_or_else(|| AgentError::Unavailable(format!("volume '{volume}' has no in-sync replica on this node")))
     }
 
     /// Returns the backup that the volume equals, if the task names one and the store still has it.

@@ -9,7 +9,7 @@
 use std::io;
 use std::ops::Range;
 
-use addax_backup_store::{BackupInfo, BackupRequest, BackupState, Source, nbd};
+use addax_backup_store::{BackingImageReference, BackupInfo, BackupRequest, BackupState, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 use uuid::Uuid;
@@ -24,11 +24,13 @@ use crate::steps;
 const REPAIR_SNAPSHOTS_MAX: usize = 8;
 
 /// A snapshot or the head of a replica on this node.
-struct ReplicaSource<'a> {
+pub(super) struct ReplicaSource<'a> {
     services: &'a Services,
     volume: &'a str,
     replica: &'a str,
     snapshot: Option<Uuid>,
+    /// UUID of the volume's backing image, with which every snapshot can be compared.
+    image: Option<Uuid>,
     /// Size in bytes. The lvol may be larger.
     size: u64,
     connection: nbd::Client,
@@ -45,7 +47,19 @@ impl<'a> ReplicaSource<'a> {
             return Err(AgentError::Forbidden(format!("replica '{replica}' belongs to '{other}', not to '{volume}'")));
         }
         let connection = services.replicas.export_for_job(replica, snapshot).await?.connect().await?;
-        Ok(Self { services, volume, replica, snapshot, size: connection.size(), connection })
+        Ok(Self { services, volume, replica, snapshot, image: None, size: connection.size(), connection })
+    }
+
+    /// Opens the backing image that a replica holds or is based on.
+    pub(super) async fn open_image(
+        services: &'a Services,
+        volume: &'a str,
+        replica: &'a str,
+        pb::LocalImage { name, uuid, size_bytes, .. }: &pb::LocalImage,
+    ) -> Result<Self, AgentError> {
+        let invalid = |_| AgentError::Internal(format!("backing image '{name}' has the invalid UUID '{uuid}'"));
+        let source = Self::open(services, volume, replica, Some(uuid.parse().map_err(invalid)?)).await?;
+        Ok(Self { size: *size_bytes, ..source })
     }
 
     async fn can_compare_with(&self, base: Uuid) -> Result<bool, AgentError> {
@@ -61,6 +75,7 @@ impl<'a> ReplicaSource<'a> {
         // The base is not a UUID if Longhorn made its backup.
         let (Some(snapshot), Ok(base)) = (self.snapshot, base.map(str::parse).transpose()) else { return Ok(None) };
         if let Some(base) = base
+            && Some(base) != self.image
             && !self.can_compare_with(base).await?
         {
             return Ok(None);
@@ -122,7 +137,15 @@ impl Job<'_> {
         (request.labels, request.full) = (task.labels.clone().into_iter().collect(), task.full);
         steps::before("backup_started");
         let info = match self.open_snapshot(&task, snapshot, &mut request).await {
-            Ok(source) => self.store.backup(&request, &source, &self.transfer).await.map_err(store_error)?,
+            Ok(mut source) => {
+                if let Some(image) = &task.backing_image {
+                    let stored = self.store_image(&task.volume, &task.replica, image).await?;
+                    let reference = BackingImageReference { name: stored.name, checksum: stored.checksum };
+                    request.backing_image = Some((reference, image.uuid.clone()));
+                    source.image = image.uuid.parse().ok();
+                }
+                self.store.backup(&request, &source, &self.transfer).await.map_err(store_error)?
+            }
             Err(error) => {
                 // An earlier attempt may have finished without its caller learning of it.
                 let is_done = |info: &BackupInfo| info.state == BackupState::Complete && info.snapshot == task.snapshot;
@@ -137,13 +160,16 @@ impl Job<'_> {
         Ok(pb::JobUpdate { volume: Some(volume), ..Default::default() })
     }
 
-    /// Opens the snapshot of a backup, and adds the volume's UID to the request.
+    /// Opens the snapshot of a backup, and adds the volume's UID and sector size to the request.
     async fn open_snapshot<'a>(
         &'a self,
-        pb::BackupTask { volume, replica, size_bytes: size, .. }: &'a pb::BackupTask,
+        pb::BackupTask { volume, replica, size_bytes: size, sector_size, .. }: &'a pb::BackupTask,
         snapshot: Uuid,
         request: &mut BackupRequest,
     ) -> Result<ReplicaSource<'a>, AgentError> {
+        if *sector_size != 0 {
+            request.sector_size = u64::from(*sector_size);
+        }
         if let Some(declarations) = &self.services.declarations {
             request.volume_uid = declarations.volume_uid(volume).await?.unwrap_or_default();
         }

@@ -612,9 +612,9 @@ impl Attach<'_> {
         let base = base_bdev(self.record);
         let name = self.record.forming.as_ref().map(|forming| forming.lvstore.as_str()).unwrap_or_default();
         let block_size = self.block_size().await?;
-        if block_size != BLOCK_SIZE {
+        if !BLOCK_SIZE.is_multiple_of(block_size) {
             let text = format!(
-                "the device has {block_size}-byte blocks, but replicas need {BLOCK_SIZE}, so it was not formatted"
+                "the device has {block_size}-byte blocks, but replicas need at most {BLOCK_SIZE}, so it was not formatted"
             );
             return Err(NotReady::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }

@@ -553,8 +553,8 @@ impl Owner {
         }
         self.fault = fault;
         self.file_system = file_system.or(self.file_system);
-        // An imported lvstore with small blocks holds no replicas, and is left as it is.
-        let may_grow = self.fault.is_none() && ready.block_bytes == BLOCK_SIZE;
+        // An imported lvstore with larger blocks holds no replicas, and is left as it is.
+        let may_grow = self.fault.is_none() && BLOCK_SIZE.is_multiple_of(ready.block_bytes);
         if let Some(size) = size.filter(|size| may_grow && *size != self.grown_for) {
             self.grow(ready, size).await;
         }

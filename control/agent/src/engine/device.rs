@@ -39,6 +39,12 @@ impl Device {
             client.addax_mirror_create(params).await?;
             return Ok(Self::Mirror { client, name: params.name.clone() });
         }
+        // An array would present the block size of its legs to hosts.
+        for leg in &params.legs {
+            if client.find_bdev(&leg.bdev_name).await?.is_some_and(|bdev| bdev.block_size != params.block_size) {
+                plane.require(Capability::Sectors512)?;
+            }
+        }
         Ok(Self::Raid(Raid::create(client, params, signals).await?))
     }
 
@@ -98,9 +104,15 @@ impl Device {
         }
     }
 
-    pub(super) async fn add_leg(&self, leg: &LegParams) -> Result<(), RpcError> {
+    pub(super) async fn add_leg(&self, leg: &LegParams, cloned: bool) -> Result<(), RpcError> {
         match self {
-            Self::Mirror { client, name } => client.addax_mirror_add_leg(name, leg).await,
+            Self::Mirror { client, name } => match client.addax_mirror_add_leg(name, leg, cloned).await {
+                // The engine of an earlier release rejects the hint, and rebuilds correctly without it.
+                Err(error) if cloned && error.code() == Some(crate::rpc::code::INVALID_PARAMS) => {
+                    client.addax_mirror_add_leg(name, leg, false).await
+                }
+                outcome => outcome,
+            },
             Self::Raid(raid) => {
                 raid.add_leg(leg);
                 Ok(())

@@ -502,6 +502,11 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         Ok(pb::Frontend::Vhost) => Frontend::Vhost,
         Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, rdma, nbd, ublk and vhost are allowed")),
     };
+    let sector_size = match request.sector_size {
+        0 | 4096 => None,
+        512 => Some(512),
+        other => return Err(invalid("sector_size", other, "512 and 4096 are allowed")),
+    };
     let mut members = BTreeMap::new();
     for member in request.replicas {
         let member = parse_member(member)?;
@@ -519,7 +524,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         frontend,
         reservations: request.reservations,
         replica_count: request.replica_count,
-        options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
+        options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
         leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
         image: request.image,
         ..DesiredEngine::default()

@@ -468,6 +468,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         options: CreateOptions {
             checksums: desired.options.checksums,
             write_through: desired.options.write_through,
+            sector_size: desired.options.sector_size,
             ..CreateOptions::default()
         },
     };

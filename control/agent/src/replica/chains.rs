@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use addax_api::backing_image::image_of_copy;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::Capability;
 use uuid::Uuid;
@@ -120,7 +121,7 @@ impl Owner {
         // Delete any lvol left by an interrupted call.
         client.bdev_lvol_delete(&disk.lvol_alias(&name)).await?;
         let size = if is_data { record.size.max(request.size) } else { request.size };
-        let base_name = |base: &Uuid| disk.lvol_alias(&snapshot_lvol_name(&self.name, base));
+        let base_name = |base: &Uuid| disk.lvol_alias(&self.snapshot_or_image(base));
         let mut base = request.base.filter(|_| !is_data);
         if let Some(uuid) = &base
             && client.find_bdev(&base_name(uuid)).await?.is_none()
@@ -209,7 +210,7 @@ impl Owner {
         tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");
         client.bdev_lvol_delete(&part.lvol.to_string()).await?;
         if let Some(base) = &part.base {
-            self.queue_rebases(disk, &snapshot_lvol_name(&self.name, base), Some(&name)).await?;
+            self.queue_rebases(disk, &self.snapshot_or_image(base), Some(&name)).await?;
         }
         self.measure_disk();
         Ok(())
@@ -313,11 +314,18 @@ impl Owner {
         Ok(())
     }
 
+    /// Returns the name of the lvol of one of the replica's snapshots, or of its backing image if that has the UUID.
+    fn snapshot_or_image(&self, uuid: &Uuid) -> String {
+        let source = self.record.as_ref().and_then(|record| record.source.as_ref());
+        let image = source.filter(|source| source.snapshot == *uuid && image_of_copy(&source.replica).is_some());
+        snapshot_lvol_name(image.map_or(&self.name, |image| &image.replica), uuid)
+    }
+
     /// Locates a snapshot and its base for a copy by another agent.
     pub(super) fn locate(&self, snapshot: &Uuid, base: Option<&Uuid>) -> Result<Located, AgentError> {
         let disk = self.require_disk()?;
         self.data_lvol(self.known_record()?)?;
-        let alias = |snapshot: &Uuid| disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
+        let alias = |snapshot: &Uuid| disk.lvol_alias(&self.snapshot_or_image(snapshot));
         Ok(Located { lvol: alias(snapshot), base: base.map(alias), disk: disk.clone() })
     }
 

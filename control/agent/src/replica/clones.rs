@@ -10,6 +10,8 @@
 //! *Failures.* If the snapshot is missing, nothing is started ([`AgentError::Forbidden`]). If it was deleted after the
 //! record was written, the replica is permanently damaged.
 
+use std::time::Duration;
+
 use addax_proto::engine_v1 as pb;
 use uuid::Uuid;
 
@@ -18,6 +20,10 @@ use super::{check_name, invalid};
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::state::{ReplicaSource, snapshot_lvol_name};
+
+/// Time for which one attempt waits for a busy snapshot, and the pause between its calls.
+const BUSY_DEADLINE: Duration = Duration::from_secs(1);
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Validates the source in a request.
 pub(super) fn parse(source: pb::ReplicaSource) -> Result<ReplicaSource, AgentError> {
@@ -62,7 +68,16 @@ impl Owner {
             return Err(AgentError::Damaged(text));
         }
         client.bdev_lvol_delete(&disk.lvol_alias(&self.name)).await?;
-        let lvol = client.bdev_lvol_clone(&snapshot, &self.name).await?;
+        // A snapshot is busy while it is being cloned, and many replicas may be waiting for the same backing image.
+        let deadline = tokio::time::Instant::now() + BUSY_DEADLINE;
+        let lvol = loop {
+            match client.bdev_lvol_clone(&snapshot, &self.name).await {
+                Err(error) if error.is_busy() && tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(BUSY_PAUSE).await
+                }
+                outcome => break outcome?,
+            }
+        };
         self.fit(disk, lvol, size).await?;
         tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "cloned from a snapshot");
         Ok(lvol)

@@ -192,15 +192,6 @@ impl Copy {
         copied
     }
 
-    async fn require_free_space(&self) -> Result<(), AgentError> {
-        let stores = self.disk.plane.client.bdev_lvol_get_lvstores().await?;
-        let full = stores.iter().find(|store| store.uuid == self.disk.store).is_none_or(|store| {
-            store.free_clusters.saturating_mul(100) < store.total_data_clusters.saturating_mul(FREE_PERCENT)
-        });
-        let text = || format!("less than {FREE_PERCENT} % of the disk of replica '{}' are free", self.replica);
-        if full { Err(AgentError::Unavailable(text())) } else { Ok(()) }
-    }
-
     /// Exports the lvol to only the given host.
     async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
         let (client, nqn) = (&self.disk.plane.client, copy_nqn(&self.replica));
@@ -224,7 +215,7 @@ impl Copy {
     ) -> Result<(), AgentError> {
         let mut most = PART_MIN;
         loop {
-            self.require_free_space().await?;
+            require_free_space(&self.disk, &self.replica).await?;
             let grant = match &self.ledger {
                 Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
                 None => None,
@@ -259,6 +250,16 @@ impl Copy {
             }
         }
     }
+}
+
+/// Fails if less than [`FREE_PERCENT`] of a replica's disk is free.
+pub(super) async fn require_free_space(disk: &ReadyDisk, replica: &str) -> Result<(), AgentError> {
+    let stores = disk.plane.client.bdev_lvol_get_lvstores().await?;
+    let full = stores.iter().find(|store| store.uuid == disk.store).is_none_or(|store| {
+        store.free_clusters.saturating_mul(100) < store.total_data_clusters.saturating_mul(FREE_PERCENT)
+    });
+    let text = || format!("less than {FREE_PERCENT} % of the disk of replica '{replica}' are free");
+    if full { Err(AgentError::Unavailable(text())) } else { Ok(()) }
 }
 
 /// Returns the size of the next part. Parts grow while they complete quickly, which amortizes the cost of connecting.

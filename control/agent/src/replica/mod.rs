@@ -14,6 +14,7 @@ mod chains;
 mod clones;
 mod copies;
 mod export;
+mod flatten;
 mod foreign;
 mod grow;
 mod heads;
@@ -267,6 +268,15 @@ impl Replicas {
         }
         let handle = self.owner(name)?;
         call_owner(&handle, |reply| Command::Describe { description, reply }).await
+    }
+
+    /// Starts or cancels flattening a replica. Flattening continues in the background.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn flatten(&self, name: &str, cancel: bool) -> Result<pb::Replica, AgentError> {
+        let (handle, copy_permit) = (self.owner(name)?, self.copy_permit.clone());
+        call_owner(&handle, |reply| Command::Flatten { cancel, copy_permit, reply }).await
     }
 
     /// Removes a replica's export.

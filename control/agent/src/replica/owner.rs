@@ -35,12 +35,13 @@ use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use super::chains::{Located, REBASE_PAUSE, Rebase};
 use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
+use super::flatten::Flattening;
 use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
@@ -74,6 +75,7 @@ pub(super) enum Command {
     PrepareHead { request: HeadRequest, reply: Reply<()> },
     DiscardHead { head: Uuid, reply: Reply<()> },
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
+    Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
     LocateHead { reply: Reply<Located> },
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
 }
@@ -122,6 +124,8 @@ pub(super) struct Owner {
     pub(super) over: Vec<Rebase>,
     /// The value of [`ReadyDisk::opening`] when interrupted copies were last finished.
     pub(super) copies_checked: Option<Uuid>,
+    /// The running or completed request to flatten the replica.
+    pub(super) flattening: Option<Flattening>,
 }
 
 /// A timer that keeps its deadline when another branch of a `select!` wins, so that frequent events cannot starve it.
@@ -161,6 +165,7 @@ impl Owner {
             copy_failed: None,
             over: Vec::new(),
             copies_checked: None,
+            flattening: None,
         }
     }
 
@@ -171,7 +176,7 @@ impl Owner {
         self.disk_state.mark_unchanged();
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
-        let [mut retry_timer, mut cleanup_timer, mut rebase_timer] = [const { Timer(None) }; 3];
+        let [mut retry_timer, mut cleanup_timer, mut rebase_timer, mut flatten_timer] = [const { Timer(None) }; 4];
         loop {
             self.end_if_gone().await;
             if exit_without_record && self.record.is_none() {
@@ -182,6 +187,7 @@ impl Owner {
             let has_spares = ready && self.record.as_ref().is_some_and(|record| !record.heads.is_empty());
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
+            let pause = self.flattening.as_ref().and_then(Flattening::pause);
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => {
@@ -202,6 +208,7 @@ impl Owner {
                 () = cleanup_timer.fire(has_spares, HEAD_CLEANUP_INTERVAL) => self.delete_obsolete_heads().await,
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
                 () = rebase_timer.fire(ready && !self.over.is_empty(), REBASE_PAUSE) => self.rebase_step().await,
+                () = flatten_timer.fire(pause.is_some(), pause.unwrap_or_default()) => self.flatten_step().await,
             }
         }
     }
@@ -262,6 +269,10 @@ impl Owner {
             }
             Command::Copy { request, copier, reply } => {
                 let _ = reply.send(self.copy(request, copier).await);
+            }
+            Command::Flatten { cancel, copy_permit, reply } => {
+                let result = self.flatten(cancel, copy_permit).await;
+                let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::LocateHead { reply } => {
                 let _ = reply.send(self.locate_head());
@@ -380,9 +391,11 @@ impl Owner {
     /// Builds the record of a new replica. Fails if an lvol has the replica's name or the source snapshot is missing.
     async fn new_record(&mut self, desired: DesiredReplica) -> Result<ReplicaRecord, AgentError> {
         let disk = self.require_disk()?;
-        if disk.block_bytes != BLOCK_SIZE {
-            let text =
-                format!("disk '{}' has blocks of {} bytes; replicas need {BLOCK_SIZE}", self.disk, disk.block_bytes);
+        if !BLOCK_SIZE.is_multiple_of(disk.block_bytes) {
+            let text = format!(
+                "disk '{}' has blocks of {} bytes; replicas need at most {BLOCK_SIZE}",
+                self.disk, disk.block_bytes
+            );
             return Err(AgentError::Forbidden(text));
         }
         for lvol in [self.name.clone(), meta_lvol_name(&self.name)] {
@@ -887,6 +900,7 @@ impl Owner {
                 .map(|uuid| uuid.to_string())
                 .unwrap_or_default(),
             copying: self.copying_now(),
+            flatten: self.flatten_progress(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
             idle_ns: 0,

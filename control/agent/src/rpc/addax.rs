@@ -31,6 +31,9 @@ pub struct MirrorOptions {
     pub checksums: bool,
     /// Make every write durable on all in-sync replicas before acknowledging it.
     pub write_through: bool,
+    /// Logical sector size in bytes, if it is smaller than a block.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sector_size: Option<u32>,
 }
 
 impl Client {
@@ -86,9 +89,10 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_add_leg(&self, name: &str, leg: &LegParams) -> Result<(), RpcError> {
+    pub async fn addax_mirror_add_leg(&self, name: &str, leg: &LegParams, cloned: bool) -> Result<(), RpcError> {
         let LegParams { replica, bdev_name, meta_bdev_name, local, boot_id, .. } = leg.clone();
-        let params = request::AddLeg { replica, bdev_name, meta_bdev_name, local, boot_id, name: name.to_owned() };
+        let params =
+            request::AddLeg { replica, bdev_name, meta_bdev_name, local, boot_id, cloned, name: name.to_owned() };
         self.call("addax_mirror_add_leg", json!(params), CALL_DEADLINE).await.map(drop)
     }
 

@@ -173,6 +173,28 @@ impl Client {
         self.call_as::<Left>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
     }
 
+    /// Returns the number of clusters that an lvol reads from its ancestors. Requires `addax-engine`.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_get_shared_clusters(&self, lvol: &str) -> Result<u64, RpcError> {
+        self.call_as("addax_lvol_get_shared_clusters", json!({"lvol_name": lvol}), CALL_DEADLINE).await
+    }
+
+    /// Copies at most `max` of the clusters that an lvol reads from its ancestors. Returns the cluster at which to
+    /// continue, or `None` once the lvol has no parent. Requires `addax-engine`.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_flatten(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
+        #[derive(Deserialize)]
+        struct Next {
+            next_cluster: Option<u64>,
+        }
+        let params = json!({"lvol_name": lvol, "first_cluster": first, "max_clusters": max});
+        self.call_as::<Next>("addax_lvol_flatten", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+    }
+
     /// Returns the parent and children of an existing lvol.
     ///
     /// # Errors

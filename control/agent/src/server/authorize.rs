@@ -15,6 +15,9 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
         // The backup controller may run on any node. The agent checks each job against the API.
         return matches!(caller, Identity::Admin | Identity::Manager(_) | Identity::Host(_));
     }
+    if path.starts_with("/addax.backup.v1.Backups/") {
+        return *caller == Identity::Admin;
+    }
     let Some((service, method)) = path.strip_prefix("/addax.engine.v1.").and_then(|call| call.split_once('/')) else {
         return path.starts_with("/grpc.health.v1.Health/");
     };
@@ -77,6 +80,8 @@ mod tests {
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyy-y-"),
             ("Backups/RunJob", "yyy---"),
+            ("Backups/UploadImage", "------"),
+            ("Backups/ReadSnapshot", "------"),
         ] {
             let package = if call.starts_with("Backups") { "backup" } else { "engine" };
             let allowed =

@@ -76,6 +76,16 @@ impl Declarations {
         self.require(volume, &format!("a restore of backup {backup:?}"), declares).await.map(drop)
     }
 
+    /// Returns the BackingImage, and fails unless this node is to import its source file.
+    pub(crate) async fn require_import(&self, name: &str, uid: &str) -> Result<addax_api::BackingImage, AgentError> {
+        let declares = |image: &addax_api::BackingImage| {
+            (image.metadata.name.as_deref(), image.metadata.uid.as_deref()) == (Some(name), Some(uid))
+                && image.is_importing()
+                && image.import_status().is_some_and(|import| import.node_id == self.node)
+        };
+        self.require(name, "an import on this node", declares).await
+    }
+
     /// Returns the UID of a Volume, and fails if the Volume does not exist.
     pub(crate) async fn volume_uid(&self, volume: &str) -> Result<Option<String>, AgentError> {
         Ok(self.require(volume, "a volume", |_: &Volume| true).await?.metadata.uid)

@@ -152,6 +152,11 @@ impl pb::replicas_server::Replicas for Services {
         answer(self.replicas.set_description(&name, description).await)
     }
 
+    async fn flatten_replica(&self, request: Request<pb::FlattenReplicaRequest>) -> Answer<pb::Replica> {
+        let pb::FlattenReplicaRequest { name, cancel } = request.into_inner();
+        answer(self.replicas.flatten(&name, cancel).await)
+    }
+
     async fn stop_replica(&self, request: Request<pb::StopReplicaRequest>) -> Answer<pb::StopReplicaResponse> {
         let stopped = self.replicas.stop(&request.into_inner().name).await;
         answer(stopped.map(|()| pb::StopReplicaResponse {}))

@@ -162,6 +162,9 @@ impl Plane {
             Capability::LocalFrontends => {
                 ("backups, restores or the nbd, ublk and vhost frontends", "addax-engine or addax-spdk")
             }
+            Capability::Sectors512 => {
+                ("512-byte sectors or replicas with 512-byte blocks", "a current addax-engine or addax-spdk")
+            }
             _ => ("this operation", "addax-engine"),
         };
         Err(AgentError::Forbidden(format!(

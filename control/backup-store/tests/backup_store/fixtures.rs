@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_backup_store::{Credentials, Error, FileSource, Options, Source, Store, Transfer};
+use addax_backup_store::{Credentials, Error, FileSink, FileSource, Options, Source, Store, Transfer};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
@@ -151,5 +151,24 @@ async fn a_deletion_leaves_what_longhorn_leaves() {
         );
         let verified = store.verify(volume, None, None, &Transfer::default()).await.expect("verify");
         assert_eq!(verified.bad_blocks, 0, "{expected}");
+    }
+}
+
+#[tokio::test]
+async fn backing_images_and_the_backups_over_them_give_their_hashes() {
+    let entry = stores().into_iter().find(|entry| entry["file"] == "backing-image.tar.zst").expect("the store");
+    let ((directory, store), transfer) = (unpack(&entry), Transfer::default());
+    let (path, expected) = (directory.path().join("image"), &entry["backing_images"][0]);
+    let hash = || format!("{:x}", Sha256::digest(std::fs::read(&path).expect("read")));
+    assert_eq!(store.list_backing_images().await.expect("list"), [text(&expected["name"])]);
+    let file = store.backing_image(text(&expected["name"])).await.expect("open");
+    let sink = FileSink::open(&path, file.info().size).expect("create");
+    store.restore_backing_image(&file, &sink, &transfer).await.expect("restore");
+    assert_eq!(hash(), expected["sha256"]);
+    for backup in items(&entry["backups"]) {
+        let image = store.image(text(&backup["volume"]), text(&backup["name"])).await.expect("open");
+        let below = store.raw_backing_image_of(&image).await.expect("open").expect("a backing image");
+        store.export_over(&image, Some(&below), &path, false, &transfer).await.expect("export");
+        assert_eq!(hash(), backup["sha256_over_backing_image"]);
     }
 }

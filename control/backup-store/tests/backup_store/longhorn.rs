@@ -10,7 +10,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use addax_backup_store::target::{Credentials, join_backup_url};
-use addax_backup_store::{BackupInfo, BackupRequest, Compression, Error, Options, Source, Store, Transfer};
+use addax_backup_store::{
+    BackingImageReference, BackupInfo, BackupRequest, Compression, Error, Options, Source, Store, Transfer,
+};
 use async_trait::async_trait;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -299,4 +301,28 @@ async fn an_addax_backup_excludes_a_deletion_by_longhorn() -> Result {
     tokio::try_join!(backup, deletion)?;
     shared.check_addax("b1", &first).await?;
     shared.check_addax("b2", &second.snapshot).await
+}
+
+#[tokio::test]
+async fn longhorn_restores_a_backing_image_and_the_changes_to_it() -> Result {
+    let (shared, transfer, mut image) = (Shared::new()?, Transfer::default(), Snapshot::new());
+    // The image has a hole and a short last block.
+    image.data.truncate(9 * MIB);
+    let info = shared.store.backup_backing_image("os", "uuid", &image, &transfer).await?;
+    shared.longhorn(&["restore-image", &format!("{}?backingImage=os", shared.url), "image"])?;
+    assert!(std::fs::read(shared.image())? == image.data, "Longhorn restored another image");
+    assert_eq!(info.checksum, format!("{:x}", sha2::Sha512::digest(&image.data)));
+
+    let volume = image.change("os", MIB..4 * MIB, 0);
+    let reference = BackingImageReference { name: info.name, checksum: info.checksum };
+    let backing_image = Some((reference, "snapshot-os".to_owned()));
+    let request = BackupRequest { backing_image, ..BackupRequest::new(VOLUME, "b1", "snapshot-b1") };
+    shared.store.backup(&request, &volume, &transfer).await?;
+    let inspected = shared.longhorn(&["inspect", &shared.backup_url("b1")])?;
+    assert_eq!(inspected["VolumeBackingImageName"], "os");
+    assert_eq!(inspected["Size"], (4 * MIB).to_string());
+    // The library writes only the listed blocks, which Longhorn's engine places over the image.
+    shared.longhorn(&["restore", &shared.backup_url("b1"), "image"])?;
+    assert!(std::fs::read(shared.image())? == [&volume.data[..4 * MIB], vec![0; 6 * MIB].as_slice()].concat());
+    Ok(())
 }

@@ -1,5 +1,6 @@
 //! Integration tests of the backup store.
 
+mod backing_images;
 mod faults;
 mod fixtures;
 mod longhorn;

@@ -10,7 +10,8 @@ use addax_api::kubernetes::CSI_DRIVER;
 use addax_api::restore::{BackupReference, Standby};
 use addax_api::setting::{DEFAULT_ENGINE_IMAGE, RECOVERY_GENERATION};
 use addax_api::{
-    BackupTarget, BackupTargetSpec, ObjectMeta, RecurringJob, RecurringJobSpec, SystemBackup, Volume, VolumeSpec,
+    BackingImage, BackingImageSpec, BackupTarget, BackupTargetSpec, ObjectMeta, RecurringJob, RecurringJobSpec,
+    SystemBackup, Volume, VolumeSpec,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
@@ -18,6 +19,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde::{Deserialize, Serialize};
 
 use super::{LABEL_SYSTEM_BACKUP, backup_for};
+use crate::image_backups::{backup_of, restored_spec};
 use crate::observed::{Observed, is_deleted, name};
 
 /// Version of the format. A release rejects a document with a higher version.
@@ -43,6 +45,8 @@ pub struct Document {
     pub backup_targets: Vec<BackupTarget>,
     /// The recurring jobs.
     pub recurring_jobs: Vec<RecurringJob>,
+    /// The backing images. The source of each is its backup in the same target.
+    pub backing_images: Vec<BackingImage>,
     /// The volumes. `spec.fromBackup` names the backup of each, and is absent if there was none.
     pub volumes: Vec<Volume>,
     /// The StorageClasses of the driver.
@@ -57,7 +61,15 @@ pub struct Document {
 pub fn volumes(observed: &Observed) -> impl Iterator<Item = &Volume> {
     let is_retired =
         |volume: &Volume| volume.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_RETIRED));
-    observed.volumes.iter().filter(move |volume| !is_deleted(*volume) && !is_retired(volume))
+    observed
+        .volumes
+        .iter()
+        .filter(move |volume| !is_deleted(*volume) && !is_retired(volume) && crate::import::image_of(volume).is_none())
+}
+
+/// The backing images that belong in a system backup.
+pub fn images(observed: &Observed) -> impl Iterator<Item = &BackingImage> {
+    observed.backing_images.iter().filter(|image| !is_deleted(*image) && image.stored().is_some())
 }
 
 /// The backup that a volume still waits for: that of a standby volume, or of an unfinished first restore.
@@ -81,11 +93,19 @@ impl Document {
             copy.spec.standby = volume.spec.standby.filter(|_| awaited(volume).is_some());
             copy
         };
+        let from_backup = |image: &BackingImage| {
+            let target = &system.spec.backup_target;
+            let stored = backup_of(observed, target, image)?;
+            let BackingImageSpec { source, checksum, .. } =
+                restored_spec(target, &stored.stored_name, &stored.checksum);
+            Some(BackingImage { spec: BackingImageSpec { source, checksum, ..image.spec.clone() }, ..image.clone() })
+        };
         let document = Self {
             format: FORMAT,
             backup_target: system.spec.backup_target.clone(),
             backup_targets: observed.targets.iter().filter(|target| !is_deleted(*target)).cloned().collect(),
             recurring_jobs: observed.recurring_jobs.iter().filter(|job| !is_deleted(*job)).cloned().collect(),
+            backing_images: images(observed).filter_map(from_backup).collect(),
             volumes: volumes(observed).map(with_source).collect(),
             ..Self::default()
         };
@@ -130,6 +150,11 @@ impl Document {
         for volume in &mut self.volumes {
             *volume = Volume { metadata: portable(&volume.metadata), spec: portable_spec(&volume.spec), status: None };
         }
+        // Any other source would let a document download a URL or copy an existing volume.
+        self.backing_images.retain(|image| image.spec.source.backup.is_some());
+        for image in &mut self.backing_images {
+            (image.metadata, image.status) = (portable(&image.metadata), None);
+        }
         self.storage_classes.retain(|class| class.provisioner == CSI_DRIVER);
         for class in &mut self.storage_classes {
             (class.metadata, class.allowed_topologies) = (portable(&class.metadata), None);
@@ -158,6 +183,9 @@ impl Document {
         let original = std::mem::replace(&mut self.backup_target, target.to_owned());
         self.backup_targets.retain(|other| name(other) != original);
         self.backup_targets.iter_mut().for_each(|other| other.spec.read_only = true);
+        for from in self.backing_images.iter_mut().filter_map(|image| image.spec.source.backup.as_mut()) {
+            target.clone_into(&mut from.backup_target);
+        }
         for job in &mut self.recurring_jobs {
             if job.spec.task.is_backup() && crate::recurring::target_of(job) == original {
                 target.clone_into(&mut job.spec.backup_target);

@@ -12,11 +12,14 @@ mod restore;
 mod tests;
 mod transfer;
 
+use addax_api::backing_image::ImageState;
 use addax_api::backup::{BackupState, DeletionPolicy};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::restore::BackupReference;
 use addax_api::system_backup::{CONDITION_READY, SystemBackupStatus, VolumeBackups};
-use addax_api::{Backup, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition};
+use addax_api::{
+    Backup, BackupBackingImage, BackupBackingImageSpec, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition,
+};
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -26,6 +29,7 @@ use tonic::Code;
 use self::document::Document;
 pub use self::restore::plan_restore;
 pub use self::transfer::run;
+use crate::image_backups::backup_of;
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
@@ -212,7 +216,11 @@ fn advance(
         return (BackupState::Failed, "TargetUnusable", why);
     }
     if plan.job(id).is_none() {
-        let waiting = back_up_volumes(plan, system);
+        // Images come first, so that the backups of their volumes do not all upload them.
+        let mut waiting = back_up_images(plan, system);
+        if waiting.is_empty() {
+            waiting = back_up_volumes(plan, system);
+        }
         if !waiting.is_empty() {
             return (
                 BackupState::InProgress,
@@ -266,6 +274,23 @@ fn needs_backup(observed: &Observed, system: &SystemBackup, volume: &Volume) -> 
     is_wanted && !volume.is_restoring() && volume.metadata.creation_timestamp <= system.metadata.creation_timestamp
 }
 
+/// Backs up the ready backing images that the target lacks. Returns the images that are not done.
+fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
+    let (observed, target, mut waiting) = (plan.observed, &system.spec.backup_target, Vec::new());
+    for image in document::images(observed).filter(|image| backup_of(observed, target, image).is_none()) {
+        let object = hashed_name(name(image), &[uid(system), uid(image)]);
+        let backup = observed.image_backups.get(&object);
+        let is_ready = image.status.as_ref().is_some_and(|status| status.state == ImageState::Ready);
+        if is_ready && backup.is_none_or(|backup| is_unfinished(backup.state())) {
+            if backup.is_none() {
+                plan.create(BackupBackingImage::new(&object, BackupBackingImageSpec::new(name(image), target)));
+            }
+            waiting.push(name(image));
+        }
+    }
+    waiting
+}
+
 /// Starts the next volume backups. Returns the volumes that are not done.
 fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
     let (observed, mut waiting) = (plan.observed, Vec::new());
@@ -295,7 +320,11 @@ fn gaps(observed: &Observed, system: &SystemBackup) -> String {
             older.push(name(volume));
         }
     }
+    let target = &system.spec.backup_target;
+    let images: Vec<&str> =
+        document::images(observed).filter(|image| backup_of(observed, target, image).is_none()).map(name).collect();
     let groups = [
+        ("these backing images have no backup", images),
         ("these volumes have no backup, and cannot be restored", missing),
         ("the backups of these volumes failed, so their earlier backups are used", older),
     ];
@@ -340,7 +369,8 @@ fn delete(plan: &mut Plan, old: &SystemBackup) {
     plan.hold(old, false);
 }
 
-fn unfinished(observed: &Observed) -> Vec<Key> {
+/// The keys of the system backups and system restores that have not ended.
+pub fn unfinished(observed: &Observed) -> Vec<Key> {
     let backups = observed.system_backups.iter().filter(|backup| is_unfinished(state(backup)));
     let restores = observed.system_restores.iter().filter(|restore| restore::is_active(restore));
     let backups = backups.map(|backup| Key::SystemBackup(backup.name_any()));

@@ -125,7 +125,7 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
         return Ok(Outcome::default());
     };
     let document = Document::parse(&download(call, stored).await?.document).map_err(Status::invalid_argument)?;
-    let mut document = document.for_cluster(name(&call.target), &object.spec.system_backup);
+    let mut document = document.for_cluster(call.target.as_ref().map_or("", name), &object.spec.system_backup);
     let (_, listed) = call.run(Task::List(pb::ListTask::default()), drop).await?;
     let mut creator = Creator { client: &call.client, failures: Vec::new(), notes: Vec::new() };
     for volume in &mut document.volumes {
@@ -194,6 +194,9 @@ impl Creator<'_> {
                 let note = "it is read-only until you have checked its URL and created its Secret";
                 self.notes.push(format!("BackupTarget {}: {note}", name(target)));
             }
+        }
+        for image in &document.backing_images {
+            self.create(NAMESPACE, image, "/spec/checksum").await?;
         }
         let label = format!("/metadata/labels/{}", LABEL_SYSTEM_BACKUP.replace('/', "~1"));
         let (mut volumes, mut persistent) = (BTreeSet::new(), BTreeSet::new());

@@ -57,6 +57,9 @@ pub struct AdoptArgs {
     /// Number of replicas of a volume that is adopted from an lvol, 1 to 20. Defaults to 1.
     #[arg(long, requires = "lvol", value_parser = clap::value_parser!(u32).range(1..=20))]
     replicas: Option<u32>,
+    /// Logical sector size: 512 or 4096. Defaults to the block size of the lvol, or to the size that the replicas record.
+    #[arg(long, requires = "name", value_name = "BYTES", value_parser = super::volume::parse_sector_size)]
+    sector_size: Option<u32>,
     /// Maximum time to wait for each volume, in seconds.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
     timeout: u64,
@@ -121,7 +124,7 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
     args.name.as_deref().map(name::validate_volume_name).transpose()?;
     if let Some((name, lvol)) = args.name.as_deref().zip(args.lvol.clone()) {
         let bar = progress(quiet, format!("{name}: adopting lvol {}", lvol.name));
-        adopt_lvol(client, name, lvol, args.replicas.unwrap_or(1), timeout).await?;
+        adopt_lvol(client, name, lvol, args.replicas.unwrap_or(1), args.sector_size, timeout).await?;
         bar.finish_and_clear();
         return super::volume::print_some(client, &[name], format).await;
     }
@@ -154,12 +157,15 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
             format!("Volume {name} is adopted without {}. Writes that only they have are lost.", args.lost.join(", "));
         recovery::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
     }
+    adopt_images(client, &orphans, &found, args.name.is_none()).await?;
     let bar = progress(quiet, format!("adopting {} volumes", found.len()));
-    let (found, lost) = (&found, &args.lost);
+    let (found, lost, sector_size) = (&found, &args.lost, args.sector_size);
     let adoptions = futures::stream::iter(found).map(|one| async move {
         let adopted = async {
             check(one, found, existing(one.name), lost)?;
-            adopt(client, one.volume(), existing(one.name).is_some(), lost, timeout).await
+            let mut volume = one.volume();
+            volume.spec.sector_size = sector_size.unwrap_or(volume.spec.sector_size);
+            adopt(client, volume, existing(one.name).is_some(), lost, timeout).await
         };
         (one.name, adopted.await)
     });
@@ -232,7 +238,14 @@ async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String
     Ok(())
 }
 
-async fn adopt_lvol(client: &Client, name: &str, lvol: LvolReference, replicas: u32, limit: Duration) -> Result<()> {
+async fn adopt_lvol(
+    client: &Client,
+    name: &str,
+    lvol: LvolReference,
+    replicas: u32,
+    sector_size: Option<u32>,
+    limit: Duration,
+) -> Result<()> {
     super::volume::require_absent(client, name).await?;
     let LvolReference { node, disk, name: lvol_name } = &lvol;
     let found = api::<Node>(client).get_opt(node).await.map_err(api_error)?;
@@ -243,8 +256,8 @@ async fn adopt_lvol(client: &Client, name: &str, lvol: LvolReference, replicas: 
         "disk {node}/{disk} is not ready; `addax disk show {node} {disk}` shows why"
     );
     ensure!(
-        status.block_size == BLOCK_SIZE,
-        "cannot adopt lvol {lvol_name}: the lvols of disk {node}/{disk} have blocks of {} bytes, and volumes need {BLOCK_SIZE}; \
+        addax_api::volume::SECTOR_SIZES.contains(&status.block_size),
+        "cannot adopt lvol {lvol_name}: the lvols of disk {node}/{disk} have blocks of {} bytes, and volumes need 512 or {BLOCK_SIZE}; \
          copy the data into a new volume with the system that wrote it",
         status.block_size
     );
@@ -253,7 +266,9 @@ async fn adopt_lvol(client: &Client, name: &str, lvol: LvolReference, replicas: 
         eprintln!("note: if Mayastor wrote lvol {lvol_name}, the data of its volume begins at an offset of 5 MiB");
     }
     let adoption = Some(Adoption { lvol: Some(lvol), ..Adoption::default() });
-    let spec = VolumeSpec { adoption, number_of_replicas: replicas, ..VolumeSpec::with_size(addax_api::MIB) };
+    let sector_size = sector_size.unwrap_or(status.block_size);
+    let spec =
+        VolumeSpec { adoption, sector_size, number_of_replicas: replicas, ..VolumeSpec::with_size(addax_api::MIB) };
     let adopted = adopt(client, Volume::new(name, spec), false, &[], limit).await;
     if adopted.is_err() {
         cancel(client, name, limit).await?;
@@ -316,6 +331,25 @@ async fn search(client: &Client) -> Result<Vec<Orphan>> {
         before = Some(known);
         sleep(SEARCH_POLL).await;
     }
+}
+
+/// Recreates the missing backing images that back these volumes, and with `all` also the unused ones.
+async fn adopt_images(client: &Client, orphans: &[Orphan], volumes: &[FoundVolume<'_>], all: bool) -> Result<()> {
+    let replicas = volumes.iter().flat_map(|volume| &volume.replicas);
+    let sources: BTreeSet<&String> =
+        replicas.flat_map(|replica| &replica.description.sources).map(|source| &source.replica).collect();
+    // The disks may also hold an earlier image of the same name, so the copies that are in use come first.
+    let (used, unused): (Vec<&Orphan>, Vec<&Orphan>) =
+        orphans.iter().partition(|orphan| sources.contains(&orphan.name_any()));
+    let copies = used.into_iter().chain(unused.into_iter().filter(|_| all));
+    for image in copies.filter_map(addax_plan::image::adopting).collect::<Vec<_>>() {
+        match api::<addax_api::BackingImage>(client).create(&PostParams::default(), &image).await {
+            Ok(_) => eprintln!("adopted backing image {}", image.name_any()),
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            Err(error) => return Err(api_error(error)),
+        }
+    }
+    Ok(())
 }
 
 /// Points out that the disks hold an earlier volume with the name of one that was just created.

@@ -35,6 +35,20 @@ pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -
     Ok(size)
 }
 
+/// Returns the sector size of a new volume. A clone has that of its source.
+///
+/// # Errors
+/// Fails if the source has another sector size than the requested one.
+pub async fn sector_size(client: &Client, from: Option<&str>, given: Option<u32>) -> Result<u32> {
+    let Some(from) = from else { return Ok(given.unwrap_or(addax_api::volume::DEFAULT_SECTOR_SIZE)) };
+    let source = api::<Snapshot>(client).get(from).await.map_err(api_error)?.spec.volume;
+    let original = snapshot::require_volume(client, &source).await?.spec.sector_size;
+    if let Some(given) = given.filter(|given| *given != original) {
+        bail!("--sector-size {given}: must be {original}, the sector size of volume {source}");
+    }
+    Ok(original)
+}
+
 /// Takes a snapshot of a volume, creates a linked or full clone from it, and waits until the clone can be attached.
 /// After a full clone, the snapshot is deleted.
 ///
@@ -59,13 +73,14 @@ pub async fn run(
         let size = size(client, Some(&taken), None).await?;
         let min_in_sync = found.spec.min_in_sync.min(replicas);
         let source = Some(from);
-        let VolumeSpec { checksums, write_through, .. } = found.spec;
+        let VolumeSpec { checksums, write_through, sector_size, .. } = found.spec;
         let spec = VolumeSpec {
             source,
             number_of_replicas: replicas,
             min_in_sync,
             checksums,
             write_through,
+            sector_size,
             ..VolumeSpec::with_size(size)
         };
         capacity::require(client, new, &spec).await?;

@@ -2,6 +2,8 @@
 //! helpers.
 
 mod adopt;
+mod agent;
+pub mod backing_image;
 pub mod backup;
 mod capacity;
 mod clone;
@@ -10,6 +12,8 @@ pub mod disk;
 pub mod engine_image;
 pub mod events;
 mod expand;
+mod export;
+mod flatten;
 pub mod host_secret;
 pub mod hugepages;
 pub mod node;
@@ -18,6 +22,7 @@ mod recovery;
 pub mod recurring_job;
 mod removal;
 pub mod setting;
+mod share;
 pub mod snapshot;
 pub mod tickets;
 pub mod top;

@@ -56,7 +56,7 @@ impl Removal {
     pub(super) fn print(&self, format: Format) -> Result<()> {
         output::print(format, &["volume", "replicas", "data", "lost snapshots"], &self.losses, |loss| {
             let data = match (loss.remaining.len(), loss.healthy) {
-                _ if self.observed.config_of(&loss.volume).is_none() => "not created yet".to_owned(),
+                _ if !self.has_data(loss) => "not created yet".to_owned(),
                 (0, _) => "LOST: no other replica is in sync".to_owned(),
                 (_, 0) => format!("AT RISK: only on {}, which is not healthy", loss.remaining.join(", ")),
                 _ if !loss.quarantined.is_empty() => {
@@ -66,6 +66,12 @@ impl Removal {
             };
             vec![loss.volume.clone(), loss.replicas.join(","), data, loss.snapshots.join(",")]
         })
+    }
+
+    /// Whether the replicas belong to an initialized volume, or include a complete copy of a backing image.
+    fn has_data(&self, loss: &Loss) -> bool {
+        let mut replicas = loss.replicas.iter().filter_map(|name| self.observed.replicas.get(name));
+        self.observed.config_of(&loss.volume).is_some() || replicas.any(Replica::holds_image)
     }
 
     /// Whether the replica is in sync and no in-sync replica remains without it.
@@ -89,9 +95,8 @@ impl Removal {
 
     /// Asks the user to confirm the removal of the `kind` (node or disk) called `name`.
     pub(super) fn confirm(&self, kind: &str, name: &str, given: Confirmation) -> Result<()> {
-        let is_created = |loss: &Loss| self.observed.config_of(&loss.volume).is_some();
         let loses_data = self.losses.iter().any(|loss| {
-            !loss.snapshots.is_empty() || !loss.quarantined.is_empty() || (loss.healthy == 0 && is_created(loss))
+            !loss.snapshots.is_empty() || !loss.quarantined.is_empty() || (loss.healthy == 0 && self.has_data(loss))
         });
         let typed = match given.yes_i_lose_data {
             Some(typed) => typed,

@@ -385,7 +385,10 @@ fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
         add_clones(&mut branch.children, volumes);
         let began =
             |volume: &&Volume| volume.spec.source.as_ref().map(|source| &source.snapshot) == branch.name.as_ref();
-        let clones = volumes.iter().filter(|volume| volume.spec.source.is_some()).filter(began);
+        let clones = volumes
+            .iter()
+            .filter(|volume| volume.spec.source.is_some() && !super::flatten::is_complete(volume))
+            .filter(began);
         let clone = |volume: &Volume| Branch { live: false, volume: Some(volume.name_any()), ..live() };
         let mut clones: Vec<Branch> = clones.map(clone).collect();
         // Clones come first, so that the volume's own chain is drawn straight down.

@@ -84,10 +84,12 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
         delete(client, format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/{WEBHOOK}")).await?;
     }
     let bar = progress(quiet, "deleting volumes".to_owned());
-    for (api, object) in objects(client, &["recurringjobs", "supportbundles", "systemrestores", "volumes"]).await? {
+    for (api, object) in
+        objects(client, &["backingimages", "recurringjobs", "supportbundles", "systemrestores", "volumes"]).await?
+    {
         ignore_not_found(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
     }
-    for (api, object) in objects(client, &["backups", "systembackups"]).await? {
+    for (api, object) in objects(client, &["backups", "backupbackingimages", "systembackups"]).await? {
         if object.data["spec"]["deletionPolicy"] == DeletionPolicy::Delete.as_str() {
             let retain = Patch::Merge(json!({"spec": {"deletionPolicy": DeletionPolicy::Retain}}));
             ignore_not_found(api.patch(&object.name_any(), &PatchParams::default(), &retain).await)?;
@@ -104,10 +106,10 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
         )?;
     }
     let until = Instant::now() + Duration::from_secs(args.timeout.into());
-    while let left @ 1.. = objects(client, &["volumes"]).await?.len()
+    while let left @ 1.. = objects(client, &["backingimages", "volumes"]).await?.len()
         && Instant::now() < until
     {
-        bar.set_message(format!("waiting for the nodes to delete the data of {left} volumes"));
+        bar.set_message(format!("waiting for the nodes to delete the data of {left} volumes and images"));
         tokio::time::sleep(PAUSE).await;
     }
     let left: Vec<DynamicObject> =

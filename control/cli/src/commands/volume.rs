@@ -1,6 +1,7 @@
 //! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: updates API objects and waits for the result. The
 //! modules `recovery`, `expand`, `verify`, `clone` and `backup::restore` implement the corresponding subcommands.
 
+use std::path::Path;
 use std::time::Duration;
 
 use addax_api::access::Transport;
@@ -32,6 +33,10 @@ use crate::output::{self, Format};
 /// Maximum volume size, in bytes.
 const SIZE_MAX: i64 = 64 << 40;
 
+pub(super) fn parse_sector_size(text: &str) -> Result<u32, &'static str> {
+    text.parse().ok().filter(|size| addax_api::volume::SECTOR_SIZES.contains(size)).ok_or("must be 512 or 4096")
+}
+
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create a volume and wait until its replicas are ready.
@@ -54,9 +59,14 @@ pub enum VolumeCommand {
             long,
             value_parser = parse_volume_size,
             allow_hyphen_values = true,
-            required_unless_present_any = ["from_snapshot", "from_backup"]
+            required_unless_present_any = ["from_snapshot", "from_backup", "backing_image"]
         )]
         size: Option<i64>,
+        /// Start with the contents of this backing image, whose size is the default and the minimum. The sector size
+        /// defaults to 512 if the image was imported from a file. With --from-backup, the default is the backup's image,
+        /// and an image that does not exist is restored under this name.
+        #[arg(long, value_name = "IMAGE", conflicts_with = "from_snapshot")]
+        backing_image: Option<String>,
         /// Create the volume from this snapshot of another volume.
         #[arg(long, value_name = "SNAPSHOT")]
         from_snapshot: Option<String>,
@@ -82,11 +92,15 @@ pub enum VolumeCommand {
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long, help_heading = "Data protection")]
         write_through: bool,
+        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot or backup, or else to 4096. Cannot be
+        /// changed later.
+        #[arg(long, value_name = "BYTES", value_parser = parse_sector_size)]
+        sector_size: Option<u32>,
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
         #[arg(long)]
         no_wait: bool,
-        /// Maximum time to wait for the replicas, in seconds. Defaults to 60. With --from-backup, it is also the maximum
-        /// time to wait without progress of the restore, which defaults to 600.
+        /// Maximum time to wait for the replicas, in seconds. Defaults to 60, or to 600 with --backing-image. With
+        /// --from-backup, it is also the maximum time to wait without progress of the restore, which defaults to 600.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: Option<u64>,
     },
@@ -143,6 +157,11 @@ pub enum VolumeCommand {
         #[command(flatten)]
         choices: VolumeOptions,
     },
+    /// Write the contents of an attached or detached volume to a raw or qcow2 file.
+    ///
+    /// The command reads a temporary snapshot, and must be able to connect to the agent of one of the replicas.
+    #[command(after_help = "Example: addax volume export data --to data.qcow2")]
+    Export(super::export::ExportArgs),
     /// List volumes.
     #[command(after_help = "Example: addax volume ls -o yaml")]
     Ls,
@@ -221,6 +240,21 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },
+    /// Make a linked clone independent of its source snapshot.
+    ///
+    /// Each replica copies the data that it shares with the snapshot. The volume can stay in use, remains thin, and
+    /// keeps its own snapshots. Copying continues in the background if the command times out or is interrupted.
+    #[command(after_help = "Example: addax volume flatten test")]
+    Flatten {
+        /// Name of the volume.
+        name: String,
+        /// Stop flattening. Replicas keep the data that they have copied.
+        #[arg(long)]
+        cancel: bool,
+        /// Maximum time to wait, in seconds.
+        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        timeout: u64,
+    },
     /// Verify all replicas of an attached volume against their checksums, and repair corrupted data.
     ///
     /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. The output also lists
@@ -239,6 +273,20 @@ pub enum VolumeCommand {
         /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 86400, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
+    },
+    /// Export the volume's file system over NFS, and print the command that mounts it. A blank volume is formatted.
+    ///
+    /// At least one node must run `addax csi node --share-dir`. Repeat the command to change the allowed clients.
+    #[command(after_help = "Example: addax volume share data --address 192.0.2.50 --client 192.0.2.0/24")]
+    Share(super::share::ShareArgs),
+    /// Stop exporting a volume over NFS, and detach it. Unmount it on all clients first.
+    #[command(after_help = "Example: addax volume unshare data")]
+    Unshare {
+        /// Name of the volume.
+        name: String,
+        /// Maximum time to wait, in seconds.
+        #[arg(long, default_value_t = 120)]
+        timeout: u32,
     },
     /// Trim the volume's file systems to release unused space. They must be mounted on the node to which the volume is
     /// attached.
@@ -343,11 +391,13 @@ fn replica_count_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
 }
 
-pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
+/// Runs a subcommand. `pki` is the certificate directory of the local cluster.
+pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
     match command {
         VolumeCommand::Create {
             name,
-            size,
+            mut size,
+            mut backing_image,
             from_snapshot,
             full,
             from_backup,
@@ -356,17 +406,28 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             min_in_sync,
             choices,
             write_through,
+            mut sector_size,
             no_wait,
-            timeout,
+            mut timeout,
         } => {
             name::validate_volume_name(&name)?;
+            if let (Some(image), None) = (&backing_image, &from_backup) {
+                let (bytes, default_sector_size) = super::backing_image::geometry(client, image, size, quiet).await?;
+                size = Some(bytes);
+                // The image may have to be copied to the disks of the replicas first.
+                timeout.get_or_insert(STALL_SECONDS);
+                sector_size.get_or_insert(default_sector_size);
+            }
             let (size, from_backup) = match from_backup {
                 Some(backup) => {
                     let backup = Source::find(client, &backup, quiet).await?;
+                    sector_size.get_or_insert(backup.sector_size);
+                    backing_image.get_or_insert_with(|| backup.backing_image.clone());
                     (backup.size(size)?, Some(backup.from))
                 }
                 None => (clone::size(client, from_snapshot.as_deref(), size).await?, None),
             };
+            let sector_size = clone::sector_size(client, from_snapshot.as_deref(), sector_size).await?;
             let is_restored = from_backup.is_some();
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
             let replicas = match replicas {
@@ -375,11 +436,13 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             };
             let spec = VolumeSpec {
                 source,
+                backing_image: backing_image.unwrap_or_default(),
                 from_backup,
                 standby: standby.then_some(Standby::Follow),
                 number_of_replicas: replicas,
                 min_in_sync,
                 write_through,
+                sector_size,
                 ..VolumeSpec::with_size(size)
             };
             let spec = choices.on(&spec)?;
@@ -390,17 +453,19 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
                 require_absent(client, &name).await?;
                 capacity::require(client, &name, &spec).await?;
             }
+            // The replicas are created only after the image is restored, which can take any amount of time.
+            let restores_image = is_restored && !spec.backing_image.is_empty();
             create(client, &name, spec).await?;
             adopt::warn_of_orphans(client, &name).await;
-            if !no_wait {
+            if !no_wait && !restores_image {
                 let bar = progress(quiet, format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Duration::from_secs(timeout.unwrap_or(60))).await?;
                 wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
-                if is_restored {
-                    let limit = Duration::from_secs(timeout.unwrap_or(STALL_SECONDS));
-                    restore::wait_restored(client, &name, limit, quiet).await?;
-                }
+            }
+            if !no_wait && is_restored {
+                let limit = Duration::from_secs(timeout.unwrap_or(STALL_SECONDS));
+                restore::wait_restored(client, &name, limit, quiet).await?;
             }
             print_one(client, &name, format).await
         }
@@ -419,6 +484,7 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             choices.set(client, &name, replicas).await?;
             print_one(client, &name, format).await
         }
+        VolumeCommand::Export(args) => super::export::run(client, pki, &args, quiet).await,
         VolumeCommand::Ls => {
             let list = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)
@@ -453,6 +519,15 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
             print_one(client, &name, format).await
+        }
+        VolumeCommand::Flatten { name, cancel, timeout } => {
+            super::flatten::run(client, &name, cancel, Duration::from_secs(timeout), quiet).await?;
+            print_one(client, &name, format).await
+        }
+        VolumeCommand::Share(args) => super::share::share(client, args, format, quiet).await,
+        VolumeCommand::Unshare { name, timeout } => {
+            let _bar = progress(quiet, format!("{name}: stopping the NFS server"));
+            super::share::unshare(client, &name, Duration::from_secs(timeout.into())).await
         }
         VolumeCommand::Trim { name, timeout } => {
             let _bar = progress(quiet, format!("{name}: trimming"));
@@ -756,6 +831,12 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     }
     if let Some(source) = &found.spec.source {
         println!("created from snapshot {}", output::printable(&source.snapshot));
+    }
+    if !found.spec.backing_image.is_empty() {
+        println!("backing image: {}", output::printable(&found.spec.backing_image));
+    }
+    if found.spec.sector_size != addax_api::volume::DEFAULT_SECTOR_SIZE {
+        println!("sector size: {} bytes", found.spec.sector_size);
     }
     for line in restore::describe(&found) {
         println!("{}", output::printable(&line));

@@ -55,6 +55,7 @@ fn deadline(call: &AgentCall) -> Duration {
         AgentCall::PutDisk { .. }
         | AgentCall::StartReplica { .. }
         | AgentCall::SetReplicaDescription { .. }
+        | AgentCall::FlattenReplica { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
         | AgentCall::SetReplicaCount { .. }
@@ -104,6 +105,10 @@ async fn send(
             let message = pb::SetReplicaDescriptionRequest { name, description };
             Some(view::replica_change(ask!(ReplicasClient.set_replica_description, message), Timestamp::now()))
         }
+        AgentCall::FlattenReplica { name, cancel } => {
+            let message = pb::FlattenReplicaRequest { name, cancel };
+            Some(view::replica_change(ask!(ReplicasClient.flatten_replica, message), Timestamp::now()))
+        }
         AgentCall::StopReplica { name } => {
             let _: pb::StopReplicaResponse =
                 ask!(ReplicasClient.stop_replica, pb::StopReplicaRequest { name: name.clone() });
@@ -126,6 +131,7 @@ async fn send(
             uuid,
             checksums,
             write_through,
+            sector_size,
             encrypt_replica_traffic,
             replica_count,
             own_process,
@@ -144,6 +150,7 @@ async fn send(
                 uuid,
                 checksums,
                 write_through,
+                sector_size,
                 encrypt_replica_traffic,
                 replica_count,
                 isolated,

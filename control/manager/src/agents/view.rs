@@ -63,6 +63,11 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
+        flatten: replica.flatten.map(|progress| addax_api::replica::FlattenProgress {
+            complete: progress.complete,
+            remaining_bytes: bytes(progress.remaining_bytes),
+            message: progress.message,
+        }),
         label: replica.description.map(|description| ReplicaLabel {
             epoch: replica.activated_epoch,
             head: replica.head,

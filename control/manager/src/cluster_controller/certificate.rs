@@ -36,7 +36,7 @@ pub(super) const BACKDATE: SignedDuration = SignedDuration::from_hours(24);
 
 /// The entries of the Secret.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Entries(BTreeMap<String, ByteString>);
+pub(crate) struct Entries(pub(super) BTreeMap<String, ByteString>);
 
 impl Entries {
     fn text(&self, key: &str) -> String {

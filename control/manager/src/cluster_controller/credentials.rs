@@ -26,7 +26,7 @@ use axum::extract::State;
 use axum::middleware::{Next, from_fn_with_state};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::TokenReview;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, PublicKeyData, SubjectPublicKeyInfo};
@@ -77,6 +77,22 @@ fn sign(
     params.not_before = std::time::SystemTime::from(now.checked_sub(BACKDATE)?).into();
     params.not_after = std::time::SystemTime::from(now.checked_add(LIFETIME)?).into();
     Ok(params.signed_by(key, &Issuer::from_ca_cert_pem(&ca_cert, KeyPair::from_pem(&ca_key)?)?)?.pem())
+}
+
+/// Issues an administrator's certificate for calls to agents. Returns `None` if the cluster controller has no CA.
+///
+/// # Errors
+/// When the client may not read the Secret of the CA, or the Secret is invalid.
+pub async fn admin_tls(client: &Client) -> Result<Option<TlsFiles>, Error> {
+    let secret = Api::<Secret>::namespaced(client.clone(), NAMESPACE).get_opt(CA_SECRET).await?;
+    let Some(ca) = secret.and_then(|secret| secret.data).map(Entries) else { return Ok(None) };
+    let (now, key) = (cluster_time(client).await?, KeyPair::generate()?);
+    Ok(Some(TlsFiles {
+        ca_pem: ca.trusted(),
+        cert_pem: sign(&ca, Identity::Admin.certificate_params()?, &key, now)?,
+        key_pem: key.serialize_pem(),
+        server_name: Some(AGENT_DNS_NAME.to_owned()),
+    }))
 }
 
 fn unavailable(error: impl ToString) -> Status {

@@ -36,6 +36,7 @@ use tokio::time::timeout;
 use crate::datastore::kubernetes::{Foreign, named};
 use crate::queue::delay;
 use crate::tls::TlsFiles;
+pub use credentials::admin_tls;
 
 /// Maximum number of changes that one reconcile consumes.
 const CHANGES_MAX: usize = 4096;

@@ -43,6 +43,7 @@ impl AgentInstance {
             CallTarget::Disk(name) => Self::Disk(name.clone()),
             CallTarget::Replica(name)
             | CallTarget::Description(name)
+            | CallTarget::Flatten(name)
             | CallTarget::ReplicaSnapshot(name, _)
             | CallTarget::SnapshotCopy(name, _) => Self::Replica(name.clone()),
             CallTarget::Engine(volume) | CallTarget::Member(volume, _) => Self::Engine(volume.clone()),
@@ -395,6 +396,7 @@ mod tests {
             source: String::new(),
             copied: Default::default(),
             copying: None,
+            flatten: None,
             label: None,
             snapshots: None,
             data_plane_incarnation: String::new(),

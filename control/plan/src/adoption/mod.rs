@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::backing_image::COPY_PREFIX;
 use addax_api::description::{SnapshotDescription, VolumeDescription};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::recovery::RecordSummary;
@@ -69,7 +70,8 @@ impl<'a> FoundVolume<'a> {
     /// All volumes that these orphans belong to, by name and UUID.
     pub fn all(orphans: &'a [Orphan]) -> Vec<Self> {
         let identity = |o: &'a Orphan| Some((o.spec.volume_name.as_str(), label(o)?.volume_uuid.as_str()));
-        let all: BTreeSet<(&str, &str)> = orphans.iter().filter_map(identity).collect();
+        let all: BTreeSet<(&str, &str)> =
+            orphans.iter().filter_map(identity).filter(|(name, _)| !name.starts_with(COPY_PREFIX)).collect();
         let has_uuid = |name: &str| all.iter().any(|(other, uuid)| *other == name && !uuid.is_empty());
         let distinct = all.iter().filter(|(name, uuid)| !uuid.is_empty() || !has_uuid(name));
         distinct.map(|(name, uuid)| Self::of(orphans, name, uuid)).collect()

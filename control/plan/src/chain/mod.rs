@@ -102,6 +102,14 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
             return Some((parent.uuid.clone(), both));
         }
     }
+    // Replicas that are clones of the same backing image need not transfer its data.
+    if let Some(image) = crate::image::copy::source_of(replica).map(|source| source.snapshot.as_str()) {
+        let shares = |(name, _): &&(String, String)| observed.replicas.get(name).and_then(source::first) == Some(image);
+        let both: Vec<(String, String)> = holders.iter().filter(shares).cloned().collect();
+        if !both.is_empty() {
+            return Some((image.to_owned(), both));
+        }
+    }
     (!holders.is_empty()).then_some((String::new(), holders))
 }
 

@@ -53,11 +53,13 @@ pub enum Kind {
     EngineImage,
     /// See [`addax_api::SupportBundle`].
     SupportBundle,
+    /// See [`addax_api::BackingImage`].
+    BackingImage,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Kind; 12] = [
+    pub const ALL: [Kind; 13] = [
         Kind::Volume,
         Kind::VolumeAttachment,
         Kind::Engine,
@@ -70,6 +72,7 @@ impl Kind {
         Kind::Orphan,
         Kind::EngineImage,
         Kind::SupportBundle,
+        Kind::BackingImage,
     ];
 
     /// The kind's name, as in manifests.
@@ -87,6 +90,7 @@ impl Kind {
             Kind::Orphan => "Orphan",
             Kind::EngineImage => "EngineImage",
             Kind::SupportBundle => "SupportBundle",
+            Kind::BackingImage => "BackingImage",
         }
     }
 }
@@ -96,7 +100,7 @@ impl Kind {
 macro_rules! with_kind {
     ($kind:expr, $K:ident => $body:expr) => {
         $crate::with_kind!($kind, $K => $body; Volume VolumeAttachment Engine Replica Node InstanceManager Setting Snapshot
-            RecurringJob Orphan EngineImage SupportBundle)
+            RecurringJob Orphan BackingImage EngineImage SupportBundle)
     };
     ($kind:expr, $K:ident => $body:expr; $($name:ident)*) => {
         match $kind {
@@ -298,6 +302,13 @@ pub enum AgentCall {
         /// The description as JSON.
         description: String,
     },
+    /// Copy the data that a linked clone shares with its source.
+    FlattenReplica {
+        /// The replica.
+        name: String,
+        /// Whether to stop copying instead.
+        cancel: bool,
+    },
     /// Stop a replica and keep its data.
     StopReplica {
         /// The replica.
@@ -336,6 +347,8 @@ pub enum AgentCall {
         checksums: bool,
         /// Whether every write is durable before it is acknowledged.
         write_through: bool,
+        /// The logical sector size in bytes, or 0 for the default.
+        sector_size: u32,
         /// Whether connections to replicas on other nodes use TLS.
         encrypt_replica_traffic: bool,
         /// The number of replicas that the volume should have.
@@ -531,6 +544,8 @@ pub enum CallTarget {
     Replica(String),
     /// The volume description on a replica, by the replica's name.
     Description(String),
+    /// The flattening of a replica, by the replica's name.
+    Flatten(String),
     /// The engine of a volume, by the volume's name.
     Engine(String),
     /// A replica of a volume's engine: the volume's and the replica's name.
@@ -559,6 +574,7 @@ impl AgentCall {
                 CallTarget::Disk(disk.clone())
             }
             AgentCall::SetReplicaDescription { name, .. } => CallTarget::Description(name.clone()),
+            AgentCall::FlattenReplica { name, .. } => CallTarget::Flatten(name.clone()),
             AgentCall::StartReplica { name, .. }
             | AgentCall::StopReplica { name }
             | AgentCall::DeleteReplica { name, .. } => CallTarget::Replica(name.clone()),

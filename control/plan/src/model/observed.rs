@@ -23,8 +23,8 @@ use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
 use addax_api::{
-    Address, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica, Setting,
-    Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
+    Address, BackingImage, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica,
+    Setting, Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
 };
 use jiff::{SignedDuration, Timestamp};
 
@@ -58,6 +58,8 @@ pub struct Observed {
     pub orphans: Table<Orphan>,
     /// Engine images.
     pub engine_images: Table<EngineImage>,
+    /// Backing images.
+    pub backing_images: Table<BackingImage>,
     /// Support bundles.
     pub support_bundles: Table<SupportBundle>,
     /// The relevant state of built-in Kubernetes objects.
@@ -289,6 +291,8 @@ pub struct AgentReplica {
     pub copied: BTreeSet<String>,
     /// The snapshot copy in progress.
     pub copying: Option<SnapshotProgress>,
+    /// The progress of flattening; `None` unless it was requested since the replica's disk was opened.
+    pub flatten: Option<addax_api::replica::FlattenProgress>,
     /// The label that the replica stores on its disk, with `volume_uuid` left empty; `None` if the agent is too old to
     /// report labels.
     pub label: Option<ReplicaLabel>,
@@ -574,6 +578,7 @@ tabled!(Snapshot in snapshots, volume = |o| &o.spec.volume);
 tabled!(RecurringJob in recurring_jobs);
 tabled!(Orphan in orphans, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id);
 tabled!(EngineImage in engine_images);
+tabled!(BackingImage in backing_images);
 tabled!(SupportBundle in support_bundles);
 
 fn is_unsettled(engine: &Engine) -> bool {

@@ -304,11 +304,13 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     };
     let conditions = &mut status.conditions;
     condition::set(conditions, CONDITION_READY, ready, reason, &message, now);
-    // An imported lvstore with another block size is reported, but is not schedulable.
-    let fits = status.block_size == BLOCK_SIZE;
+    // An imported lvstore with larger blocks is reported, but is not schedulable.
+    let fits = BLOCK_SIZE.is_multiple_of(status.block_size);
     let schedulable = ready && spec.allow_scheduling && !spec.released && fits;
     let message = match ready && !fits {
-        true => format!("the disk's lvols have blocks of {} bytes; replicas need {BLOCK_SIZE}", status.block_size),
+        true => {
+            format!("the disk's lvols have blocks of {} bytes; replicas need at most {BLOCK_SIZE}", status.block_size)
+        }
         false => message,
     };
     let reason = match (ready, spec.allow_scheduling && !spec.released, spec.eviction_requested) {

@@ -72,7 +72,8 @@ pub(super) fn disk<'a>(
     }
     let candidate = candidate(scheduler, node, name, spec, status);
     let need = reserved_bytes(request.size, status.cluster_size).saturating_add(request.snapshot_bytes);
-    capacity(scheduler, need, &candidate)?;
+    let image = crate::image::missing_bytes(scheduler.observed, request.image, node, name);
+    capacity(scheduler, need.saturating_add(image), &candidate)?;
     if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
         return Err(Refusal::RebuildFailed(*until));
     }

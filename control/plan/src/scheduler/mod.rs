@@ -44,6 +44,8 @@ pub struct Request<'a> {
     pub size: i64,
     /// Bytes of the snapshots that are copied to the replica after its rebuild.
     pub snapshot_bytes: i64,
+    /// The backing image that the disk must also hold; empty if there is none.
+    pub image: &'a str,
     /// Disks on which a rebuild of the volume has failed, each with the end of its backoff.
     pub backoffs: Vec<(Place, Timestamp)>,
     /// Tags that the node must have.
@@ -83,6 +85,7 @@ impl<'a> Request<'a> {
             volume,
             size: spec.size,
             snapshot_bytes: 0,
+            image: &spec.backing_image,
             backoffs: Vec::new(),
             node_selector: &spec.node_selector,
             disk_selector: &spec.disk_selector,
@@ -246,7 +249,11 @@ impl<'a> Scheduler<'a> {
         let present = present.map(|(size, count)| reserved_bytes(size, status.cluster_size).saturating_mul(count));
         let placed =
             self.placed.iter().filter(|(place, _)| place.node == node && place.disk == disk).map(|(_, size)| *size);
-        present.chain(placed).chain([status.storage_snapshots, status.storage_orphaned]).fold(0, i64::saturating_add)
+        let images = crate::image::incoming_bytes(self.observed, node, disk);
+        present
+            .chain(placed)
+            .chain([status.storage_snapshots, status.storage_orphaned, images])
+            .fold(0, i64::saturating_add)
     }
 }
 

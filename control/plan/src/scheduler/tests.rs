@@ -19,6 +19,7 @@ fn request(size: i64) -> Request<'static> {
         only_local: false,
         pressure: None,
         snapshot_bytes: 0,
+        image: "",
         backoffs: Vec::new(),
         only: None,
     }

@@ -17,7 +17,8 @@
 //!   final, so a stale cache cannot cause too much to be deleted. When a snapshot is deleted, the data that its child
 //!   snapshot or the volume head still needs is merged into that child or head, so the replica loses no data that is in
 //!   use (deletion, rule 22).
-//! - A snapshot that backs replicas of other volumes is kept until they are deleted ([`source::clones`]).
+//! - A snapshot that backs replicas of other volumes is kept until they are deleted or flattened
+//!   ([`source::clones`]).
 //! - A replica counts as a holder only if the membership record listed it for the snapshot, or if it has copied the
 //!   whole snapshot from a holder ([`chain`]). Data that other replicas store under the snapshot's UUID does not count
 //!   (ADR 14).
@@ -271,7 +272,7 @@ impl<'a> Pass<'a> {
             let clones = clones.join(", ");
             format!(
                 "the snapshot backs the volumes {clones}, and is deleted after them; `addax volume rm \
-                 {first}` deletes a volume"
+                 {first}` deletes a volume, and `addax volume flatten {first}` makes it independent"
             )
         } else if left.is_empty() {
             "waiting for the agents to report any data left by an attempt".to_owned()

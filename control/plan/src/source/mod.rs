@@ -4,7 +4,7 @@
 //! *Rules.* Each initial replica is a linked clone on the disk of a replica that holds the snapshot, so no data is
 //! copied. A replica that is created elsewhere is filled by an ordinary rebuild. A clone is backed by the first entry
 //! in its `spec.sources` whose source replica still exists. When a source replica is deleted, the snapshot data that
-//! the clone needs is merged into the clone on the disk.
+//! the clone needs is merged into the clone on the disk. Flattening a clone ends its dependency.
 //!
 //! *Invariants.*
 //! - All initial replicas of a volume are cloned from the same snapshot, each on the disk of a different holder.
@@ -18,6 +18,8 @@
 //! *Failures.* [`Unready`] gives the reason why a volume cannot be created yet. The volume is reconciled again when a
 //! relevant object changes.
 
+pub(crate) mod flatten;
+
 use std::collections::BTreeSet;
 
 use addax_api::replica::{ReplicaSource, SOURCES_MAX};
@@ -26,6 +28,7 @@ use addax_api::snapshot::CONDITION_READY;
 use addax_api::{NAMESPACE, Replica, ResourceExt, SnapshotStatus, VolumeSpec, condition};
 use jiff::Timestamp;
 
+use crate::image;
 use crate::model::observed::{Observed, Tabled};
 use crate::scheduler::{MAKE_SPACE, Place, Request, Scheduler};
 
@@ -84,6 +87,14 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
         let why = why.unwrap_or_else(|| "the snapshot has not been reconciled yet".to_owned());
         return unready("SnapshotNotReady", format!("source.snapshot is {name:?}, which is not ready ({why})"));
     };
+    let original = observed.volumes.get(&found.spec.volume).map(|volume| volume.spec.sector_size);
+    if let Some(original) = original.filter(|original| *original != spec.sector_size) {
+        let message = format!(
+            "sectorSize is {}, but snapshot {name} has {original}-byte sectors; create the volume with sectorSize {original}",
+            spec.sector_size
+        );
+        return unready("SectorSizeMismatch", message);
+    }
     if spec.size < status.size {
         let (size, least) = (spec.size, status.size);
         return unready(
@@ -132,7 +143,7 @@ pub fn places(
     let taken = |holder: &str| {
         present.iter().any(|copy| copy.spec.sources.first().is_some_and(|source| source.replica == holder))
     };
-    let usable = |holder: &&Replica| !holder.is_deleting() && holder.spec.sources.len() < SOURCES_MAX;
+    let usable = |holder: &&Replica| !holder.is_deleting() && flatten::backing(holder).len() < SOURCES_MAX;
     let holders = status.replicas.keys().filter(|holder| !taken(holder)).filter_map(|name| observed.replicas.get(name));
     let mut holders: Vec<&Replica> = holders.filter(usable).collect();
     let (mut begin, mut refusal) = (Vec::new(), None);
@@ -183,12 +194,12 @@ pub(crate) fn is_initialized(copy: &Replica) -> bool {
 fn sources(observed: &Observed, holder: &Replica, snapshot: &str) -> Vec<ReplicaSource> {
     let own = ReplicaSource { replica: holder.name_any(), snapshot: snapshot.to_owned() };
     let there = |source: &&ReplicaSource| observed.replicas.get(&source.replica).is_some();
-    [own].into_iter().chain(holder.spec.sources.iter().filter(there).cloned()).collect()
+    [own].into_iter().chain(flatten::backing(holder).iter().filter(there).cloned()).collect()
 }
 
 /// The snapshot that currently backs a replica.
-fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSource> {
-    replica.spec.sources.iter().find(|source| observed.replicas.get(&source.replica).is_some())
+pub(crate) fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSource> {
+    flatten::backing(replica).iter().find(|source| observed.replicas.get(&source.replica).is_some())
 }
 
 /// The volumes with a replica that is backed by the snapshot, or is still copying it.
@@ -197,8 +208,11 @@ pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
     // replica.
     let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.full_clone_of == snapshot;
     let is_copying = |copy: &Replica| is_of(copy) && !is_initialized(copy) && !copy.is_deleting();
-    let is_backed =
-        |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || is_copying(copy);
+    // A backing image has the UUID of the snapshot from which it was created, but does not depend on that snapshot.
+    let is_backed = |copy: &&Replica| {
+        base(observed, copy).is_some_and(|base| base.snapshot == snapshot && !image::copy::is_copy(base))
+            || is_copying(copy)
+    };
     observed.replicas.notable().filter(is_backed).map(|copy| copy.spec.volume_name.clone()).collect()
 }
 
@@ -206,7 +220,9 @@ pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
 pub(crate) fn is_linked(observed: &Observed, copy: &Replica) -> bool {
     let name = copy.name_any();
     let is_backed = |other| base(observed, other).is_some_and(|base| base.replica == name);
-    base(observed, copy).is_some() || observed.replicas.notable().any(is_backed)
+    // A replica of an image-backed volume shares the image on any disk.
+    (base(observed, copy).is_some() && image::copy::source_of(copy).is_none())
+        || observed.replicas.notable().any(is_backed)
 }
 
 /// Returns why a replica cannot be deleted yet because its snapshots back other replicas.
@@ -225,7 +241,7 @@ pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
         )),
         [first, ..] => Some(format!(
             "its snapshots back the replicas {}, and can be merged into only one of them; remove the other clones, as with \
-             `addax volume rm {}`",
+             `addax volume rm {}`, or make them independent with `addax volume flatten`",
             names.join(" and "),
             first.spec.volume_name
         )),

@@ -1,9 +1,9 @@
 use super::*;
 use crate::model::action::{Action, AgentCall, Object};
 use crate::testing::builders::{agent, at, attachment, calls, node, observed, replica, snapshot, volume};
-use addax_api::replica::CONDITION_DELETION_BLOCKED;
+use addax_api::replica::{CONDITION_DELETION_BLOCKED, FlattenProgress};
 use addax_api::snapshot::CONDITION_DELETION_BLOCKED as SNAPSHOT_BLOCKED;
-use addax_api::volume::{CONDITION_SCHEDULED, VolumeState};
+use addax_api::volume::{CONDITION_FLATTENED, CONDITION_SCHEDULED, VolumeState};
 use addax_api::{VolumeConfig, VolumeStatus};
 
 const GIB: i64 = 1 << 30;
@@ -184,4 +184,92 @@ fn a_replica_is_deleted_when_it_backs_at_most_one_initialized_clone() {
     let mut without = chain;
     without.replicas.remove("c-1");
     assert_eq!(clones(&without, UUID), ["e".to_owned()].into());
+}
+
+/// The clone `c` with the replica c-1, which is backed by the snapshot of a.
+fn linked(flatten: bool) -> Observed {
+    let clone = volume("c").source("s").in_sync(&["c-1"]).state(VolumeState::Detached);
+    let clone = clone.change(|spec| (spec.flatten, spec.number_of_replicas) = (flatten, 1));
+    seen().with(clone).with(grown("c-1", "c").made_as(UUID)).with(agent("n1").running_replica("c-1", false))
+}
+
+/// Reconciles c-1 after its agent has reported the remaining MiB and a message. Returns `cancel` of the resulting call.
+fn report_flatten(seen: &mut Observed, progress: Option<(i64, &str)>) -> Option<bool> {
+    seen.agents.get_mut("n1").unwrap().replicas.get_mut("c-1").unwrap().flatten = progress.map(|(mib, message)| {
+        FlattenProgress { complete: mib == 0, remaining_bytes: mib << 20, message: message.into() }
+    });
+    let actions = crate::replica::plan(seen, "c-1", at(0));
+    *seen = seen.apply(&actions);
+    calls(&actions).into_iter().find_map(|call| match call {
+        AgentCall::FlattenReplica { cancel, .. } => Some(cancel),
+        _ => None,
+    })
+}
+
+#[track_caller]
+fn assert_flattened(seen: &Observed, reason: &str, words: &str) {
+    let status = status(&step(seen).1);
+    let found = condition::get(&status.conditions, CONDITION_FLATTENED).unwrap();
+    assert!(found.reason == reason && found.message.contains(words), "{found:?}");
+    assert_eq!(condition::is_true(&status.conditions, CONDITION_FLATTENED), reason == "Independent");
+    assert_eq!(clones(seen, UUID).is_empty(), reason == "Independent");
+}
+
+#[test]
+fn flattening_releases_the_snapshot_only_when_the_agent_reports_completion() {
+    let mut seen = linked(true);
+    for (progress, call, reason, words) in [
+        (None, Some(false), "Copying", "has not started"),
+        (Some((7, "")), None, "Copying", "7 MiB left"),
+        (Some((7, "the disk is full")), None, "Waiting", "the disk is full"),
+        (Some((0, "")), None, "Independent", ""),
+        // The agent restarts, and then finds that the disk was rolled back.
+        (None, Some(false), "Independent", ""),
+        (Some((3, "")), None, "Copying", "3 MiB left"),
+    ] {
+        assert_eq!(report_flatten(&mut seen, progress), call, "{progress:?}");
+        assert_flattened(&seen, reason, words);
+    }
+}
+
+#[test]
+fn flattening_waits_for_an_unavailable_replica_that_is_out_of_sync() {
+    let stale = replica("c-2", "c").on("n2", "d").sources(&[("b", UUID)]).running().made_as(UUID);
+    let mut seen = linked(true).with(stale).with(node("n2").dead());
+    report_flatten(&mut seen, Some((0, "")));
+    assert_flattened(&seen, "Waiting", "n2");
+    seen.replicas.remove("c-2");
+    assert_flattened(&seen.with(replica("c-3", "c").on("n3", "d").running()), "Independent", "");
+}
+
+#[test]
+fn clearing_flatten_cancels_copying_but_keeps_a_completed_result() {
+    let mut seen = linked(false);
+    assert_eq!(report_flatten(&mut seen, None), None);
+    assert_eq!(report_flatten(&mut seen, Some((7, ""))), Some(true));
+    assert_eq!(report_flatten(&mut seen, Some((0, ""))), None);
+    assert_eq!(report_flatten(&mut seen, None), None);
+    assert!(clones(&seen, UUID).is_empty());
+    assert_eq!(condition::get(&status(&step(&seen).1).conditions, CONDITION_FLATTENED), None);
+}
+
+#[test]
+fn clones_of_a_flattened_clone_never_depend_on_its_source() {
+    let second = replica("e-1", "e").on("n1", "d").sources(&[("c-1", "uuid-9"), ("a", UUID)]).running();
+    let mut seen = linked(true).with(second.made_as("uuid-9"));
+    report_flatten(&mut seen, Some((0, "")));
+    let flattened = seen.replicas.get("c-1").unwrap();
+    assert_eq!(sources(&seen, flattened, "uuid-9").len(), 1);
+    assert_eq!(flatten::descendants(&seen, flattened)[0].name, "e-1");
+    let mut seen = seen.apply(&crate::replica::plan(&seen, "e-1", at(0)));
+    assert_eq!(clones(&seen, "uuid-9"), ["e".to_owned()].into());
+    seen.replicas.remove("c-1");
+    assert!(clones(&seen, UUID).is_empty());
+}
+
+#[test]
+fn a_clone_needs_the_sector_size_of_its_source() {
+    let seen = seen();
+    let spec = VolumeSpec { sector_size: 512, ..seen.volumes.get("c").unwrap().spec.clone() };
+    assert_eq!(super::snapshot(&seen, &spec).unwrap_err().reason, "SectorSizeMismatch");
 }

@@ -274,6 +274,7 @@ impl AgentBuilder {
             snapshots: Some(BTreeMap::new()),
             copied: Default::default(),
             copying: None,
+            flatten: None,
             label: None,
             data_plane_incarnation: "p1".to_owned(),
             changed_at: at(0),

@@ -209,6 +209,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         uuid: pass.old.uuid().to_owned(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
+        sector_size: pass.new.spec.sector_size,
         encrypt_replica_traffic: pass.settings.replica_traffic_encryption,
         isolated: wants_own_process(pass.old, &pass.settings),
         image: pass.new.spec.engine_image.clone(),

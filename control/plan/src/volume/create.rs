@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_NO_SPACE};
-use addax_api::volume::{CONDITION_INITIALIZED, Robustness, VolumeConfig, VolumeState};
+use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, Robustness, VolumeConfig, VolumeState};
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
 
 use jiff::Timestamp;
@@ -29,6 +29,9 @@ pub(super) fn step(pass: &mut Pass<'_>) {
     let status = pass.status();
     status.state = VolumeState::Creating;
     status.robustness = Robustness::Unknown;
+    if !pass.old.spec.backing_image.is_empty() && !can_use_image(pass) {
+        return;
+    }
     let due = pass.replicas.values().filter_map(abandon_at).filter(|due| *due > pass.now).min();
     pass.actions.extend(due.map(Action::RequeueAt));
     let wanted = pass.new.spec.number_of_replicas as usize;
@@ -56,6 +59,29 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         pass.delete_replica(surplus);
     }
     initialise(pass, &good[..wanted]);
+}
+
+/// Returns whether the volume's backing image is stored and all replicas are clones of it. Hosts would read other data
+/// from any other replica.
+fn can_use_image(pass: &mut Pass<'_>) -> bool {
+    let observed = pass.observed;
+    let message = match crate::image::uuid_for(observed, pass.old) {
+        Ok(uuid) => {
+            let is_foreign = |replica: &&Replica| !replica.is_deleting() && source::first(replica) != Some(uuid);
+            let Some(foreign) = observed.replicas.of_volume(pass.name).find(is_foreign) else { return true };
+            // Any other replica may hold data (missing record, rule 21).
+            if is_fresh(foreign) == Some(true) || is_created_by(pass, foreign) {
+                pass.delete_replica(&foreign.name_any());
+            }
+            format!("{} is not a clone of the backing image, and is replaced if it is unused", health::named(foreign))
+        }
+        Err(why) => {
+            pass.set_condition(CONDITION_SCHEDULED, false, why.reason, &why.message);
+            why.message
+        }
+    };
+    pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
+    false
 }
 
 /// Orders the replicas so that the list begins with one replica from each node. The caller deletes surplus replicas

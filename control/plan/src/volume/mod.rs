@@ -160,6 +160,7 @@ impl<'a> Pass<'a> {
                 hosts::judge(self);
                 process::step(self);
                 trim::step(self);
+                crate::source::flatten::report(self);
                 revert::resume(self, &config);
                 expand::step(self, &config);
                 integrity::step(self, &config);

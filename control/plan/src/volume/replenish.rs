@@ -195,7 +195,8 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
     let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
     let object = pass.old.reference();
     let mut index = 0u32;
-    for InitialReplica { place, sources, full_clone_of } in places {
+    for InitialReplica { place, mut sources, full_clone_of } in places {
+        sources.extend(crate::image::source_for(pass.observed, pass.old, &place));
         // Names derive from the Volume's version, so repeating a reconcile on the same cached state creates no
         // duplicates, and a later version never reuses a name. If an interrupted reconcile already created some
         // replicas, their names are skipped.

@@ -10,13 +10,14 @@ mod group;
 mod local;
 mod luks;
 mod mounts;
-mod programs;
+pub(super) mod programs;
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use addax_api::access::{Frontend, Transport};
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
@@ -35,6 +36,8 @@ const BLOCK: usize = 4096;
 const KEY_DERIVATION: [&str; 3] = ["--pbkdf=argon2id", "--pbkdf-memory=65536", "--pbkdf-force-iterations=4"];
 /// Exit code of cryptsetup for a wrong passphrase.
 const WRONG_KEY: i32 = 2;
+/// Timeout of a `mount` or `umount` command that may wait for an NFS server.
+const NFS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The local Linux machine.
 #[derive(Debug)]
@@ -146,14 +149,36 @@ impl Linux {
         self.program("cryptsetup").args([verb, "--batch-mode"])
     }
 
-    fn attach_nbd(&self, volume: &str, socket: &str) -> io::Result<()> {
+    fn mount_nfs(&self, source: &str, path: &Path, options: &str) -> io::Result<()> {
+        if let Err(why) = self.load_module("nfsv4", "/sys/module/nfsv4") {
+            tracing::warn!("cannot load the kernel module nfsv4: {why}");
+        }
+        // With -i, the options go directly to the kernel, so the node does not need mount.nfs.
+        self.program("mount")
+            .timeout(NFS_TIMEOUT)
+            .args(["-n", "-i", "-t", "nfs4", "-o", options, source])
+            .arg(path)
+            .run()
+    }
+
+    /// Detaches an NFS mount without accessing it. The command can still block afterwards, while the kernel ends the
+    /// session, so the mount table determines the result.
+    fn unmount_nfs(&self, path: &Path, force: bool) -> io::Result<()> {
+        let umount = self.program("umount").timeout(NFS_TIMEOUT).args(["-n", "-i", "--no-canonicalize", "--lazy"]);
+        let result = umount.args(force.then_some("--force")).arg(path).run();
+        if mounts::top(path)?.is_none() { Ok(()) } else { result }
+    }
+
+    fn attach_nbd(&self, volume: &str, socket: &str, sector_size: u32) -> io::Result<()> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
         let free = entries("/sys/block", "nbd")?.into_iter().find(|name| !is_connected(name));
         let free =
             free.ok_or_else(|| io::Error::other("all NBD devices are in use: load nbd with a larger nbds_max"))?;
         FileChange::Directory(&claims).apply()?;
         FileChange::Write(&claims.join(&free), &claim(volume)).apply()?;
-        self.program("nbd-client").args(["-unix", socket, &format!("/dev/{free}"), "-block-size", "4096"]).run()
+        self.program("nbd-client")
+            .args(["-unix", socket, &format!("/dev/{free}"), "-block-size", &sector_size.to_string()])
+            .run()
     }
 
     fn detach_nbd(&self, device: &Path) -> io::Result<()> {
@@ -189,7 +214,7 @@ impl Host for Linux {
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
             Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
             Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
-            Change::AttachNbd { volume, socket } => self.attach_nbd(volume, socket),
+            Change::AttachNbd { volume, socket, sector_size } => self.attach_nbd(volume, socket, sector_size),
             Change::DetachNbd { device } => self.detach_nbd(device),
             Change::Protect { device, read_only } => {
                 self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
@@ -229,17 +254,28 @@ impl Host for Linux {
                 let options = options.iter().flat_map(|option| ["-o", option]);
                 self.program("mount").args(["-n", "-t", file_system.name()]).args(options).arg(device).arg(path).run()
             }
+            Change::MountNfs { source, path, options } => self.mount_nfs(source, path, options),
+            Change::AbortNfs { path } => self.unmount_nfs(path, true),
             Change::Grow { device, path, file_system } => match file_system {
                 FileSystem::Ext4 => self.program("resize2fs").arg(device).run(),
                 FileSystem::Xfs => self.program("xfs_growfs").arg(path).run(),
                 FileSystem::Btrfs => self.program("btrfs").args(["filesystem", "resize", "max"]).arg(path).run(),
             },
             Change::GiveToGroup { path, group } => group::give(path, group).map_err(about(path)),
-            Change::Bind { from, to } => self.program("mount").args(["-n", "-o", "bind"]).arg(from).arg(to).run(),
+            Change::Bind { from, to } => {
+                self.program("mount").timeout(NFS_TIMEOUT).args(["-n", "-i", "-o", "bind"]).arg(from).arg(to).run()
+            }
             Change::Restrict { path } => {
                 // A remount drops the flags that are not repeated.
                 let flags = mounts::top(path)?.map(|found| found.flags).unwrap_or_default();
-                self.program("mount").args(["-n", "-o", &format!("remount,bind,{flags},ro")]).arg(path).run()
+                self.program("mount")
+                    .timeout(NFS_TIMEOUT)
+                    .args(["-n", "-i", "-o", &format!("remount,bind,{flags},ro")])
+                    .arg(path)
+                    .run()
+            }
+            Change::Unmount { path } if mounts::top(path)?.is_some_and(|found| found.is_nfs()) => {
+                self.unmount_nfs(path, false)
             }
             Change::Unmount { path } => self.program("umount").arg("-n").arg(path).run(),
             Change::Freeze { path } => self.program("fsfreeze").arg("--freeze").arg(path).run(),
@@ -304,9 +340,18 @@ impl Host for Linux {
 
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>> {
         Ok(mounts::top(path)?.map(|found| {
+            // Accessing the path would block while the server is unavailable.
+            if found.is_nfs() {
+                return Mounted {
+                    device: Some(found.number),
+                    file_system: None,
+                    read_only: found.read_only,
+                    nfs: true,
+                };
+            }
             let file_system = FileSystem::named(&found.kind);
             let of = device(path).or_else(|| file_system.and_then(|_| device(&found.source)));
-            Mounted { device: of.map(|device| device.number), file_system, read_only: found.read_only }
+            Mounted { device: of.map(|device| device.number), file_system, read_only: found.read_only, nfs: false }
         }))
     }
 

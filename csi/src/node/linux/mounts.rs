@@ -6,14 +6,24 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use nix::sys::stat::makedev;
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mount {
     pub kind: String,
     pub source: PathBuf,
+    /// Device number of the file system.
+    pub number: u64,
     /// Comma-separated mount flags.
     pub flags: String,
     /// Whether the mount or its file system is read-only.
     pub read_only: bool,
+}
+
+impl Mount {
+    pub fn is_nfs(&self) -> bool {
+        matches!(self.kind.as_str(), "nfs" | "nfs4")
+    }
 }
 
 /// Returns the topmost mount at a path.
@@ -26,12 +36,14 @@ pub fn top(path: &Path) -> io::Result<Option<Mount>> {
 fn find(table: &str, path: &Path) -> Option<Mount> {
     table.lines().rev().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' ').skip(4), file_system.split(' '));
-        mount.next().filter(|point| unescape(point) == path)?;
+        let (mut mount, mut file_system) = (mount.split(' ').skip(2), file_system.split(' '));
+        let (major, minor) = mount.next()?.split_once(':')?;
+        mount.nth(1).filter(|point| unescape(point) == path)?;
+        let number = makedev(major.parse().ok()?, minor.parse().ok()?);
         let (flags, kind, source, options) =
             (mount.next()?, file_system.next()?, file_system.next()?, file_system.next()?);
         let read_only = flags.split(',').chain(options.split(',')).any(|flag| ["ro", "emergency_ro"].contains(&flag));
-        Some(Mount { kind: kind.to_owned(), source: unescape(source), flags: flags.to_owned(), read_only })
+        Some(Mount { kind: kind.to_owned(), source: unescape(source), number, flags: flags.to_owned(), read_only })
     })
 }
 
@@ -55,8 +67,13 @@ mod tests {
         let table = "30 1 8:1 / /a\\040b rw,nosuid shared:1 - xfs /dev/sda1 rw\n\
                      31 30 259:1 / /a\\040b rw,nodev shared:2 master:3 - ext4 /dev/nvme0n1 ro,errors=remount-ro\n\
                      32 1 8:1 / /a rw - xfs /dev/sda1 rw,errors=remount-ro\n";
-        let top =
-            Mount { kind: "ext4".into(), source: "/dev/nvme0n1".into(), flags: "rw,nodev".into(), read_only: true };
+        let top = Mount {
+            kind: "ext4".into(),
+            source: "/dev/nvme0n1".into(),
+            number: makedev(259, 1),
+            flags: "rw,nodev".into(),
+            read_only: true,
+        };
         assert_eq!(find(table, Path::new("/a b")), Some(top));
         assert!(!find(table, Path::new("/a")).unwrap().read_only);
         assert_eq!(find(table, Path::new("/a b/c")), None);

@@ -21,6 +21,7 @@ pub struct Program<'a> {
     command: Command,
     /// Key files, which stay open until the command exits.
     keys: Vec<File>,
+    timeout: Duration,
 }
 
 impl<'a> Program<'a> {
@@ -28,7 +29,11 @@ impl<'a> Program<'a> {
         let mut command = Command::new(name);
         // In a container, the device mapper would wait forever for a notification from udev.
         command.env("LC_ALL", "C").env("DM_DISABLE_UDEV", "1").stdin(Stdio::null()).kill_on_drop(true);
-        Self { runtime, command, keys: Vec::new() }
+        Self { runtime, command, keys: Vec::new(), timeout: DEADLINE }
+    }
+
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     pub fn arg(self, argument: impl AsRef<OsStr>) -> Self {
@@ -68,7 +73,7 @@ impl<'a> Program<'a> {
         let words: Vec<_> =
             [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
         let line = words.join(" ");
-        let output = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.command.output()).await });
+        let output = self.runtime.block_on(async { tokio::time::timeout(self.timeout, self.command.output()).await });
         let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: timed out")))?;
         let output = output.map_err(|error| io::Error::other(format!("{line}: cannot start the command: {error}")))?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();

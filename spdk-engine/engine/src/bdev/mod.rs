@@ -22,6 +22,7 @@ pub mod error;
 pub mod examine;
 pub mod hash;
 pub mod histogram;
+mod large_blocks;
 pub mod lvol;
 pub mod malloc;
 pub mod mirror;
@@ -199,6 +200,14 @@ impl Io {
     pub(crate) fn divert(&mut self, sink: Rc<dyn IoSink>, tag: u64) -> Origin {
         let (sink, tag) = (std::mem::replace(&mut self.sink, sink), std::mem::replace(&mut self.tag, tag));
         Origin { sink, tag, op: self.op, blocks: self.blocks, accounting: self.accounting.take() }
+    }
+
+    /// Expresses the same byte range in blocks of `block_size` bytes, so that the statistics stay correct.
+    fn readdress(&mut self, lba: u64, blocks: u64, block_size: u32) {
+        (self.lba, self.blocks) = (lba, blocks);
+        if let Some(accounting) = &mut self.accounting {
+            accounting.block_size = block_size;
+        }
     }
 
     /// Returns zeroes for a read, by lending a zero buffer if the sink accepts one, or else by filling the read's

@@ -28,20 +28,16 @@ impl Inner {
     /// Initializes clusters allocated for a blob's holes. Returns whether a flush is needed before they are referenced.
     pub(crate) async fn fill(&self, blob: &Blob, clusters: &[(u64, Taken)], fill: Fill) -> Result<bool, Error> {
         let wrote = Cell::new(false);
-        let mut view = blob.map.view();
-        let jobs: Vec<_> = clusters
-            .iter()
-            .map(|(n, taken)| {
-                let place = if fill == Fill::Shown { view.place(*n) } else { Place::Zeroes };
-                self.fill_one(blob, *n, *taken, place, &wrote)
-            })
-            .collect();
+        let jobs: Vec<_> = clusters.iter().map(|(n, taken)| self.fill_one(blob, *n, *taken, fill, &wrote)).collect();
         all(IN_FLIGHT, jobs).await?;
         Ok(wrote.get())
     }
 
-    async fn fill_one(&self, blob: &Blob, n: u64, taken: Taken, place: Place, wrote: &Cell<bool>) -> Result<(), Error> {
+    async fn fill_one(&self, blob: &Blob, n: u64, taken: Taken, fill: Fill, wrote: &Cell<bool>) -> Result<(), Error> {
         let (size, to) = (self.cluster_size(), self.geometry().cluster_offset(taken.cluster));
+        // The lookup must not precede the start of this job: in between, an ancestor could be flattened and the cluster
+        // of its former parent freed.
+        let place = if fill == Fill::Shown { blob.map.view().place(n) } else { Place::Zeroes };
         match place {
             Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => {}
             Place::Own(from) | Place::Ancestor(from) => {

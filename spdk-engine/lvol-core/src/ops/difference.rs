@@ -60,9 +60,9 @@ impl Inner {
             let (has, needs) = (target.size_bytes(), clusters * cluster);
             return Err(Error::Invalid(format!("the target has {has} bytes; {needs} are needed")));
         }
-        if block == 0 || !self.device.block_size().is_multiple_of(block) {
+        if !cluster.is_multiple_of(u64::from(block)) || !PIECE.is_multiple_of(u64::from(block)) {
             return Err(Error::Invalid(format!(
-                "the target's block size of {block} bytes does not divide the store's block size"
+                "the target's block size of {block} bytes does not divide the store's cluster size"
             )));
         }
         let _running = self.operations.enter_now();

@@ -4,12 +4,12 @@ use super::set_parent;
 use crate::{
     blob::{Blob, Fill, Next},
     error::Error,
-    map::Backing,
+    map::{Backing, CHUNK, Place},
     store::Inner,
-    types::CopyProgress,
+    types::{CopyPart, CopyProgress},
 };
 use blobstore_format::{descriptor::Flags, metadata::Parent};
-use std::rc::Rc;
+use std::{ops::Range, rc::Rc};
 
 /// Number of clusters copied between progress reports.
 const STEP: usize = 256;
@@ -55,6 +55,44 @@ impl Inner {
                 self.detach(blob, false, progress).await
             }
         }
+    }
+
+    /// Copies one batch of the clusters that a blob reads from its ancestors. Returns the next such cluster, or removes
+    /// the parent if there is none.
+    pub(crate) async fn flatten(&self, blob: &Rc<Blob>, part: CopyPart) -> Result<Option<u64>, Error> {
+        let _operation = self.begin(&[blob])?;
+        if blob.map.external().is_some() {
+            return Err(Error::Invalid(format!("{:?} is backed by an external device", blob.name())));
+        }
+        if blob.state.borrow().parent == Parent::None {
+            return Ok(None);
+        }
+        // The search wraps around, so a wrong starting point cannot cause a cluster to be skipped.
+        let (first, end) = (part.first.min(blob.num_clusters()), blob.num_clusters());
+        let remaining = || self.shared(blob, first..end).chain(self.shared(blob, 0..first));
+        let batch: Vec<u64> = remaining().take(usize::try_from(part.most).unwrap_or(usize::MAX)).collect();
+        if batch.len() as u64 > u64::from(self.state.borrow().clusters.free()) {
+            return Err(Error::NoSpace("too few clusters are free"));
+        }
+        self.allocate(blob, batch, Fill::Shown).await?;
+        let _relink = self.relink.lock().await;
+        let next = remaining().next();
+        if next.is_none() {
+            self.repoint(blob, Parent::None, false).await?;
+        }
+        Ok(next)
+    }
+
+    /// Returns the clusters of a range that a blob reads from its ancestors. Chunks without data are skipped as a whole.
+    pub(crate) fn shared(&self, blob: &Blob, range: Range<u64>) -> impl Iterator<Item = u64> + use<> {
+        let (mut chunks, mut clusters, end) = (blob.map.view(), blob.map.view(), range.end);
+        let cluster_size = self.cluster_size();
+        range
+            .step_by(CHUNK as usize)
+            .map(move |start| start..end.min(start + CHUNK))
+            .filter(move |chunk| chunks.first_data(chunk.clone(), cluster_size).is_some())
+            .flatten()
+            .filter(move |n| matches!(clusters.place(*n), Place::Ancestor(_)))
     }
 
     async fn detach(&self, blob: &Rc<Blob>, all: bool, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {

@@ -158,3 +158,34 @@ fn chains_of_250_snapshots_are_read_cut_and_reverted_to() {
         assert_no_leak(&device, &store).await;
     });
 }
+
+#[test]
+fn flattening_the_oldest_snapshot_of_a_clone_copies_only_shared_clusters() {
+    run(async {
+        let device = Rc::new(MemoryDevice::new(SIZE));
+        let store = format(&device).await;
+        let source = create(&store, "a", 20, true).await;
+        source.write(0, &vec![1; 3 * CLUSTER as usize]).await.unwrap();
+        let s1 = source.snapshot("s1", uuid(1)).await.unwrap();
+        source.write(19 * CLUSTER, &[2; 512]).await.unwrap();
+        let s2 = source.snapshot("s2", uuid(2)).await.unwrap();
+        let clone = s2.clone_to("c", uuid(3)).await.unwrap();
+        clone.write(CLUSTER, &[3; 512]).await.unwrap();
+        let own = clone.snapshot("own", uuid(4)).await.unwrap();
+        clone.write(0, &[4; 512]).await.unwrap();
+        let before = (content(&own).await, content(&clone).await);
+
+        assert_eq!(own.shared_clusters().unwrap(), 3);
+        // The second batch starts beyond two shared clusters, which must not be skipped.
+        for (first, most, next) in [(0, 0, Some(0)), (5, 1, Some(0)), (0, 1, Some(2)), (99, 9, None), (0, 1, None)] {
+            assert_eq!(own.flatten(CopyPart { first, most }).await.unwrap(), next);
+            assert_eq!(own.info().parent, next.map(|_| s2.id()));
+        }
+        for lvol in [&source, &s2, &s1] {
+            lvol.delete().await.unwrap();
+        }
+        assert!((content(&own).await, content(&clone).await) == before);
+        assert_eq!(clone.shared_clusters().unwrap(), 3, "holes remain holes");
+        assert_no_leak(&device, &store).await;
+    });
+}

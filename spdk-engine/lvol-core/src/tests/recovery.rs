@@ -179,6 +179,13 @@ fn inflate_cut_off() {
 }
 
 #[test]
+fn flatten_cut_off() {
+    const ALL: CopyPart = CopyPart { first: 0, most: u64::MAX };
+    cut_everywhere(|store| Box::pin(async move { lvol(&store, "a").flatten(ALL).await.map(drop) }));
+    cut_everywhere(|store| Box::pin(async move { lvol(&store, "s2").flatten(ALL).await.map(drop) }));
+}
+
+#[test]
 fn rebase_cut_off() {
     cut_everywhere(|store| Box::pin(async move { lvol(&store, "c").rebase(&lvol(&store, "s2"), 9).await.map(drop) }));
     cut_everywhere(|store| Box::pin(async move { lvol(&store, "a").rebase(&lvol(&store, "s1"), 9).await.map(drop) }));

@@ -122,6 +122,8 @@ pub(crate) struct Leg {
     pub(crate) verify_at: Option<Nanos>,
     /// The leg does not support hash requests.
     pub(crate) hashless: bool,
+    /// See [`crate::Input::LegCloned`].
+    pub(crate) cloned: bool,
     /// The replica may differ from its peers and is being resynchronized. It is never a source.
     pub(crate) unequal: bool,
     /// Number of in-flight reads, for load balancing.
@@ -161,6 +163,7 @@ impl Leg {
             cache_lost: false,
             verify_at: None,
             hashless: false,
+            cloned: false,
             unequal: false,
             reading: 0,
             changing: 0,

@@ -276,6 +276,7 @@ impl Mirror {
             Input::LegLost { leg, announced } => self.apply_leg_lost(now, leg, announced, out),
             Input::LegBack { leg, cache_lost } => self.apply_leg_back(now, leg, cache_lost, out),
             Input::LegInstance { leg, instance } => self.apply_leg_instance(leg, &instance),
+            Input::LegCloned { leg } => self.legs.get_mut(leg).into_iter().for_each(|leg| leg.cloned = true),
             Input::HostsDetached => self.apply_hosts_detached(),
             Input::ReplicaCount { count } => self.replica_count = Some(count),
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),

@@ -7,7 +7,7 @@
 //!                └ no source returns hashes: the whole window is read and written
 //! ```
 //! A *part* is a run of blocks that differ on the same targets. Only targets that hold an earlier state of the volume
-//! are queried. Hashing a new replica, or one of another lineage, would waste a read.
+//! or are clones of its backing image are queried. Hashing any other replica would waste a read.
 //!
 //! *Invariants.* The window's lock is held from before the first request until the last part is written, so no host
 //! write can come between the comparison and the copy. Matching blocks on a target count as written. They are durable

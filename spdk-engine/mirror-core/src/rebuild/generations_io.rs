@@ -388,7 +388,7 @@ impl Mirror {
         mine.complete = pretends || mine.blocks.iter().all(|b| b.durable > 0);
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
-        let known = mine.origin != Origin::Foreign;
+        let known = mine.origin != Origin::Foreign || leg.cloned;
         self.rescan |= wib.sums.is_some(); // Checksum page I/O waits for `page_series`.
         if joins {
             self.copies.plan(id, lacking, known);

@@ -99,6 +99,22 @@ fn a_new_replica_is_not_asked() {
 }
 
 #[test]
+fn a_new_replica_that_is_a_clone_is_compared_by_hash() {
+    let mut p = with_bits(&["a"], &[], 1, &[]);
+    p.options.hash_blocks = 1;
+    let mut b = Bench::new(p);
+    b.settle_meta();
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
+    b.input(Input::LegCloned { leg: LegId(1) });
+    b.commit();
+    b.settle_meta();
+    let (source, target) = (asked(&b, 0), asked(&b, 1));
+    b.finish_hashes(source, |_| 1);
+    b.finish_hashes(target, |lba| if lba == 2 { 2 } else { 1 });
+    assert_eq!(b.copies().iter().map(|io| (io.op, io.lba, io.blocks)).collect::<Vec<_>>(), [(Op::Read, 2, 1)]);
+}
+
+#[test]
 fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
     let mut b = returned();
     let (source, target) = (asked(&b, 0), asked(&b, 2));

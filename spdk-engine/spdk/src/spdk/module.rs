@@ -77,6 +77,7 @@ pub fn register(_: &AppThread, info: &BdevInfo, key: usize, handler: Handler) ->
     let mut bdev: sys::spdk_bdev = unsafe { std::mem::zeroed() };
     bdev.product_name = c"Addax device".as_ptr().cast_mut();
     (bdev.blocklen, bdev.blockcnt) = (info.block_size, info.num_blocks);
+    bdev.phys_blocklen = info.physical_block_size.max(info.block_size);
     // A mirror can gain a replica with a volatile cache at any time, so hosts must always flush.
     bdev.write_cache = true.into();
     bdev.uuid.u.raw = info.uuid.into_bytes();

@@ -79,6 +79,7 @@ service! {
         delete_replica_snapshot(DeleteReplicaSnapshotRequest) -> DeleteReplicaSnapshotResponse;
         copy_snapshot(CopySnapshotRequest) -> CopySnapshotResponse;
     } not modelled {
+        flatten_replica(FlattenReplicaRequest) -> Replica;
         list_replicas(ListReplicasRequest) -> ListReplicasResponse;
         activate_replica(ActivateReplicaRequest) -> Replica;
         snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;

@@ -45,6 +45,9 @@ const MODULES: &[&str] = &[
     "rdma_ucm",
     "crc32_generic",
     "dummy",
+    "bridge",
+    "veth",
+    "nfsv4",
 ];
 
 /// Host binaries included in every image.

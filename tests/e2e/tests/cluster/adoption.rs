@@ -10,7 +10,7 @@ use e2e::engine::Engine;
 use e2e::objects::wait;
 use serde_json::{Value, json};
 
-use crate::disks::{golden, refused};
+use crate::disks::refused;
 
 /// The write logs of volumes and snapshots, by name. A log says what its volume or snapshot must hold.
 pub struct Logs(tempfile::TempDir);
@@ -84,7 +84,7 @@ fn label(cluster: &LocalCluster, node: &str, volume: &str) -> String {
 }
 
 /// Deletes the cluster's directory except for the disk files, which get new nodes and names.
-fn keep_only_disks(cluster: &LocalCluster, moves: &[(&str, PathBuf)]) {
+pub fn keep_only_disks(cluster: &LocalCluster, moves: &[(&str, PathBuf)]) {
     let aside = |node: &str| cluster.dir().with_file_name(node);
     for (node, _) in moves {
         fs::rename(cluster.disk_file(node), aside(node)).unwrap();
@@ -175,12 +175,12 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
 }
 
 /// Writes a disk with an lvol and two snapshots that are named as Longhorn v2 names them.
-fn write_foreign_disk(path: &Path, lvol: &str, logs: &Logs) {
+fn write_foreign_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
     const NQN: &str = "nqn.2026-11.io.example:foreign";
     let mut engine = Engine::start(&["-s", "256"]).unwrap();
     fs::File::create(path).unwrap().set_len(1 << 30).unwrap();
     let call = |method: &str, params: Value| engine.rpc(method, params).unwrap();
-    call("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": 4096}));
+    call("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": block_size}));
     call("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}));
     call("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": lvol, "size_in_mib": 16, "thin_provision": true}));
     let alias = format!("s/{lvol}");
@@ -200,13 +200,10 @@ fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
     const LVOL: &str = "pvc-1234-r-0a1b2c3d";
     let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
     let path = logs.of("foreign-disk");
-    write_foreign_disk(&path, LVOL, &logs);
+    write_foreign_disk(&path, LVOL, 4096, &logs);
     cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
-    let (case, sectors) = golden(logs.0.path(), 512);
-    cluster.cli(&["disk", "import", "node-2", "sectors", "--file", sectors.to_str().unwrap()]).unwrap();
 
     for (lvol, why) in [
-        (format!("node-2/sectors/{}", case.lvols.as_ref().unwrap()[0].name), "blocks of 512 bytes"),
         (format!("node-1/old/{LVOL}-snap-monday"), "read-only snapshot"),
         ("node-1/old/absent".to_owned(), "no such lvol"),
     ] {
@@ -236,6 +233,22 @@ fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
     refused(&cluster, &adopt);
     cluster.cli(&[&adopt[..], &["--yes-i-lose-writes", "data"]].concat()).unwrap();
     attach(&cluster, "data", "data").check(&logs.of("data"), &[]).unwrap();
+}
+
+#[test]
+fn an_lvol_with_512_byte_blocks_is_adopted_and_moved_to_a_disk_with_4096_byte_blocks() {
+    let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
+    let path = logs.of("foreign-disk");
+    write_foreign_disk(&path, "small", 512, &logs);
+    cluster.cli(&["disk", "import", "node-2", "old", "--file", path.to_str().unwrap()]).unwrap();
+    cluster.cli(&["volume", "adopt", "data", "--lvol", "node-2/old/small"]).unwrap();
+    let target = attach(&cluster, "data", "data");
+    assert_eq!(crate::sectors::sector_size(&cluster, "data"), 512);
+    target.check(&logs.of("data"), &[]).unwrap();
+    logs.write(&target, "data");
+    cluster.cli(&["disk", "evict", "node-2", "old"]).unwrap();
+    target.check(&logs.of("data"), &[]).unwrap();
+    logs.check_snapshot(&cluster, "monday", "data");
 }
 
 /// Replaces the cluster by a new one that has only the disk of one node.

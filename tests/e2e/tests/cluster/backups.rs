@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use e2e::backups::{KnownVolume, digest, volume_digest};
+use e2e::backups::{KnownVolume, backup_digest, digest, volume_digest};
 use e2e::cluster::{LocalCluster, Random};
 use e2e::objects::Objects;
 use serde_json::{Value, json};
@@ -82,7 +82,7 @@ fn a_damaged_store_is_listed_verified_and_salvaged_without_a_cluster() {
 }
 
 #[test]
-fn backups_of_longhorn_are_imported_and_restored_unless_they_need_a_backing_image() {
+fn backups_of_longhorn_are_imported_and_restored_with_their_backing_image() {
     let cluster = LocalCluster::up(1).unwrap();
     let ((_chain, url, backups), (_based, based_url, based)) =
         (longhorn_store("chain"), longhorn_store("backing-image"));
@@ -94,19 +94,31 @@ fn backups_of_longhorn_are_imported_and_restored_unless_they_need_a_backing_imag
     let last = backups.last().unwrap();
     cli(&cluster, &format!("volume create moved --from-backup {} --replicas 1 --frontend nbd", url_of(&url, last)));
     assert_eq!(volume_digest(&cluster, "moved").unwrap(), last["sha256"]);
+    assert_eq!(crate::sectors::sector_size(&cluster, "moved"), 512);
 
-    let backup = based.iter().find(|backup| backup["backing_image"].is_string()).unwrap();
-    let create = format!("volume create partial --from-backup {} --replicas 1", url_of(&based_url, backup));
-    assert_refused(&command(&cluster, &create).output().unwrap(), "backing image");
-    // The controller refuses it too, because a Volume can be created without the command.
-    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
-    let from = json!({"backupTarget": "based", "volume": backup["volume"], "backup": backup["name"]});
-    objects.create(
-        "volumes/partial",
-        json!({"spec": {"size": backup["size"], "numberOfReplicas": 1, "fromBackup": from}}),
+    // The second backup zeroes a block of the image.
+    let (first, second, hash) = (&based[0], &based[1], "sha256_over_backing_image");
+    cli(
+        &cluster,
+        &format!("volume create vm --from-backup {} --replicas 1 --frontend nbd", url_of(&based_url, second)),
     );
-    let status = objects.status("volumes/partial", json!({"restore": {"phase": "failed"}}));
-    assert!(status["restore"]["error"].as_str().unwrap().contains("backing image"), "{status}");
+    assert_eq!(volume_digest(&cluster, "vm").unwrap(), second[hash]);
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    objects.status("backingimages/base-os", json!({"state": "ready"}));
+    objects.status("backupbackingimages/base-os", json!({"state": "completed"}));
+    assert_refused(&command(&cluster, "backup image rm base-os --target based --yes").output().unwrap(), "depends on");
+
+    // A backup to an empty target stores the image, and only the three blocks that differ from it.
+    let empty = tempfile::tempdir().unwrap();
+    let empty_url = format!("vfs://{}", empty.path().display());
+    cli(&cluster, &format!("backup-target create default {empty_url}"));
+    cli(&cluster, "backup create vm --name own");
+    objects.status("backups/own", json!({"backingImage": "base-os", "size": 6 << 20}));
+    assert_eq!(backup_digest(&cluster, (&empty_url, &BTreeMap::new()), "vm", "own").unwrap(), second[hash]);
+    assert!(cli(&cluster, "backup image create base-os").contains("completed"));
+
+    cli(&cluster, &format!("volume restore vm --from-backup {} --yes", url_of(&based_url, first)));
+    assert_eq!(volume_digest(&cluster, "vm").unwrap(), first[hash]);
 }
 
 #[test]

@@ -241,13 +241,7 @@ fn an_lvstore_of_others_is_imported_counted_and_left_alone() {
             assert_eq!(status["unmanaged"][&lvol.name]["uuid"], lvol.uuid.as_str(), "{found:#}");
         }
         assert!(status["storageUnmanaged"].as_i64().unwrap() > 0, "{found:#}");
-        // Replicas have blocks of 4096 bytes.
-        let usable = condition(&found, "Schedulable");
-        assert_eq!(
-            usable["reason"],
-            if block_size == 4096 { "Schedulable" } else { "UnsupportedBlockSize" },
-            "{found:#}"
-        );
+        assert_eq!(condition(&found, "Schedulable")["reason"], "Schedulable", "{found:#}");
         cluster.cli(&["disk", "remove", "node-1", disk]).unwrap();
         let after = disk_image::lvols(&path).unwrap();
         assert!(before == after, "{disk}: an lvol of others was changed");

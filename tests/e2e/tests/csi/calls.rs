@@ -142,6 +142,7 @@ impl Orchestrator {
         let request = pb::ControllerPublishVolumeRequest {
             volume_id: claim.id.clone(),
             node_id: node.to_owned(),
+            volume_context: claim.context.clone(),
             volume_capability: Some(claim.capability.clone()),
             ..Default::default()
         };

@@ -38,7 +38,7 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
         let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
         let client = kube::Client::try_from(config).unwrap();
         let keys = addax_credentials::host_keys::KeySource::Secrets(client.clone());
-        node::run(&socket, client, keys, host, options, CancellationToken::new()).await.unwrap();
+        node::run(&socket, client, keys, host, options, None, CancellationToken::new()).await.unwrap();
     });
     (of.kubelet(&endpoint, &state), machine)
 }
@@ -155,5 +155,61 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     one.unpublish(&inline(32)).unwrap();
     ["a", "b", "shared"].into_iter().for_each(|id| of.delete(id).unwrap());
     of.delete_group("both");
+    of.nothing_is_left();
+}
+
+/// No NFS server runs here, so the test writes the status and the ticket of the server.
+#[test]
+fn nfs_clients_are_published_without_tickets_and_unmount_without_the_server() {
+    let of = Orchestrator::start();
+    let ((one, first), (two, second)) = (plugin(&of, "node-1", "one"), plugin(&of, "node-2", "two"));
+    let count = |machine: &Machine, change: &str| machine.changes().iter().filter(|name| *name == change).count();
+    let report = |status: serde_json::Value| of.objects.patch("sharemanagers/rwx/status", json!({"status": status}));
+    let mut claim = of.create_from("rwx", 16, &capability("", Mode::MultiNodeMultiWriter), &[], None).unwrap();
+    let mount = pb::volume_capability::MountVolume { volume_mount_group: "7".into(), ..Default::default() };
+    claim.capability.access_type = Some(pb::volume_capability::AccessType::Mount(mount));
+    let direct = crate::calls::Claim { capability: writer(""), ..claim.clone() };
+
+    // The embedded API server has no Services.
+    let error = of.attach(&claim, "node-1").unwrap_err();
+    assert!(error.message().contains("addax volume share"), "{error:?}");
+    of.objects.create("sharemanagers/rwx", json!({"spec": {"address": "192.0.2.9", "port": 2049, "floating": true}}));
+    of.attach(&direct, "node-1").unwrap();
+    assert_eq!(of.attach(&claim, "node-2").unwrap_err().code(), Code::FailedPrecondition);
+
+    // From here on, the ticket of node-1 represents that of the server.
+    report(json!({"state": "running", "ownerID": "node-1", "clients": ["node-1", "node-2"], "size": 16 * MIB}));
+    assert_eq!(two.stage(&claim).unwrap_err().code(), Code::FailedPrecondition);
+    for kubelet in [&one, &two, &two] {
+        kubelet.start(&claim);
+    }
+    assert_eq!(["MountNfs", "Bind", "Connect"].map(|change| count(&second, change)), [1, 1, 0]);
+    assert_eq!((count(&first, "GiveToGroup"), one.total(&claim)), (1, 16 * MIB));
+    assert_eq!(of.attach(&direct, "node-1").unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(one.unstage(&claim).unwrap_err().code(), Code::FailedPrecondition);
+
+    report(json!({"clients": ["node-2"]}));
+    one.stop(&claim);
+    one.stop(&claim);
+    assert_eq!(["Unmount", "AbortNfs"].map(|change| count(&first, change)), [2, 0]);
+    assert!(of.objects.get("volumeattachments/rwx")["spec"]["tickets"]["csi-node-node-1"].is_object());
+    let mut listed = of.answer(of.controller().list_volumes(pb::ListVolumesRequest::default())).unwrap().entries;
+    assert_eq!(listed.remove(0).status.unwrap().published_node_ids, ["node-2"]);
+
+    let stall = second.stall();
+    report(json!({"state": "stopped", "ownerID": "", "clients": []}));
+    let request = pb::NodeGetVolumeStatsRequest {
+        volume_id: "rwx".into(),
+        volume_path: two.target(&claim),
+        ..Default::default()
+    };
+    let error = of.answer(two.client.clone().node_get_volume_stats(request)).unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable);
+    two.stop(&claim);
+    assert_eq!(["Unmount", "AbortNfs"].map(|change| count(&second, change)), [1, 1]);
+    drop(stall);
+
+    of.detach(&direct, "node-1");
+    of.delete("rwx").unwrap();
     of.nothing_is_left();
 }

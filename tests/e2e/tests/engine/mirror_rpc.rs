@@ -117,7 +117,7 @@ fn a_volume_of_more_blocks_than_a_command_counts_is_flushed() {
 fn bad_parameters_are_refused_and_leave_nothing() {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "Ma", "num_blocks": SIZE / 4096, "block_size": 4096})).unwrap();
-    engine.rpc("bdev_malloc_create", json!({"name": "M5", "num_blocks": SIZE / 512, "block_size": 512})).unwrap();
+    engine.rpc("bdev_malloc_create", json!({"name": "M8", "num_blocks": SIZE / 8192, "block_size": 8192})).unwrap();
     let good = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
         "size_bytes": SIZE, "config": config(&["a"], &[]), "legs": [{"replica": "a", "bdev_name": "Ma"}]});
     let cases = [
@@ -126,7 +126,8 @@ fn bad_parameters_are_refused_and_leave_nothing() {
         ("size_bytes", json!(SIZE + 4096), "size_bytes"),
         ("legs", json!([]), "leg"),
         ("legs", json!([{"replica": "a", "bdev_name": "nothing"}]), "-19"),
-        ("legs", json!([{"replica": "a", "bdev_name": "M5"}]), "512"),
+        ("legs", json!([{"replica": "a", "bdev_name": "M8"}]), "8192"),
+        ("options", json!({"sector_size": 1024}), "sector_size"),
         ("legs", json!([{"replica": "b c", "bdev_name": "Ma"}]), "b c"),
         ("volume", json!(""), "volume"),
         ("resync_from", json!("z"), "resync_from"),

@@ -1,4 +1,4 @@
-//! Reverts, deletions and clones through the CLI on a cluster of real processes, while an engine or an agent crashes at
+//! Reverts, deletions, clones and flattening through the CLI on real processes, while an engine or an agent crashes at
 //! any step. The volume ends up in either the old or the new state, and all replicas are identical (rule 19).
 //!
 //! Each subcommand first runs undisturbed, which records its [steps](e2e::steps). It then runs again for each step and
@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 const VOLUME: &str = "data";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
 const SHARE: usize = 4;
+const FLATTEN: &str = "addax_lvol_flatten";
 
 fn write(target: &Target, log: &Path) {
     let done = target.verify(log, &[&WRITE[..], &["--time", "300ms"]].concat()).unwrap().finish().unwrap();
@@ -107,7 +108,7 @@ impl Scene {
         let mut steps = round(1, None);
         steps.retain(|step| step.node != "node-3" && first.contains(step));
         steps.sort();
-        assert!(steps.iter().any(|step| step.name.starts_with("bdev_lvol")), "{steps:?}");
+        assert!(steps.iter().any(|step| step.name.starts_with("bdev_lvol") || step.name == FLATTEN), "{steps:?}");
         let victims = [Victim::Engine, Victim::Replica, Victim::Agent];
         let mut cases: Vec<_> =
             victims.iter().flat_map(|victim| steps.iter().map(|step| (step.clone(), *victim))).collect();
@@ -211,4 +212,38 @@ fn rule_19_a_revert_is_all_or_nothing_as_its_answer_says_whoever_dies_at_any_ste
         taken
     });
     scene.detach();
+}
+
+#[test]
+fn flattening_preserves_the_clone_and_its_snapshot_after_a_crash_at_any_step() {
+    let scene = Scene::new();
+    let cluster = &scene.cluster;
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    scene.at_every_step(|round, crash| {
+        let clone = format!("c{round}");
+        cluster.cli(&["volume", "create", &clone, "--from-snapshot", "base", "--timeout", "120"]).unwrap();
+        let target = Target { volume: VOLUME.to_owned(), ..cluster.attach(&clone, "node-1", 60).unwrap() };
+        cluster.wait_healthy(&clone, 3).unwrap();
+        // This snapshot equals `base`, and has to copy every cluster, whatever the host writes.
+        cluster.cli(&["snapshot", "create", &clone]).unwrap();
+        let log = copy_of(&scene.held, &format!("{clone}.log"));
+        let load = begin(&target, &log);
+        let (flattened, mut taken) = scene.run(&["volume", "flatten", &clone, "--timeout", "120"], crash);
+        assert!(flattened.status.success(), "{flattened:?}");
+        cluster.wait_healthy(&clone, 3).unwrap();
+        load.end().unwrap();
+        target.check(&log, &[]).unwrap();
+        cluster.cli(&["volume", "detach", &clone]).unwrap();
+        for node in ["node-1", "node-2", "node-3"] {
+            let lvols = cluster.rpc(node, "bdev_lvol_get_lvols", Value::Null).unwrap();
+            let is_linked = |lvol: &Value| lvol["is_snapshot"] == true && lvol["is_clone"] != false;
+            assert!(!lvols.as_array().unwrap().iter().any(is_linked), "{node}: {lvols:#}");
+            let images = e2e::disk_image::lvols(&cluster.disk_file(node)).unwrap();
+            let snapshots: Vec<_> = images.iter().filter(|(name, _)| name.contains("-snap-")).collect();
+            assert!(snapshots.len() == 2 && snapshots[0].1 == snapshots[1].1, "the snapshots on {node} differ");
+        }
+        cluster.cli(&["volume", "rm", &clone, "--yes"]).unwrap();
+        taken.retain(|step| step.name == FLATTEN);
+        taken
+    });
 }

@@ -27,6 +27,7 @@ pub(super) fn check_supported(plane: &Plane, desired: &DesiredEngine) -> Result<
     let needs = [
         (desired.frontend.is_local(), Capability::LocalFrontends),
         (desired.frontend == Frontend::Rdma, Capability::Rdma),
+        (desired.options.sector_size.is_some(), Capability::Sectors512),
         (
             desired.reservations && !desired.frontend.is_local() && !desired.admitted_hosts().is_empty(),
             Capability::Reservations,

@@ -278,7 +278,7 @@ impl Owner {
             changed: false,
             rolled_back: false,
         };
-        if let Err(error) = open.device.add_leg(&leg).await {
+        if let Err(error) = open.device.add_leg(&leg, !promoted.source_snapshot.is_empty()).await {
             build::detach(client, &open.identity, &member.replica).await?;
             return Err(error.into());
         }

@@ -3,6 +3,7 @@
 //! Commands that name a BackupTarget work only through API objects. Commands that are given the URL of a target read
 //! the store directly and need no cluster.
 
+mod image;
 mod location;
 mod offline;
 pub mod restore;
@@ -88,6 +89,9 @@ pub enum BackupCommand {
         nbd-client 127.0.0.1 /dev/nbd0 -N '' && mount -o ro,noload /dev/nbd0 /mnt"
     )]
     Serve(offline::ServeArgs),
+    /// Manage the backups of backing images. The first backup of a volume stores its image automatically.
+    #[command(subcommand, after_help = "Example: addax backup image ls")]
+    Image(image::ImageCommand),
 }
 
 #[derive(Debug, Args)]
@@ -148,6 +152,7 @@ pub async fn run(
             let made = create(&client.await?, args, quiet).await?;
             output::print(format, &HEADER, &[made], row)
         }
+        BackupCommand::Image(command) => image::run(&client.await?, command, format, quiet).await,
         BackupCommand::Export(args) => offline::export(args, format, quiet).await,
         BackupCommand::Serve(args) => offline::serve(args, format).await,
         BackupCommand::Ls(Filter { volume, target: Some(url) }) if location::is_url(&url) => {

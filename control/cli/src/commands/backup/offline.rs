@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_backup_store::target::join_backup_url;
-use addax_backup_store::{BackupState, Error, Image, Options, Store, Transfer, nbd};
+use addax_backup_store::{BackingImageFile, BackupState, Error, Image, Options, Source, Store, Transfer, nbd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
@@ -77,16 +77,19 @@ fn open(url: &str, read_only: bool) -> Result<Store> {
 }
 
 impl Stored {
-    async fn open(&self) -> Result<(Store, Image)> {
+    async fn open(&self) -> Result<(Store, Image, Option<BackingImageFile>)> {
         let Self { target, volume, backup } = self;
         let store = open(target, true)?;
         let image = store.image(volume, backup).await?;
-        if let Some(name) = &image.info().backing_image {
-            eprintln!(
-                "warning: backup {backup} holds only the changes to backing image {name:?}; the rest reads as zeroes"
-            );
-        }
-        Ok((store, image))
+        let below = match store.raw_backing_image_of(&image).await {
+            Err(error @ Error::Target(_)) => return Err(error.into()),
+            Err(error) => {
+                eprintln!("warning: the data of the backing image reads as zeroes: {error}");
+                None
+            }
+            Ok(found) => found,
+        };
+        Ok((store, image, below))
     }
 }
 
@@ -219,12 +222,13 @@ pub async fn export(args: ExportArgs, format: Format, quiet: bool) -> Result<()>
         ensure!(found.is_file(), "--to {file}: must be a regular file; to write a device, use `addax backup serve`");
         ensure!(force || found.len() == 0, "--to {file}: the file exists; pass --force to replace it");
     }
-    let (store, image) = stored.open().await?;
+    let (store, image, below) = stored.open().await?;
     let directory = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let partial = tempfile::Builder::new().prefix(".addax-export-").tempfile_in(directory);
     let partial = partial.with_context(|| format!("--to {file}: cannot create a file in {}", directory.display()))?;
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
-    let export = store.export(&image, partial.path(), keep_going, &transfer);
+    let below = below.as_ref().map(|file| file as &dyn Source);
+    let export = store.export_over(&image, below, partial.path(), keep_going, &transfer);
     let report = with_progress(quiet, format!("{backup}: exporting"), &transfer, export).await.map_err(|error| {
         let hint = if error.bad_offset().is_some() { ", or pass --keep-going to export the other blocks" } else { "" };
         anyhow!("cannot export backup {backup}: {error}{hint}")
@@ -251,6 +255,18 @@ pub async fn export(args: ExportArgs, format: Format, quiet: bool) -> Result<()>
 struct Served {
     image: Image,
     extents: Vec<Range<u64>>,
+    /// The backing image, which provides the data outside `extents`.
+    below: Option<BackingImageFile>,
+}
+
+impl Served {
+    /// Returns the length of the run of listed or unlisted blocks at `offset`, and whether they are unlisted.
+    fn run_at(&self, offset: u64) -> (u64, bool) {
+        match self.extents.get(self.extents.partition_point(|extent| extent.end <= offset)) {
+            Some(next) if next.start <= offset => (next.end - offset, false),
+            next => (next.map_or(self.image.size(), |next| next.start) - offset, true),
+        }
+    }
 }
 
 #[async_trait::async_trait]
@@ -263,21 +279,30 @@ impl nbd::Export for Served {
         let mut data = vec![0; length as usize];
         let read = self.image.read_at(offset, &mut data).await;
         read.inspect_err(|error| eprintln!("warning: {error}")).map_err(io::Error::other)?;
+        let Some(below) = &self.below else { return Ok(data.into()) };
+        let mut done = 0;
+        while done < length {
+            let (run, is_unlisted) = self.run_at(offset + done);
+            let piece = &mut data[done as usize..length.min(done + run) as usize];
+            if is_unlisted {
+                let read = below.read(offset + done, vec![0; piece.len()]).await;
+                piece.copy_from_slice(&read.inspect_err(|error| eprintln!("warning: {error}"))?);
+            }
+            done += run;
+        }
         Ok(data.into())
     }
 
     fn extent(&self, offset: u64) -> (u64, bool) {
-        match self.extents.get(self.extents.partition_point(|extent| extent.end <= offset)) {
-            Some(next) if next.start <= offset => (next.end - offset, false),
-            next => (next.map_or(self.size(), |next| next.start) - offset, true),
-        }
+        let (length, is_unlisted) = self.run_at(offset);
+        (length, is_unlisted && self.below.as_ref().is_none_or(|below| offset >= below.size()))
     }
 }
 
 /// Serves a backup read-only over NBD until the process is interrupted.
 pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> Result<()> {
-    let (_, image) = stored.open().await?;
-    let served = Arc::new(Served { extents: image.extents(), image });
+    let (_, image, below) = stored.open().await?;
+    let served = Arc::new(Served { extents: image.extents(), image, below });
     let announce = |uri: String| {
         let told = serde_json::json!({ "uri": uri, "size": served.image.size() });
         output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), bytes(served.image.size())])

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::backup_backing_image::restored_name;
 use addax_api::restore::{BackupReference, RestorePhase, RestoreRequest, RestoreStatus, Standby};
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
@@ -46,6 +47,10 @@ pub struct RestoreArgs {
 pub struct Source {
     /// The location of the backup.
     pub from: BackupReference,
+    /// The logical sector size of the volume that was backed up, in bytes.
+    pub sector_size: u32,
+    /// The name of the backing image for a new volume, or an empty string if the backup needs none.
+    pub backing_image: String,
     /// The smallest valid size of a volume that holds the backup, in bytes.
     size: i64,
 }
@@ -60,27 +65,24 @@ impl Source {
             true => find_by_url(client, backup, quiet).await?,
             false => super::require(client, backup).await?,
         };
-        let url = target::require(client, &found.spec.backup_target).await?.spec.url;
-        Self::of(&found, &url)
+        target::require(client, &found.spec.backup_target).await?;
+        Self::of(&found)
     }
 
-    fn of(backup: &Backup, url: &str) -> Result<Self> {
+    fn of(backup: &Backup) -> Result<Self> {
         let (name, from, status) = (backup.name_any(), backup.location(), backup.status.clone().unwrap_or_default());
         ensure!(backup.metadata.deletion_timestamp.is_none(), "backup {name} is being deleted");
-        ensure!(
-            status.backing_image.is_empty(),
-            "backup {name} cannot be restored to a volume, because it holds only the changes to the backing image {:?}; \
-             see `addax backup export --help`, with the options --target {url} --volume {} --backup {}",
-            status.backing_image,
-            from.volume,
-            from.backup
-        );
         if status.state != BackupState::Completed {
             let why = Some(problem(&status.conditions, CONDITION_READY)).filter(|why| !why.is_empty());
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
             bail!("backup {name} cannot be restored, because its state is {}{why}", status.state.as_str());
         }
-        Ok(Self { from, size: status.volume_size.max(1).saturating_add(MIB - 1) / MIB * MIB })
+        Ok(Self {
+            from,
+            sector_size: backup.sector_size(),
+            backing_image: restored_name(&status.backing_image),
+            size: status.volume_size.max(1).saturating_add(MIB - 1) / MIB * MIB,
+        })
     }
 
     /// Returns the size of a new volume in bytes, which defaults to the size of the backup.
@@ -173,7 +175,14 @@ pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool
     let found = require_volume(client, &name).await?;
     let Some(backup) = from_backup else { return cancel(client, &found, &wait, format, quiet).await };
     require_usable(&found, "restore")?;
-    let Source { from, size } = Source::find(client, &backup, quiet).await?;
+    let Source { from, sector_size, size, .. } = Source::find(client, &backup, quiet).await?;
+    if sector_size != found.spec.sector_size {
+        eprintln!(
+            "warning: backup {backup} has {sector_size}-byte sectors, but volume {name} has {}-byte sectors; hosts may be \
+             unable to use its partition table or file system",
+            found.spec.sector_size
+        );
+    }
     ensure!(
         size <= found.spec.size,
         "backup {backup} needs {}, but volume {name} has {}; expand it first with `addax volume expand {name} {}MiB`",
@@ -370,7 +379,7 @@ mod tests {
         let mut backup = Backup::new("b1", BackupSpec::new("data", "default"));
         let backing_image = backing_image.to_owned();
         backup.status = Some(BackupStatus { state, backing_image, volume_size: MIB + 512, ..BackupStatus::default() });
-        Source::of(&backup, "vfs:///backups")
+        Source::of(&backup)
     }
 
     #[test]
@@ -382,9 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_and_image_backed_backups_are_rejected() {
+    fn incomplete_backups_are_rejected_and_backing_images_get_valid_names() {
         assert!(source(BackupState::InProgress, "").is_err());
         assert!(source(BackupState::Unavailable, "").is_err());
-        assert!(source(BackupState::Completed, "ubuntu").err().unwrap().to_string().contains("backing image"));
+        assert_eq!(source(BackupState::Completed, "ubuntu-24.04").unwrap().backing_image, "ubuntu-24-04");
     }
 }

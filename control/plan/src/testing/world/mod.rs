@@ -31,6 +31,7 @@ use crate::testing::builders::{agent, apply, at, member, observed, setting, volu
 
 mod clones;
 mod expansion;
+mod images;
 mod kubernetes;
 mod maintenance;
 mod mishaps;
@@ -223,6 +224,7 @@ impl World {
             }
             AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),
             AgentCall::SetReplicaDescription { .. } => Err("the modeled agent stores no descriptions"),
+            AgentCall::FlattenReplica { .. } => Err("the modeled agent does not flatten replicas"),
             AgentCall::StartReplica { name, create, size_bytes, source, .. } => {
                 self.start_replica(node, name, (*create, *size_bytes), source.as_ref())
             }
@@ -342,6 +344,10 @@ impl World {
 
     /// Checks the deletion rule (rule 22).
     fn check_removal(&self, replica: &str) {
+        if self.truth.replicas.get(replica).is_some_and(|copy| copy.spec.image_copy.is_some()) {
+            let mut sources = self.truth.replicas.iter().filter_map(|other| other.spec.sources.first());
+            return assert!(sources.all(|source| source.replica != replica), "an image copy was removed while in use");
+        }
         let orphan = self.truth.orphans.get(replica);
         let of = self.truth.replicas.get(replica).and_then(Tabled::volume).or(orphan.and_then(Tabled::volume));
         let Some(volume) = self.truth.volumes.get(of.expect("data of an unknown replica was removed")) else {

@@ -77,8 +77,9 @@ impl World {
         let wanted = self.truth.snapshots.iter().find(|object| {
             object.status.as_ref().is_some_and(|status| status.uuid == *snapshot) && !object.is_deleting()
         });
-        let recorded = wanted.and_then(|object| object.status.clone()).expect("a snapshot is copied that is none");
-        for (holder, _) in holders {
+        let is_image = |name: &str| self.truth.replicas.get(name).is_some_and(addax_api::Replica::holds_image);
+        for (holder, _) in holders.iter().filter(|(holder, _)| !is_image(holder)) {
+            let recorded = wanted.and_then(|object| object.status.clone()).expect("a snapshot is copied that is none");
             assert!(
                 recorded.replicas.contains_key(holder) && holder != replica,
                 "{holder} gives what it does not have"

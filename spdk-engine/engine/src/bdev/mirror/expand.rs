@@ -39,7 +39,7 @@ pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
     });
     to_rpc_result(done.await.flatten())?;
     // Publish the size to hosts only after the membership record contains it (rule 20).
-    mirror.bdev.resize(num_blocks);
+    mirror.bdev.resize(request.size_bytes);
     app.registry().resized(&request.name);
     Ok(json!(true))
 }

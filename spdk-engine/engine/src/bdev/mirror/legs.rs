@@ -42,12 +42,14 @@ pub(super) struct Claims {
     pub(super) data: Desc,
     pub(super) meta: Option<Desc>,
     local: bool,
+    /// Block size of the mirror.
+    block_size: u32,
 }
 
 impl Claims {
     pub(super) fn entries(&self) -> Entries {
         let meta = self.meta.as_ref().map(|meta| Arc::clone(meta.entry()));
-        Entries { data: Arc::clone(self.data.entry()), meta, local: self.local }
+        Entries { data: Arc::clone(self.data.entry()), meta, local: self.local, block_size: self.block_size }
     }
 }
 
@@ -56,11 +58,13 @@ pub(super) struct Entries {
     data: Arc<Entry>,
     meta: Option<Arc<Entry>>,
     local: bool,
+    /// Block size of the mirror.
+    block_size: u32,
 }
 
 impl Entries {
     pub(super) fn open(&self, core: &Core) -> Result<LegChans, BdevError> {
-        let data = self.data.open(core)?;
+        let data = self.data.open(core)?.with_block_size(self.block_size);
         let meta = match self.meta.as_ref().map(|meta| meta.open(core)).transpose() {
             Ok(meta) => meta,
             Err(error) => {
@@ -84,16 +88,17 @@ pub(super) fn claim(
 ) -> Result<Claims, RpcError> {
     let data = claim_device(app, leg, mirror, &leg.bdev_name)?;
     let info = data.entry().bdev.info();
-    if info.block_size != block_size || bytes_of(&info) < size_bytes {
+    if !block_size.is_multiple_of(info.block_size) || bytes_of(&info) < size_bytes {
         return Err(refuse(format!(
-            "leg {:?}: {:?} has {} bytes in blocks of {}, at least {size_bytes} in blocks of {block_size} are needed",
+            "leg {:?}: {:?} has {} bytes in blocks of {}, at least {size_bytes} in blocks that divide \
+             {block_size} are needed",
             leg.replica,
             leg.bdev_name,
             bytes_of(&info),
             info.block_size
         )));
     }
-    let Some(name) = &leg.meta_bdev_name else { return Ok(Claims { data, meta: None, local: leg.local }) };
+    let Some(name) = &leg.meta_bdev_name else { return Ok(Claims { data, meta: None, local: leg.local, block_size }) };
     let meta = claim_device(app, leg, mirror, name)?;
     let geometry = Geometry::for_volume(size_bytes / u64::from(block_size), block_size);
     let needed = geometry.map_err(|e| refuse(e.to_string()))?.blocks().saturating_mul(META_BLOCK_BYTES as u64);
@@ -107,7 +112,7 @@ pub(super) fn claim(
             info.block_size
         )));
     }
-    Ok(Claims { data, meta: Some(meta), local: leg.local })
+    Ok(Claims { data, meta: Some(meta), local: leg.local, block_size })
 }
 
 pub(super) fn bytes_of(info: &BdevInfo) -> u64 {

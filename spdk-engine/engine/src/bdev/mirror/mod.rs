@@ -18,6 +18,7 @@ mod expand;
 mod legs;
 mod revert;
 mod scrub;
+mod sectors;
 mod snapshot;
 mod write_through;
 
@@ -87,6 +88,8 @@ pub struct MirrorBdev {
     home: CoreId,
     volume: String,
     write_through: bool,
+    /// Whether hosts see sectors that are smaller than the blocks. `info` and `num_blocks` count sectors.
+    emulates_sectors: bool,
 }
 
 impl Bdev for MirrorBdev {
@@ -98,8 +101,10 @@ impl Bdev for MirrorBdev {
     }
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
         let device = Table::find(core, &self.info.name).ok_or_else(|| BdevError::NotFound(self.info.name.clone()))?;
-        let channel = MirrorChannel(device);
-        Ok(if self.write_through { Rc::new(WriteThrough::over(channel)) } else { Rc::new(channel) })
+        let channel = MirrorChannel(Rc::clone(&device));
+        let channel: Rc<dyn Channel> =
+            if self.write_through { Rc::new(WriteThrough::over(channel)) } else { Rc::new(channel) };
+        Ok(if self.emulates_sectors { sectors::open(&device.sectors, channel) } else { channel })
     }
     fn home(&self) -> Option<CoreId> {
         Some(self.home)
@@ -124,8 +129,12 @@ impl Bdev for MirrorBdev {
 
 impl MirrorBdev {
     /// Publishes the larger size after the state machine has completed an expansion.
-    fn resize(&self, num_blocks: u64) {
-        self.num_blocks.store(num_blocks, Ordering::Relaxed);
+    fn resize(&self, size_bytes: u64) {
+        self.num_blocks.store(size_bytes / u64::from(self.info.block_size), Ordering::Relaxed);
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.num_blocks() * u64::from(self.info.block_size)
     }
 }
 
@@ -180,6 +189,13 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         return Err(RpcError::errno(libc::EEXIST));
     }
     let params = open_params(&request)?;
+    let sector_size = request.options.sector_size.unwrap_or(request.block_size);
+    let emulates_sectors = sector_size != request.block_size;
+    if emulates_sectors && (sector_size, request.block_size) != (sectors::SECTOR_BYTES, sectors::BLOCK_BYTES) {
+        return Err(refuse(format!(
+            "sector_size is {sector_size}; it must equal block_size, or be 512 if that is 4096"
+        )));
+    }
     let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
     mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
     let home = app.core().data_cores().into_iter().min_by_key(load).unwrap_or(CONTROL);
@@ -187,8 +203,8 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         name: request.name.clone(),
         product_name: "Addax Mirror",
         uuid: request.uuid,
-        block_size: request.block_size,
-        num_blocks: request.size_bytes / u64::from(request.block_size),
+        block_size: sector_size,
+        num_blocks: request.size_bytes / u64::from(sector_size),
         physical_block_size: 4096,
         optimal_io_boundary: 0,
         io_types: IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE },
@@ -197,7 +213,14 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     };
     let num_blocks = AtomicU64::new(info.num_blocks);
     let write_through = request.options.write_through;
-    let bdev = Arc::new(MirrorBdev { info, num_blocks, home, volume: request.volume.clone(), write_through });
+    let bdev = Arc::new(MirrorBdev {
+        info,
+        num_blocks,
+        home,
+        volume: request.volume.clone(),
+        write_through,
+        emulates_sectors,
+    });
     let mirror = Rc::new(Mirror {
         bdev: Arc::clone(&bdev),
         home,
@@ -324,8 +347,8 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
     if mirror.claims.borrow().contains_key(&request.replica) {
         return Err(RpcError::errno(libc::EEXIST));
     }
-    let entry = app.registry().find(&request.name).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-    let size_bytes = entry.bdev.num_blocks() * u64::from(mirror.block_size);
+    app.registry().find(&request.name).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+    let size_bytes = mirror.bdev.size_bytes();
     let leg = LegParams {
         replica: request.replica.clone(),
         bdev_name: request.bdev_name,
@@ -344,7 +367,7 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
     let added = app.core().call(mirror.home, move |core| -> Result<(), String> {
         let device = Table::find(core, &name).ok_or("the mirror is gone")?;
         let chans = entries.open(core).map_err(|e| e.to_string())?;
-        let added = device.add_leg(core, first, replica, (leg.local, leg.boot_id), chans);
+        let added = device.add_leg(core, first, replica, (leg.local, request.cloned, leg.boot_id), chans);
         added.then_some(()).ok_or_else(|| format!("the mirror has {} legs already", mirror_core::LEGS_MAX))
     });
     match added.await {

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use super::device::{Device, Table};
 use super::{Mirrors, refuse};
 use crate::app::App;
-use crate::bdev::Bdev as _;
 use crate::reactor::Core;
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
@@ -19,7 +18,7 @@ use crate::rpc::{RpcError, RpcResult};
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let request: ScrubBegin = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
-    let size = mirror.bdev.num_blocks().saturating_mul(u64::from(mirror.block_size));
+    let size = mirror.bdev.size_bytes();
     if request.position > size {
         return Err(refuse(format!("position: {} is not allowed: 0 to {size}", request.position)));
     }

@@ -132,6 +132,7 @@ fn changes() -> Vec<(&'static str, Value, &'static str)> {
         ("volumes/data", json!({ "spec": { "size": 1 << 20 } }), "size cannot shrink"),
         ("volumes/data", json!({ "spec": { "minInSync": 2 } }), "minInSync cannot change"),
         ("volumes/data", json!({ "spec": { "writeThrough": true } }), "writeThrough cannot change"),
+        ("volumes/data", json!({ "spec": { "sectorSize": 512 } }), "sectorSize cannot change"),
         ("volumes/data", json!({ "spec": { "dataLocality": "strict-local" } }), "needs numberOfReplicas: 1"),
         ("nodes/node-1", json!({ "spec": { "evictionRequested": true } }), "needs allowScheduling: false"),
         ("settings/replica-auto-balance", json!({ "spec": { "value": "on" } }), "one of disabled, least-effort"),

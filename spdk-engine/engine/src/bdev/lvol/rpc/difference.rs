@@ -10,6 +10,9 @@
 //! `addax_lvol_rebase` makes a snapshot the parent of a volume without changing the volume's contents, even while the
 //! volume is being written. Each call copies a bounded number of clusters and returns how many remain, because the
 //! volume cannot be snapshotted during the call.
+//!
+//! `addax_lvol_flatten` removes the parent of a volume in the same way, and returns the cluster at which to continue, or
+//! null when done. `addax_lvol_get_shared_clusters` returns the number of clusters that remain to be copied.
 
 use std::rc::Rc;
 
@@ -30,6 +33,8 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_get_difference", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_lvol_copy_difference", When::Runtime, |app, p| async move { copy(&app, p).await });
     m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
+    m.add("addax_lvol_get_shared_clusters", When::Runtime, |app, p| async move { get_shared(&app, p).await });
+    m.add("addax_lvol_flatten", When::Runtime, |app, p| async move { flatten(&app, p).await });
 }
 
 /// Looks up a volume that must be in the same lvstore.
@@ -122,4 +127,46 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     apply_volumes(&lvols, &store, changed);
     lvols.release_unused(&store);
     Ok(json!({ "clusters_left": left }))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct GetShared {
+    lvol_name: String,
+}
+
+async fn get_shared(app: &App, params: Option<Value>) -> RpcResult {
+    let request: GetShared = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let blob = volume.blob();
+    let shared = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.shared_clusters() });
+    let shared = shared.await.map_err(|e| failed(&e))?;
+    Ok(json!(shared))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Flatten {
+    lvol_name: String,
+    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    first_cluster: u64,
+    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    max_clusters: u64,
+}
+
+async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Flatten = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let (blob, part) = (volume.blob(), CopyPart { first: request.first_cluster, most: request.max_clusters });
+    let done = lvols.on_owner(&store, move |_, owned| async move {
+        let lvol = owned.lvol(blob)?;
+        let former = lvol.info().parent;
+        let next = lvol.flatten(part).await?;
+        Ok((next, describe(&owned, &[Some(blob), former])))
+    });
+    let (next, changed) = done.await.map_err(|e| failed(&e))?;
+    apply_volumes(&lvols, &store, changed);
+    Ok(json!({ "next_cluster": next }))
 }

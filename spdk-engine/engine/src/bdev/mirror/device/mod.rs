@@ -33,7 +33,7 @@ pub(super) mod sums;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
@@ -52,6 +52,7 @@ use self::fast_path::{Port, QueuedCommand, leg_op};
 use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
 use super::convert::{host_status, leg_result};
+use super::sectors::Sectors;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
@@ -199,6 +200,8 @@ pub struct Device {
     expansions: RefCell<expand::Expansions>,
     /// Pending revert calls.
     reverts: RefCell<revert::Reverts>,
+    /// The sector emulation that all channels share. It exists while it has a channel or I/O in flight.
+    pub(super) sectors: RefCell<Weak<Sectors>>,
 }
 
 impl Device {
@@ -251,6 +254,7 @@ impl Device {
             snapshots: RefCell::default(),
             expansions: RefCell::default(),
             reverts: RefCell::default(),
+            sectors: RefCell::default(),
         });
         for (leg, replica, chans) in chans {
             let state = if in_sync.contains(&replica) { LegState::InSync } else { LegState::Rebuilding };
@@ -310,7 +314,7 @@ impl Device {
         core: &Core,
         first: u32,
         replica: mirror_core::ReplicaId,
-        (local, instance): (bool, String),
+        (local, cloned, instance): (bool, bool, String),
         chans: LegChans,
     ) -> bool {
         let count = mirror_core::LEGS_MAX as u32;
@@ -322,6 +326,9 @@ impl Device {
         let meta = chans.meta.is_some();
         self.attach(core, leg, (replica.to_string(), instance.clone()), chans, LegState::Rebuilding);
         self.input(core, Input::AddLeg { leg, replica, local, meta });
+        if cloned {
+            self.input(core, Input::LegCloned { leg });
+        }
         self.input(core, Input::LegInstance { leg, instance });
         true
     }

@@ -1,0 +1,226 @@
+//! Downloads an image over HTTP or HTTPS.
+//!
+//! *Invariants.*
+//! - The address policy applies to every connection: to literal addresses, to resolved names and to redirects. The
+//!   client connects only to addresses that were checked, and therefore uses no proxy.
+//! - A download resumes only if the server confirms that the file is unchanged, and the node has not restarted since.
+//! - Errors omit the path, query and credentials of a URL, which can contain secrets.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use addax_backup_store::Progress;
+use reqwest::header::{CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, LOCATION, RANGE};
+use reqwest::{Response, StatusCode, Url};
+use tokio::fs;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::scratch::{Scratch, io_error};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest wait for the next data from the server.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const REDIRECTS_MAX: usize = 10;
+/// Metadata services of public clouds that have no link-local address.
+const METADATA_SERVICES: [IpAddr; 3] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+];
+
+/// Whether the address reaches services that are meant only for the node itself.
+pub(super) fn is_local(address: IpAddr) -> bool {
+    METADATA_SERVICES.contains(&address)
+        || match address {
+            IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local() || v4.octets()[0] == 0,
+            // `::` and `::1` convert to addresses in 0.0.0.0/8.
+            IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4().is_some_and(|v4| is_local(v4.into())),
+        }
+}
+
+/// Completes the source file of `scratch` from `url`, without connecting to an address for which `is_denied` is true.
+pub(super) async fn fetch(
+    url: &str,
+    is_denied: fn(IpAddr) -> bool,
+    scratch: &Scratch,
+    progress: &Progress,
+) -> Result<(), Status> {
+    let url = Url::parse(url).map_err(|error| Status::invalid_argument(format!("the URL is invalid: {error}")))?;
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").await.map_err(io_error)?;
+    let saved = fs::read_to_string(scratch.validator()).await.unwrap_or_default();
+    let length = scratch.received().await;
+    let resume = saved.strip_prefix(&boot).filter(|saved| !saved.is_empty() && length > 0).map(|saved| (length, saved));
+
+    let mut response = get(url.clone(), is_denied, resume).await?;
+    let resumed_size = resume.and_then(|(length, saved)| {
+        let is_unchanged = validator(&response).is_none_or(|current| current == saved);
+        let range = header(&response, CONTENT_RANGE).filter(|_| response.status() == StatusCode::PARTIAL_CONTENT)?;
+        size_if_rest(range, length).filter(|_| is_unchanged)
+    });
+    if resumed_size.is_none() && matches!(response.status().as_u16(), 206 | 416) {
+        response = get(url, is_denied, None).await?;
+    }
+    let (status, server) = (response.status(), origin(response.url()));
+    if resumed_size.is_none() && status != StatusCode::OK {
+        let text = format!("{server} responded with {status}; check the URL");
+        let is_transient = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
+        return Err(if is_transient { Status::unavailable(text) } else { Status::invalid_argument(text) });
+    }
+    let (offset, size) = resumed_size.map_or((0, response.content_length()), |size| (length, Some(size)));
+    let mut file = scratch.receive(offset, size).await?;
+    if offset == 0 {
+        // The file was truncated first, so old data is never paired with the new validator.
+        fs::write(scratch.validator(), boot + validator(&response).unwrap_or_default()).await.map_err(io_error)?;
+    }
+    while let Some(chunk) = response.chunk().await.map_err(|error| failed(&server, error))? {
+        progress.set(file.append(&chunk).await?, size.unwrap_or(0));
+    }
+    file.finish().await
+}
+
+/// Returns the size of the file if a `Content-Range` covers exactly the bytes from `offset` to its end.
+fn size_if_rest(range: &str, offset: u64) -> Option<u64> {
+    let size: u64 = range.rsplit_once('/')?.1.parse().ok()?;
+    (offset < size && range == format!("bytes {offset}-{}/{size}", size - 1)).then_some(size)
+}
+
+fn header(response: &Response, name: HeaderName) -> Option<&str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// Returns the value that identifies this version of the file in an `If-Range` header.
+fn validator(response: &Response) -> Option<&str> {
+    header(response, ETAG).filter(|tag| !tag.starts_with("W/")).or_else(|| header(response, LAST_MODIFIED))
+}
+
+fn origin(url: &Url) -> String {
+    url.origin().ascii_serialization()
+}
+
+fn failed(server: &str, error: reqwest::Error) -> Status {
+    let error = error.without_url();
+    let mut cause: &dyn std::error::Error = &error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    Status::unavailable(format!("cannot download from {server}: {cause}"))
+}
+
+/// Sends a request and follows its redirects. `resume` has the offset and the validator of a partial download.
+async fn get(mut url: Url, is_denied: fn(IpAddr) -> bool, resume: Option<(u64, &str)>) -> Result<Response, Status> {
+    for _ in 0..=REDIRECTS_MAX {
+        let server = origin(&url);
+        let mut request = client(&url, is_denied).await?.get(url.clone());
+        if let Some((offset, validator)) = resume {
+            request = request.header(RANGE, format!("bytes={offset}-")).header(IF_RANGE, validator);
+        }
+        let response = request.send().await.map_err(|error| failed(&server, error))?;
+        let Some(location) = header(&response, LOCATION).filter(|_| response.status().is_redirection()) else {
+            return Ok(response);
+        };
+        let next = url.join(location).ok().filter(|next| [url.scheme(), "https"].contains(&next.scheme()));
+        url = next.ok_or_else(|| {
+            Status::invalid_argument(format!("{server} redirects to an invalid or insecure URL; use the final URL"))
+        })?;
+    }
+    Err(Status::invalid_argument(format!("the URL has more than {REDIRECTS_MAX} redirects; use the final URL")))
+}
+
+/// Resolves the host of the URL, checks its addresses, and returns a client that uses only these addresses.
+async fn client(url: &Url, is_denied: fn(IpAddr) -> bool) -> Result<reqwest::Client, Status> {
+    let ("http" | "https", Some(host), Some(port)) = (url.scheme(), url.host_str(), url.port_or_known_default()) else {
+        return Err(Status::invalid_argument("the URL must begin with http:// or https://"));
+    };
+    let resolved = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(format!("{host}:{port}"))).await;
+    let addresses: Vec<SocketAddr> = resolved
+        .unwrap_or_else(|late| Err(late.into()))
+        .map_err(|error| Status::unavailable(format!("cannot resolve {host}: {error}")))?
+        .collect();
+    if let Some(address) = addresses.iter().map(SocketAddr::ip).find(|address| is_denied(*address)) {
+        return Err(Status::invalid_argument(format!(
+            "the URL leads to {address}, which is a loopback, link-local or cloud metadata address; to allow such \
+             addresses, recreate the image with --allow-local-addresses (spec.allowLocalAddresses)"
+        )));
+    }
+    // This fails only if the process already has a provider.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = reqwest::Client::builder()
+        .user_agent(concat!("addax/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .http1_only()
+        .resolve_to_addrs(host, &addresses);
+    // Plain HTTP must work on a node without CA certificates.
+    let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
+    builder.build().map_err(|error| failed(&origin(url), error))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+    use tonic::Code;
+
+    use super::*;
+
+    /// Sends each response to one connection, and returns the URL of the server.
+    async fn serve(responses: Vec<&'static str>) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/image?secret", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            for response in responses {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                while stream.read_line(&mut String::new()).await.unwrap() > 2 {}
+                let response = format!("HTTP/1.1 {}", response.replace('|', "\r\n"));
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        url
+    }
+
+    #[tokio::test]
+    async fn local_addresses_are_denied_in_every_notation() {
+        let hosts = "localhost 127.1 0x7f000001 0.0.0.0 169.254.169.254 [::] [::1] [::ffff:127.0.0.1] [fe80::1]";
+        for host in hosts.split(' ') {
+            let error = client(&format!("http://{host}/").parse().unwrap(), is_local).await.unwrap_err();
+            assert!(error.message().contains("loopback"), "{host}: {error}");
+        }
+        assert!(["10.0.0.1", "192.0.2.1", "2001:db8::1"].iter().all(|address| !is_local(address.parse().unwrap())));
+    }
+
+    #[tokio::test]
+    async fn redirects_are_checked() {
+        for (responses, expected) in [
+            (vec!["302 Found|Location: http://127.0.0.2/||"], "127.0.0.2, which is a loopback"),
+            (vec!["302 Found|Location: file:///etc/passwd||"], "invalid or insecure"),
+            (vec!["302 Found|Location: /again||"; REDIRECTS_MAX + 1], "more than"),
+        ] {
+            let url = serve(responses).await.parse().unwrap();
+            let error = get(url, |address| address != Ipv4Addr::LOCALHOST, None).await.unwrap_err();
+            assert!(error.code() == Code::InvalidArgument && error.message().contains(expected), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_download_resumes_only_with_the_rest_of_the_same_file() {
+        let (cut, new) = ("200 OK|ETag: \"1\"|Content-Length: 6||abc", "200 OK|Content-Length: 2||xy");
+        for (second, expected) in [
+            ("206 Partial|ETag: \"1\"|Content-Range: bytes 3-5/6||def", "abcdef"),
+            ("206 Partial|ETag: \"2\"|Content-Range: bytes 3-5/6||def", "xy"),
+            ("206 Partial|ETag: \"1\"|Content-Range: bytes 2-5/6||cdef", "xy"),
+            ("416 Unsatisfiable||", "xy"),
+            (new, "xy"),
+        ] {
+            let (directory, url) = (tempfile::tempdir().unwrap(), serve(vec![cut, second, new]).await);
+            let (scratch, progress) = (Scratch::create(directory.path().into()).await.unwrap(), Progress::default());
+            let error = fetch(&url, |_| false, &scratch, &progress).await.unwrap_err();
+            assert!(error.code() == Code::Unavailable && !error.message().contains("secret"), "{error}");
+            assert!(!scratch.source().exists());
+            fetch(&url, |_| false, &scratch, &progress).await.unwrap();
+            assert_eq!(std::fs::read_to_string(scratch.source()).unwrap(), expected, "{second}");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Imports the source file of a backing image: fetches it, checks it, and writes it to the image's staging volume.
+//!
+//! *Invariants.*
+//! - The source and the staging volume come from the BackingImage object, never from the caller.
+//! - Nothing is written to a volume until the whole file has passed all checks.
+//! - Every attempt writes the file whose checksum is in `status.import`, so attempts can be repeated and can overlap.
+//! - The temporary files outlive a job, so that the next one can continue. They are deleted when the import ends.
+
+mod download;
+mod format;
+mod scratch;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use addax_api::BackingImage;
+use addax_backup_store::{FileSink, FileSource, Source, Store, Transfer};
+use addax_proto::backup_v1 as pb;
+use futures::{StreamExt, TryStreamExt, stream};
+use ring::digest::{Context, SHA256, SHA512};
+use tokio::fs;
+use tokio::io::AsyncReadExt;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{sleep, timeout};
+use tonic::{Status, Streaming};
+
+use self::scratch::{SOURCE, Scratch, io_error};
+use super::read::{CHUNK_BYTES, chunks, is_zero};
+use super::{Shared, local_error, store_error};
+use crate::error::AgentError;
+use crate::steps;
+
+/// Maximum number of concurrent imports. They have their own limit, so that a slow server cannot delay backups.
+const IMPORTS_MAX: usize = 2;
+const WRITES_IN_FLIGHT: usize = 8;
+const BLOCK_BYTES: usize = 4096;
+/// Interval at which existing temporary files are checked against the API.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Longest wait for the next part of an upload.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The state that all imports on a node share.
+pub(super) struct Imports {
+    running: Semaphore,
+    /// Signals that a directory was created.
+    created: Notify,
+}
+
+impl Default for Imports {
+    fn default() -> Self {
+        Self { running: Semaphore::new(IMPORTS_MAX), created: Notify::new() }
+    }
+}
+
+impl Shared {
+    fn imports_directory(&self) -> PathBuf {
+        self.services.data_plane_location.runtime_dir.join("imports")
+    }
+
+    /// Returns the BackingImage and its directory, if the API assigns its import to this node.
+    async fn declared_import(&self, name: &str, uid: &str) -> Result<(BackingImage, PathBuf), AgentError> {
+        let no_api = || AgentError::Forbidden("an agent without an API server cannot import images".to_owned());
+        let image = self.services.declarations.as_ref().ok_or_else(no_api)?.require_import(name, uid).await?;
+        Ok((image, self.imports_directory().join(format!("{name}.{uid}"))))
+    }
+
+    async fn scratch(&self, directory: PathBuf) -> Result<Scratch, Status> {
+        let scratch = Scratch::create(directory).await;
+        self.imports.created.notify_one();
+        scratch
+    }
+
+    /// Deletes the temporary files of imports that have ended, including those of an earlier agent. Never returns.
+    pub(super) async fn sweep_imports(&self) {
+        loop {
+            let entries: Vec<_> = std::fs::read_dir(self.imports_directory()).into_iter().flatten().flatten().collect();
+            if entries.is_empty() {
+                self.imports.created.notified().await;
+            }
+            for entry in entries {
+                let directory = entry.file_name().to_string_lossy().into_owned();
+                if let Some((name, uid)) = directory.split_once('.')
+                    && let Err(AgentError::Forbidden(_)) = self.declared_import(name, uid).await
+                    && let Err(error) = fs::remove_dir_all(entry.path()).await
+                {
+                    tracing::warn!(%error, directory, "cannot delete the temporary files of an image; retrying");
+                }
+            }
+            sleep(SWEEP_INTERVAL).await;
+        }
+    }
+
+    /// Receives a source file. An interrupted upload has no effect, and can be repeated.
+    pub(super) async fn upload(&self, mut chunks: Streaming<pb::ImageChunk>) -> Result<(), Status> {
+        let stalled = |_| Status::deadline_exceeded("the upload has stalled");
+        let first = timeout(UPLOAD_TIMEOUT, chunks.message()).await.map_err(stalled)??;
+        let first = first.ok_or_else(|| Status::invalid_argument("the upload is empty"))?;
+        let (image, directory) = self.declared_import(&first.image, &first.uid).await.map_err(local_error)?;
+        let scratch = self.scratch(directory).await?;
+        if !image.spec.source.upload || scratch.source().exists() {
+            return Err(Status::failed_precondition(format!("backing image {} already has a source", first.image)));
+        }
+        let mut file = scratch.receive(0, Some(first.size_bytes)).await?;
+        file.append(&first.data).await?;
+        while let Some(chunk) = timeout(UPLOAD_TIMEOUT, chunks.message()).await.map_err(stalled)?? {
+            file.append(&chunk.data).await?;
+        }
+        file.finish().await
+    }
+
+    /// Runs an import job. `store` is the job's target, if it has one.
+    pub(super) async fn import(
+        &self,
+        task: &pb::ImportImageTask,
+        store: Option<&Store>,
+        transfer: &Transfer,
+    ) -> Result<pb::JobUpdate, Status> {
+        let (image, directory) = self.declared_import(&task.image, &task.uid).await.map_err(local_error)?;
+        while image.spec.source.upload && !directory.join(SOURCE).exists() {
+            sleep(UPLOAD_POLL_INTERVAL).await;
+        }
+        let _permit = self.imports.running.acquire().await.map_err(|closed| Status::internal(closed.to_string()))?;
+        let scratch = self.scratch(directory).await?;
+        let recorded = fs::read_to_string(scratch.checked()).await.unwrap_or_default();
+        // The line break shows that the record is complete.
+        let checksum = match recorded.strip_suffix('\n') {
+            Some(checksum) => checksum.to_owned(),
+            None => prepare(&image, store, &scratch, transfer).await?,
+        };
+        let raw =
+            if scratch.converted().try_exists().map_err(io_error)? { scratch.converted() } else { scratch.source() };
+        let raw = FileSource::open(&raw).map_err(io_error)?;
+        if task.write {
+            if image.import_status().is_none_or(|import| import.checksum != checksum) {
+                return Err(Status::invalid_argument("the source file changed during the import"));
+            }
+            self.write_image(&raw, &image.staging_volume(), transfer).await?;
+        }
+        let imported = Some(pb::ImportedImage { size_bytes: raw.size(), checksum });
+        Ok(pb::JobUpdate { imported, ..pb::JobUpdate::default() })
+    }
+
+    async fn write_image(&self, raw: &FileSource, volume: &str, transfer: &Transfer) -> Result<(), Status> {
+        let export = self.services.engines.export_for_restore(volume).await.map_err(local_error)?;
+        let connection = &export.connect().await.map_err(local_error)?;
+        let failed = |error: std::io::Error| Status::unavailable(format!("cannot write to volume {volume}: {error}"));
+        let extents = raw.extents(None).await.map_err(io_error)?.unwrap_or_default();
+        let (mut done, total) = (0, chunks(extents.clone(), raw.size()).count() as u64);
+        let write = |(offset, length): (u64, usize)| async move {
+            let mut data = raw.read(offset, vec![0; length]).await.map_err(io_error)?;
+            if is_zero(&data) {
+                return Ok(());
+            }
+            data.resize(length.next_multiple_of(BLOCK_BYTES), 0);
+            steps::before("import_write");
+            connection.write(offset, data.into()).await.map_err(failed)
+        };
+        let mut writes =
+            stream::iter(chunks(extents, raw.size())).map(write).buffer_unordered(WRITES_IN_FLIGHT).boxed();
+        while writes.try_next().await?.is_some() {
+            done += 1;
+            transfer.progress.set(done * CHUNK_BYTES, total * CHUNK_BYTES);
+        }
+        connection.flush().await.map_err(failed)?;
+        steps::before("import_flushed");
+        Ok(())
+    }
+}
+
+/// Fetches, checks and converts the source file. Returns its SHA-512 checksum.
+async fn prepare(
+    image: &BackingImage,
+    store: Option<&Store>,
+    scratch: &Scratch,
+    transfer: &Transfer,
+) -> Result<String, Status> {
+    let (spec, mut is_raw) = (&image.spec, false);
+    if let Some((backup, store)) = spec.source.backup.as_ref().zip(store) {
+        let file = store.backing_image(&backup.name).await.map_err(store_error)?;
+        let _ = fs::remove_file(scratch.partial()).await;
+        let sink = FileSink::open(&scratch.partial(), file.info().size).map_err(io_error)?;
+        tokio::select! {
+            restored = store.restore_backing_image(&file, &sink, transfer) => restored.map_err(store_error)?,
+            error = scratch.until_full() => return Err(error),
+        }
+        fs::rename(scratch.partial(), scratch.source()).await.map_err(io_error)?;
+        // The contents of a disk may themselves begin like a qcow2 file.
+        is_raw = file.info().raw;
+    } else if !scratch.source().exists() {
+        let is_denied: fn(IpAddr) -> bool = if spec.allow_local_addresses { |_| false } else { download::is_local };
+        download::fetch(&spec.source.url, is_denied, scratch, &transfer.progress).await?;
+    }
+    let checksum = verify(scratch, &spec.checksum).await?;
+    if !is_raw {
+        format::convert(scratch).await?;
+    }
+    steps::before("import_converted");
+    fs::write(scratch.checked(), format!("{checksum}\n")).await.map_err(io_error)?;
+    Ok(checksum)
+}
+
+/// Compares the source file with a SHA-256 or SHA-512 checksum, if one is expected. Returns its SHA-512 checksum.
+async fn verify(scratch: &Scratch, expected: &str) -> Result<String, Status> {
+    let (mut file, mut buffer) = (fs::File::open(scratch.source()).await.map_err(io_error)?, vec![0; 1 << 20]);
+    let (mut sha512, mut sha256) = (Context::new(&SHA512), (expected.len() == 64).then(|| Context::new(&SHA256)));
+    while let length @ 1.. = file.read(&mut buffer).await.map_err(io_error)? {
+        sha256.iter_mut().chain([&mut sha512]).for_each(|hash| hash.update(&buffer[..length]));
+    }
+    let hex = |hash: Context| hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let checksum = hex(sha512);
+    let found = sha256.map_or_else(|| checksum.clone(), hex);
+    if !expected.is_empty() && found != expected {
+        return Err(Status::data_loss(format!(
+            "the file has the checksum {found}, but {expected} was expected; check the source and the checksum"
+        )));
+    }
+    Ok(checksum)
+}

@@ -1,0 +1,206 @@
+//! Makes a linked clone independent of its source (ADR 47).
+//!
+//! The *root* is the lvol of the replica whose parent belongs to another replica: the oldest snapshot, or the head if
+//! there is none. The owner copies the shared clusters into the root, one batch at a time between its other commands.
+//!
+//! *Invariants.*
+//! - No step changes the content of an lvol, so the engine is not involved and the replica need not be in sync.
+//! - The lvols are the only durable state. A result applies to one opening of the disk, because a reopened disk may
+//!   have been rolled back (rule 24).
+//! - Clusters that are copied into any lvol but the served head need a grant (space, rule 27).
+//! - Each batch is followed by a pause of the same length. The node's copy permit is held during both.
+//!
+//! *Failures.* The progress reports the error of a step, which is retried after [`PAUSE`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use addax_proto::engine_v1 as pb;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use uuid::Uuid;
+
+use super::copies::{PAUSE, require_free_space};
+use super::owner::Owner;
+use super::restore::belongs_to;
+use crate::disk::{Claim, ReadyDisk};
+use crate::error::AgentError;
+
+/// Size of a batch. It is small because a snapshot request waits for the batch while host I/O is paused.
+const BATCH_BYTES: u64 = 8 << 20;
+/// Interval between attempts to acquire the node's copy permit.
+const PERMIT_RETRY: Duration = Duration::from_millis(500);
+/// Minimum interval between reports of the remaining size, each of which the manager writes to the API.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A request to flatten a replica.
+pub(super) struct Flattening {
+    /// The value of [`ReadyDisk::opening`] when the request arrived.
+    opening: Uuid,
+    /// `None` once the replica is independent.
+    root: Option<Root>,
+    copy_permit: Arc<Semaphore>,
+    held: Option<OwnedSemaphorePermit>,
+    pause: Duration,
+    reported: pb::FlattenProgress,
+    reported_at: Instant,
+}
+
+impl Flattening {
+    /// Returns the delay before the next step, or `None` if no step remains.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        self.root.as_ref().map(|_| self.pause)
+    }
+}
+
+#[derive(Clone)]
+struct Root {
+    lvol: String,
+    /// The cluster at which to continue, or `None` before the first batch.
+    next: Option<u64>,
+    remaining_bytes: u64,
+}
+
+fn progress(root: Option<&Root>, message: String) -> pb::FlattenProgress {
+    let remaining_bytes = root.map_or(0, |root| root.remaining_bytes);
+    pb::FlattenProgress { complete: root.is_none(), remaining_bytes, message }
+}
+
+impl Owner {
+    /// Starts or cancels flattening.
+    pub(super) async fn flatten(&mut self, cancel: bool, copy_permit: Arc<Semaphore>) -> Result<(), AgentError> {
+        if cancel {
+            self.flattening.take_if(|flattening| flattening.root.is_some());
+        } else if self.flatten_progress().is_none() {
+            let disk = self.require_disk()?;
+            if self.opening() != Some(disk.opening) {
+                return Err(AgentError::Unavailable(format!("replica '{}' is not running", self.name)));
+            }
+            let root = self.find_root(&disk).await?;
+            self.flattening = Some(Flattening {
+                opening: disk.opening,
+                reported: progress(root.as_ref(), String::new()),
+                reported_at: Instant::now(),
+                root,
+                copy_permit,
+                held: None,
+                pause: Duration::ZERO,
+            });
+        }
+        self.refresh_snapshots().await;
+        Ok(())
+    }
+
+    pub(super) fn flatten_progress(&self) -> Option<pb::FlattenProgress> {
+        let current = self.flattening.as_ref().filter(|flattening| Some(flattening.opening) == self.opening());
+        current.map(|flattening| flattening.reported.clone())
+    }
+
+    /// Copies one batch and schedules the next step.
+    pub(super) async fn flatten_step(&mut self) {
+        let current = self.flattening.take().filter(|flattening| Some(flattening.opening) == self.opening());
+        let Some(mut state) = current else { return };
+        // Releasing the permit passes it to a waiting snapshot copy, which has priority because it restores redundancy.
+        drop(state.held.take());
+        let began = Instant::now();
+        let (pause, message) = match (state.copy_permit.clone().try_acquire_owned(), state.root.clone()) {
+            (Ok(permit), Some(root)) => match self.flatten_batch(root).await {
+                Ok(root) => {
+                    state.held = root.is_some().then_some(permit);
+                    state.root = root;
+                    (began.elapsed(), String::new())
+                }
+                Err(error) => (PAUSE, error.to_string()),
+            },
+            _ => (PERMIT_RETRY, "waiting for other copies on this node".to_owned()),
+        };
+        let now = progress(state.root.as_ref(), message);
+        let is_urgent = now.complete || now.message != state.reported.message;
+        let is_due = is_urgent || (now != state.reported && state.reported_at.elapsed() >= REPORT_INTERVAL);
+        if is_due {
+            (state.reported, state.reported_at) = (now, Instant::now());
+        }
+        self.flattening = Some(Flattening { pause, ..state });
+        if is_due {
+            self.refresh_snapshots().await;
+        }
+    }
+
+    /// Returns the root with which to continue.
+    async fn flatten_batch(&self, root: Root) -> Result<Option<Root>, AgentError> {
+        let disk = self.require_disk()?;
+        // Taking or deleting a snapshot may have made another lvol the root.
+        if !self.is_root(&disk, &root.lvol).await? {
+            return self.find_root(&disk).await;
+        }
+        let cluster = disk.cluster_bytes.max(1);
+        let mut bytes = root.remaining_bytes.min(BATCH_BYTES.next_multiple_of(cluster));
+        if bytes > 0 {
+            require_free_space(&disk, &self.name).await?;
+        }
+        let mut grant = None;
+        if bytes > 0 && root.lvol != self.known_record()?.data_name() {
+            if root.next.is_none() {
+                self.require_unreserved(&disk, root.remaining_bytes).await?;
+            }
+            bytes = grant.insert(self.ledger().admit(&disk, Claim::Copy(bytes)).await?).bytes();
+        }
+        let (lvol, first) = (disk.lvol_alias(&root.lvol), root.next.unwrap_or(0));
+        let next = disk.plane.client.addax_lvol_flatten(&lvol, first, bytes / cluster).await?;
+        drop(grant);
+        let remaining_bytes = root.remaining_bytes.saturating_sub(bytes);
+        if next.is_some() && remaining_bytes > 0 {
+            return Ok(Some(Root { next, remaining_bytes, ..root }));
+        }
+        self.find_root(&disk).await
+    }
+
+    /// Fails unless all the data fits. A partial copy would use up the disk's unreserved space without freeing any.
+    async fn require_unreserved(&self, disk: &ReadyDisk, bytes: u64) -> Result<(), AgentError> {
+        let unreserved = match self.ledger().admit(disk, Claim::Copy(bytes)).await {
+            Ok(grant) if grant.bytes() >= bytes => return Ok(()),
+            Ok(grant) => grant.bytes(),
+            Err(AgentError::NoSpace(_)) => 0,
+            Err(error) => return Err(error),
+        };
+        Err(AgentError::NoSpace(format!(
+            "the oldest snapshot needs {} MiB more on disk '{}', but only {} MiB are unreserved; free space on the \
+             disk, or delete the volume's own snapshots",
+            bytes >> 20,
+            self.disk,
+            unreserved >> 20
+        )))
+    }
+
+    async fn is_root(&self, disk: &ReadyDisk, lvol: &str) -> Result<bool, AgentError> {
+        match disk.plane.client.relatives_of(&disk.lvol_alias(lvol)).await {
+            Ok(relatives) => Ok(relatives.base_snapshot.is_some_and(|parent| !belongs_to(&self.name)(&parent))),
+            Err(error) if error.is_not_found() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn find_root(&self, disk: &ReadyDisk) -> Result<Option<Root>, AgentError> {
+        let client = &disk.plane.client;
+        let mut lvols = client.lvols_of(&disk.store).await?;
+        let is_own = belongs_to(&self.name);
+        lvols.retain(|lvol| is_own(&lvol.name));
+        for lvol in lvols {
+            if !self.is_root(disk, &lvol.name).await? {
+                continue;
+            }
+            if !disk.plane.has("addax_lvol_flatten") {
+                return Err(AgentError::Forbidden(format!(
+                    "the data plane of node {} cannot flatten replicas; run a current addax-engine or addax-spdk on \
+                     the node, or replace the replica",
+                    self.context.node
+                )));
+            }
+            let shared = client.addax_lvol_get_shared_clusters(&disk.lvol_alias(&lvol.name)).await?;
+            let remaining_bytes = shared.saturating_mul(disk.cluster_bytes);
+            return Ok(Some(Root { lvol: lvol.name, next: None, remaining_bytes }));
+        }
+        // A disk that has just been closed shows no root either, so confirm that the head still exists.
+        client.relatives_of(&disk.lvol_alias(self.known_record()?.data_name())).await?;
+        Ok(None)
+    }
+}

@@ -1,0 +1,100 @@
+//! Backing images, and the backups of volumes that are based on them.
+
+use addax_backup_store::testing::{MemoryTarget, MemoryVolume};
+use addax_backup_store::{
+    BackingImageReference, BackupInfo, BackupRequest, Error, Mode, Result, Store, Target, Transfer,
+};
+
+use crate::support::{BLOCK, VOLUME, advance, assert_restores, content, names, request, store};
+
+/// Stores an image whose identity is its content.
+async fn put_image(store: &Store, name: &str, blocks: &str) -> BackingImageReference {
+    let source = MemoryVolume::new(content(blocks));
+    let info = store.backup_backing_image(name, blocks, &source, &Transfer::default()).await.expect("image backup");
+    BackingImageReference { name: info.name, checksum: info.checksum }
+}
+
+async fn get_image(store: &Store, name: &str) -> Result<Vec<u8>> {
+    let file = store.backing_image(name).await?;
+    let sink = MemoryVolume::new(vec![0; file.info().size as usize]);
+    store.restore_backing_image(&file, &sink, &Transfer::default()).await.map(|()| sink.content())
+}
+
+fn clone_of(blocks: &str) -> MemoryVolume {
+    let volume = MemoryVolume::new(content(blocks));
+    volume.snapshot("image");
+    volume
+}
+
+async fn backup(store: &Store, name: &str, image: &BackingImageReference, volume: &MemoryVolume) -> Result<BackupInfo> {
+    let request = BackupRequest { backing_image: Some((image.clone(), "image".to_owned())), ..request(name) };
+    store.backup(&request, volume, &Transfer::default()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image() -> Result<()> {
+    let (store, volume) = (store(&MemoryTarget::new()), clone_of("ijkl"));
+    let image = put_image(&store, "os", "ijkl").await;
+    for (name, blocks, listed) in [("b1", "a.kl..", 2), ("b2", "a..lb.", 4)] {
+        advance(&volume, name, blocks);
+        let info = backup(&store, name, &image, &volume).await?;
+        assert_eq!((info.stored_size, info.incremental), (listed * BLOCK as u64, name == "b2"));
+    }
+    let (first, second) = (store.image(VOLUME, "b1").await?, store.image(VOLUME, "b2").await?);
+    let below = store.raw_backing_image_of(&first).await?.expect("a backing image");
+    for (before, mode, backup, after) in [
+        ("ijkl..", Mode::Empty, &second, "a..lb."),
+        ("a.kl..", Mode::Increment(&first), &second, "a..lb."),
+        ("a..lb.", Mode::Increment(&second), &first, "a.kl.."),
+        ("xxx.xx", Mode::Compare, &first, "a.kl.."),
+        ("......", Mode::Compare, &second, "a..lb."),
+    ] {
+        let sink = MemoryVolume::new(content(before));
+        store.restore_over(backup, Some(&below), &sink, mode, false, &Transfer::default()).await?;
+        assert!(sink.content() == content(after), "restoring over {before} does not give {after}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_different_image_with_the_same_name_replaces_nothing() -> Result<()> {
+    let target = MemoryTarget::new();
+    let store = store(&target);
+    let (old, new) = (put_image(&store, "os", "ij").await, put_image(&store, "os", "k.").await);
+    assert_eq!(put_image(&store, "os", "k.").await, new);
+    assert_eq!(store.list_backing_images().await?, names(&["os", &new.name]));
+    assert_eq!(backup(&store, "b1", &old, &clone_of("ij")).await?.backing_image, Some(old.name));
+    assert_eq!(backup(&store, "b2", &new, &clone_of("k.")).await?.backing_image, None);
+    assert_restores(&target, "b2", "k.").await;
+    assert!(get_image(&store, "os").await? == content("ij"));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_spares_images_in_use_and_shared_blocks() -> Result<()> {
+    let target = MemoryTarget::new();
+    let (store, volume) = (store(&target), clone_of("ij"));
+    let image = put_image(&store, "os", "ij").await;
+    put_image(&store, "twin", "ij").await;
+    backup(&store, "b1", &image, &volume).await?;
+    assert!(matches!(store.delete_backing_image("os").await, Err(Error::Conflict(_))));
+    store.delete_backups(VOLUME, &names(&["b1"])).await?;
+    store.delete_backing_image("os").await?;
+    assert!(get_image(&store, "twin").await? == content("ij"));
+    assert!(matches!(backup(&store, "b2", &image, &volume).await, Err(Error::Inconsistent(_))));
+    store.delete_backing_image("twin").await?;
+    assert!(target.keys(".blk").is_empty());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_block_is_neither_restored_nor_reused() -> Result<()> {
+    let target = MemoryTarget::new();
+    let store = store(&target);
+    put_image(&store, "os", "ij").await;
+    target.put(&target.keys(".blk")[0], "truncated".into()).await?;
+    assert!(matches!(get_image(&store, "os").await, Err(Error::CorruptBlock { .. })));
+    put_image(&store, "twin", "ij").await;
+    assert!(get_image(&store, "os").await? == content("ij"));
+    Ok(())
+}

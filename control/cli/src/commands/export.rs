@@ -1,0 +1,139 @@
+//! `addax volume export`: writes a snapshot of a volume to a raw or qcow2 file.
+//!
+//! *Invariant.* The file appears under its name only when it is complete and durable.
+//!
+//! *Failures.* If a replica cannot be read, the next one is tried. The temporary files and the temporary snapshot are
+//! deleted after a failure or an interrupt.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use addax_api::{Replica, Snapshot};
+use addax_proto::backup_v1::ReadSnapshotRequest;
+use anyhow::{Context, Result, anyhow, ensure};
+use indicatif::ProgressBar;
+use kube::Client;
+use tempfile::NamedTempFile;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use super::backup::wait::bar;
+use super::{agent, api, api_error, snapshot};
+
+#[derive(Debug, clap::Args)]
+pub struct ExportArgs {
+    /// Name of the volume.
+    name: String,
+    /// Path of the file to write.
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+    /// Format of the file. Defaults to qcow2 if its name ends with .qcow2, and to raw otherwise. qcow2 requires qemu-img.
+    #[arg(long, value_parser = ["raw", "qcow2"])]
+    format: Option<String>,
+    /// Export this snapshot of the volume instead of its current contents.
+    #[arg(long)]
+    snapshot: Option<String>,
+    /// Replace the file if it exists.
+    #[arg(long)]
+    force: bool,
+    /// Maximum time to wait for the snapshot, and then for each part of the data, in seconds.
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    timeout: u64,
+}
+
+pub async fn run(client: &Client, pki: &Path, args: &ExportArgs, quiet: bool) -> Result<()> {
+    let to = std::path::absolute(&args.to)?;
+    if let Ok(existing) = to.symlink_metadata() {
+        ensure!(existing.is_file(), "--to {}: must be a regular file", to.display());
+        ensure!(args.force, "--to {}: the file exists; pass --force to replace it", to.display());
+    }
+    let is_qcow2 = args.format.as_deref().or(to.extension().and_then(|text| text.to_str())) == Some("qcow2");
+    if is_qcow2 {
+        qemu_img(Command::new("qemu-img").arg("--version")).await?;
+    }
+    let directory = to.parent().unwrap_or(&to);
+    let temporary = || NamedTempFile::new_in(directory).with_context(|| format!("cannot create {}", to.display()));
+    let (raw, taken) = (temporary()?, args.snapshot.clone().unwrap_or_else(|| snapshot::generate_name(&args.name)));
+    if args.snapshot.is_none() {
+        snapshot::create(client, &args.name, &taken, "temporary snapshot for an export".to_owned()).await?;
+    }
+    let export = async {
+        read(client, pki, args, &taken, raw.as_file(), quiet).await?;
+        let file = if is_qcow2 {
+            let (converted, mut command) = (temporary()?, Command::new("qemu-img"));
+            qemu_img(command.args(["convert", "-f", "raw", "-O", "qcow2"]).args([raw.path(), converted.path()]))
+                .await?;
+            converted
+        } else {
+            raw
+        };
+        file.as_file().sync_all()?;
+        let persisted = if args.force { file.persist(&to) } else { file.persist_noclobber(&to) };
+        persisted.map_err(|failed| failed.error)?;
+        anyhow::Ok(File::open(directory)?.sync_all()?)
+    };
+    let result = tokio::select! {
+        result = export => result,
+        _ = tokio::signal::ctrl_c() => Err(anyhow!("the command was interrupted")),
+    };
+    if args.snapshot.is_none()
+        && let Err(error) = snapshot::delete(client, &taken, None).await
+    {
+        eprintln!("warning: cannot delete the temporary snapshot {taken}: {error:#}");
+    }
+    result.with_context(|| format!("cannot export volume {} to {}", args.name, to.display()))
+}
+
+async fn qemu_img(command: &mut Command) -> Result<()> {
+    let output = command.kill_on_drop(true).output().await;
+    let output = output.context("cannot run qemu-img; install it (package qemu-utils), or use --format raw")?;
+    ensure!(output.status.success(), "qemu-img failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Writes the snapshot to a sparse file, from the first of its replicas that can be read.
+async fn read(client: &Client, pki: &Path, args: &ExportArgs, name: &str, file: &File, quiet: bool) -> Result<()> {
+    let (snapshots, limit) = (api::<Snapshot>(client), Duration::from_secs(args.timeout));
+    let owner = snapshots.get(name).await.map_err(api_error)?.spec.volume;
+    ensure!(owner == args.name, "snapshot {name} belongs to volume {owner}");
+    snapshot::wait_taken(client, name, limit).await?;
+    let status = snapshots.get(name).await.map_err(api_error)?.status.unwrap_or_default();
+    let size_bytes = u64::try_from(status.size)?;
+    let bar = bar(quiet, format!("{owner}: exporting"), size_bytes);
+    let mut failure = anyhow!("no replica holds snapshot {name}");
+    file.set_len(size_bytes)?;
+    for replica in status.replicas.into_keys() {
+        let request = ReadSnapshotRequest { replica, snapshot: status.uuid.clone(), size_bytes };
+        match read_replica(client, pki, request, file, limit, &bar).await {
+            Ok(()) => return Ok(()),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+async fn read_replica(
+    client: &Client,
+    pki: &Path,
+    request: ReadSnapshotRequest,
+    file: &File,
+    limit: Duration,
+    bar: &ProgressBar,
+) -> Result<()> {
+    let node = api::<Replica>(client).get(&request.replica).await.map_err(api_error)?.spec.node_id;
+    let (mut connection, size) = (agent::connect(client, pki, &node).await?, request.size_bytes);
+    let stopped = || format!("the agent of node {node} stopped sending data");
+    let response = timeout(limit, connection.read_snapshot(request)).await.with_context(stopped)?;
+    let mut chunks = response.map_err(agent::error)?.into_inner();
+    loop {
+        let chunk = timeout(limit, chunks.message()).await.with_context(stopped)?;
+        let chunk = chunk.map_err(agent::error)?.with_context(stopped)?;
+        if chunk.offset >= size {
+            return Ok(());
+        }
+        file.write_all_at(&chunk.data, chunk.offset)?;
+        bar.set_position(chunk.offset);
+    }
+}

@@ -1,0 +1,167 @@
+//! One NFS-Ganesha process, which exports one directory.
+//!
+//! *Invariants.* The server's identity and file handles depend only on the volume, so clients see a failover as a restart.
+//! The process is always ended with SIGKILL, because a graceful shutdown removes the export while clients are connected.
+//! It does not outlive the thread that started it.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use addax_api::share_manager::{ShareClient, is_client_address};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::node::host::FileChange;
+
+/// Time limit of a start, a reload and a request.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The process is restarted if it exceeds this amount of memory despite the limits in its configuration.
+const MAX_MEMORY_KIB: u64 = 1 << 20;
+
+pub struct Export<'a> {
+    pub volume: &'a str,
+    pub root: PathBuf,
+    pub recovery: PathBuf,
+    pub listen: SocketAddr,
+    pub clients: BTreeMap<String, ShareClient>,
+}
+
+impl Export<'_> {
+    fn configuration(&self) -> String {
+        let mut clients = Vec::from_iter(self.clients.values());
+        // The first matching entry applies, so an address in overlapping entries is read-only.
+        clients.sort_by_key(|client| !client.read_only);
+        let mut entries = String::new();
+        for client in clients {
+            let access = if client.read_only { "RO" } else { "RW" };
+            for address in client.addresses.iter().filter(|address| is_client_address(address)) {
+                entries += &format!("    CLIENT {{ Clients = {address}; Protocols = 4; Access_Type = {access}; }}\n");
+            }
+        }
+        format!(
+            include_str!("ganesha.conf"),
+            volume = self.volume,
+            root = self.root.display(),
+            recovery = self.recovery.display(),
+            address = self.listen.ip(),
+            port = self.listen.port(),
+            clients = entries,
+        )
+    }
+}
+
+pub struct Ganesha {
+    /// The child is reaped only on drop, so its process ID stays valid for signals.
+    child: Child,
+    file: PathBuf,
+    /// Results of loading the configuration. Without D-Bus, the log is their only source.
+    loaded: Mutex<Receiver<Result<(), String>>>,
+}
+
+impl Ganesha {
+    pub fn spawn(directory: &Path, export: &Export<'_>) -> io::Result<Self> {
+        let file = directory.join("ganesha.conf");
+        FileChange::Write(&file, &export.configuration()).apply()?;
+        let ((log, output), (sender, loaded)) = (io::pipe()?, sync_channel(1));
+        let volume = export.volume.to_owned();
+        std::thread::Builder::new().name("share-log".into()).spawn(move || {
+            let mut last = String::new();
+            for line in BufReader::new(log).split(b'\n').map_while(Result::ok) {
+                last = String::from_utf8_lossy(&line).into_owned();
+                tracing::info!(volume, "{last}");
+                if last.contains(":CONFIG :CRIT") {
+                    let _ = sender.try_send(Err(last.clone()));
+                } else if last.contains("NFS SERVER INITIALIZED") || last.contains("Reread exports complete") {
+                    let _ = sender.try_send(Ok(()));
+                }
+            }
+            let _ = sender.try_send(Err(format!("the process exited: {last}")));
+        })?;
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL", "ganesha.nfsd", "-F", "-L", "STDERR", "-f"]).arg(&file);
+        command.arg("-p").arg(directory.join("ganesha.pid"));
+        // File handles contain the file system's UUID, which must not come from an outdated cache.
+        command.env("BLKID_FILE", "/dev/null").env("MALLOC_ARENA_MAX", "4");
+        let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
+        let child =
+            child.map_err(|error| io::Error::other(format!("cannot run setpriv: {error}; install util-linux")))?;
+        Ok(Self { child, file, loaded: Mutex::new(loaded) })
+    }
+
+    pub fn wait_until_ready(&self) -> io::Result<()> {
+        let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(TIMEOUT);
+        loaded
+            .unwrap_or_else(|_| Err("it did not respond; see the log of the node plugin".to_owned()))
+            .map_err(|why| io::Error::other(format!("NFS-Ganesha did not load its configuration: {why}")))
+    }
+
+    /// Applies a new list of clients without interrupting the others.
+    pub fn reload(&self, export: &Export<'_>) -> io::Result<()> {
+        FileChange::Write(&self.file, &export.configuration()).apply()?;
+        self.signal(Signal::SIGHUP)?;
+        self.wait_until_ready()
+    }
+
+    /// Checks that the process is within its memory limit and responds to a request.
+    pub fn check(&self, address: SocketAddr) -> io::Result<()> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
+        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
+        let problem = match memory.and_then(|kib| kib.parse::<u64>().ok()) {
+            None => Some("has exited".to_owned()),
+            Some(kib) if kib > MAX_MEMORY_KIB => Some(format!("uses {kib} KiB of memory, more than {MAX_MEMORY_KIB}")),
+            Some(_) => call_null(address).err().map(|error| format!("does not respond at {address}: {error}")),
+        };
+        problem.map_or(Ok(()), |problem| Err(io::Error::other(format!("NFS-Ganesha {problem}"))))
+    }
+
+    pub fn kill(&self) {
+        let _ = self.signal(Signal::SIGKILL);
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(kill(Pid::from_raw(self.child.id().cast_signed()), signal)?)
+    }
+}
+
+impl Drop for Ganesha {
+    fn drop(&mut self) {
+        self.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Calls the NULL procedure of NFSv4 (RFC 5531). Linux connects a wildcard address to the local host.
+fn call_null(address: SocketAddr) -> io::Result<()> {
+    // Record mark, XID, CALL, RPC version, program, version, procedure, and an empty credential and verifier.
+    const CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
+    // Record mark, XID, REPLY, MSG_ACCEPTED, an empty verifier, and SUCCESS.
+    const REPLY: [u32; 7] = [0x8000_0018, 1, 1, 0, 0, 0, 0];
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(CALL.map(u32::to_be_bytes).as_flattened())?;
+    let mut reply = [[0; 4]; 7];
+    stream.read_exact(reply.as_flattened_mut())?;
+    if reply.map(u32::from_be_bytes) == REPLY { Ok(()) } else { Err(io::Error::other("it rejected the request")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_addresses_reach_the_configuration() {
+        let addresses = ["192.0.2.0/24", "*", "0.0.0.0", "192.0.2.1/0", "192.0.2.1; } CLIENT {"].map(str::to_owned);
+        let clients = [("a".to_owned(), ShareClient { addresses: addresses.into(), read_only: true })].into();
+        let listen = "0.0.0.0:2049".parse().unwrap();
+        let text = Export { volume: "v", root: "/a".into(), recovery: "/b".into(), listen, clients }.configuration();
+        let entries: Vec<_> = text.lines().filter(|line| line.contains("CLIENT")).map(str::trim).collect();
+        assert_eq!(entries, ["CLIENT { Clients = 192.0.2.0/24; Protocols = 4; Access_Type = RO; }"]);
+    }
+}

@@ -1,0 +1,414 @@
+//! The thread that serves one share on this node: it attaches and stages the volume, runs the NFS server, checks both,
+//! and cleans up.
+//!
+//! *Invariants.*
+//! - The node writes its ticket only after it has removed any earlier mount of the volume. Pages that it cached before
+//!   another node served the share can therefore never reach the volume.
+//! - The NFS server is killed before the volume is unmounted, so clients retry instead of receiving errors.
+//! - Clients cannot look up the recovery state, which the NFS server processes as root.
+//!
+//! *Failures.* A failed NFS server is restarted in place. Any other failure ends the thread, and another node takes over.
+//! I/O can block indefinitely, so each phase has a deadline that [`Server::phase`] enforces from outside the thread.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use addax_api::access::Frontend;
+use addax_api::share_manager::{SERVICE_PORTS, ShareClient};
+use addax_api::{ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
+use serde_json::json;
+use tokio::runtime::Handle;
+use tonic::{Code, Status};
+use zeroize::Zeroizing;
+
+use super::Context;
+use super::address::FloatingAddress;
+use super::ganesha::{Export, Ganesha};
+use super::plan::{self, Phase, Report};
+use crate::capability::{FileSystem, VolumeAccess};
+use crate::controller::tickets::{self, PublishMode};
+use crate::node::host::Change;
+use crate::node::record;
+use crate::node::steps::{Passphrases, Stage};
+use crate::objects::{Backoff, is_deleting};
+use crate::{Abilities, Map, Result};
+
+/// Directory in the root of the volume that holds the recovery state.
+const STATE_DIRECTORY: &str = ".addax-nfs";
+/// No other ticket has this mode, because nodes cannot share a writable file system directly.
+const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false };
+/// Time limit of a start, which may include a file system check, and of an expansion.
+const START_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Time limit of a health check. It outlasts a freeze for a snapshot and a restart of the data plane.
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the floating address is renewed and the volume's size is checked.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(8);
+/// The share moves to another node if its NFS server fails twice within this time.
+const RESTART_WINDOW: Duration = Duration::from_secs(30);
+
+struct State {
+    phase: Phase,
+    deadline: Instant,
+    clients: BTreeMap<String, ShareClient>,
+    process: Weak<Ganesha>,
+}
+
+impl State {
+    fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Starting | Phase::Running(_))
+    }
+
+    fn stop(&mut self) {
+        self.process.upgrade().inspect(|process| process.kill());
+        if self.is_active() {
+            (self.phase, self.deadline) = (Phase::Stopping, Instant::now() + STOP_TIMEOUT);
+        }
+    }
+}
+
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Handle of the thread. Its methods never wait for I/O.
+pub struct Server {
+    state: Arc<Mutex<State>>,
+    thread: JoinHandle<()>,
+}
+
+impl Server {
+    /// Starts the thread. Without a `share`, it only cleans up.
+    pub(super) fn start(context: Arc<Context>, volume: &str, share: Option<ShareManager>) -> io::Result<Self> {
+        let clients = share.as_ref().map(|share| share.spec.clients.clone()).unwrap_or_default();
+        let deadline = Instant::now() + START_TIMEOUT;
+        let state = Arc::new(Mutex::new(State { phase: Phase::Starting, deadline, clients, process: Weak::new() }));
+        let directory = context.steps.state.join(volume);
+        let worker =
+            Worker { context, volume: volume.to_owned(), directory, state: state.clone(), runtime: Handle::current() };
+        Ok(Self { state, thread: std::thread::Builder::new().name("share".into()).spawn(move || worker.run(share))? })
+    }
+
+    /// Returns the current phase. A server that has missed its deadline is stopped and reported as ended.
+    pub fn phase(&self) -> Phase {
+        let mut state = lock(&self.state);
+        if state.deadline < Instant::now() && !matches!(state.phase, Phase::Ended(_)) {
+            state.stop();
+            state.phase =
+                Phase::Ended("I/O to the volume did not complete in time; check the volume's conditions".into());
+        }
+        state.phase.clone()
+    }
+
+    pub fn set_clients(&self, clients: &BTreeMap<String, ShareClient>) {
+        let mut state = lock(&self.state);
+        if state.clients != *clients {
+            state.clients.clone_from(clients);
+            self.thread.thread().unpark();
+        }
+    }
+
+    pub fn stop(&self) {
+        lock(&self.state).stop();
+        self.thread.thread().unpark();
+    }
+
+    pub fn has_exited(&self) -> bool {
+        self.thread.is_finished()
+    }
+}
+
+struct Worker {
+    context: Arc<Context>,
+    volume: String,
+    directory: PathBuf,
+    state: Arc<Mutex<State>>,
+    runtime: Handle,
+}
+
+impl Worker {
+    fn root(&self) -> PathBuf {
+        self.directory.join("root")
+    }
+
+    fn recovery(&self) -> PathBuf {
+        self.directory.join("recovery")
+    }
+
+    fn address(&self) -> FloatingAddress<'_> {
+        FloatingAddress { record: self.directory.join("address"), runtime: &self.runtime }
+    }
+
+    fn run(&self, share: Option<ShareManager>) {
+        let served = share.filter(plan::is_wanted).map_or(Ok(()), |share| self.serve(&share.spec));
+        // A requested stop interrupts the server with an error, which is not a failure.
+        let served = if lock(&self.state).is_active() { served } else { Ok(()) };
+        lock(&self.state).stop();
+        let cleaned = self.clean_up();
+        let withdrawn = self.runtime.block_on(self.detach());
+        let message = served.and(cleaned).and(withdrawn).err().map(|error| {
+            tracing::warn!(volume = self.volume, "the share server failed: {}", error.message());
+            format!("the share server on node {} failed: {}", self.context.node, error.message())
+        });
+        let mut state = lock(&self.state);
+        if state.phase == Phase::Stopping {
+            state.phase = Phase::Ended(message.unwrap_or_default());
+        }
+    }
+
+    /// Reports progress and sets the next deadline. Fails if the server must stop.
+    fn advance(&self, phase: Phase, limit: Duration) -> Result<()> {
+        let mut state = lock(&self.state);
+        if !state.is_active() {
+            return Err(Status::cancelled("the share server was stopped"));
+        }
+        (state.phase, state.deadline) = (phase, Instant::now() + limit);
+        Ok(())
+    }
+
+    fn serve(&self, spec: &ShareManagerSpec) -> Result<()> {
+        let invalid = |_| Status::invalid_argument(format!("spec.address {:?} is not an IP address", spec.address));
+        let (address, stage) = (spec.address.parse::<IpAddr>().map_err(invalid)?, self.stage_request(spec)?);
+        self.clean_up()?;
+        self.runtime.block_on(self.attach())?;
+        let mut size = self.context.steps.access(&self.volume)?.size.cast_signed();
+        self.context.steps.stage(&self.volume, &stage)?;
+        self.mount_recovery_state()?;
+        let mut failed_at = None::<Instant>;
+        loop {
+            self.advance(Phase::Starting, STALL_TIMEOUT)?;
+            let listen = match spec.floating {
+                true => self.address().hold(address).map(|()| SocketAddr::new(address, spec.port))?,
+                false => free_port(address, spec.port)?,
+            };
+            let error = self.export(listen, spec.floating, &mut size)?;
+            self.advance(Phase::Starting, STALL_TIMEOUT)?;
+            if failed_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < RESTART_WINDOW) {
+                return Err(error.into());
+            }
+            tracing::warn!(volume = self.volume, %error, "restarting the NFS server");
+        }
+    }
+
+    /// Runs one NFS server process until it fails, and returns that failure. An `Err` is one that a restart cannot fix.
+    fn export(&self, listen: SocketAddr, is_floating: bool, size: &mut i64) -> Result<io::Error> {
+        let clients = lock(&self.state).clients.clone();
+        let mut export = Export { volume: &self.volume, root: self.root(), recovery: self.recovery(), listen, clients };
+        let process = Arc::new(Ganesha::spawn(&self.directory, &export)?);
+        lock(&self.state).process = Arc::downgrade(&process);
+        process.wait_until_ready()?;
+        tracing::info!(volume = self.volume, %listen, "serving the share");
+        let (mut upkeep_at, mut message) = (Instant::now(), String::new());
+        loop {
+            check_volume(&self.recovery().join("health"))?;
+            let clients = lock(&self.state).clients.clone();
+            let is_changed = clients != export.clients;
+            export.clients = clients;
+            if let Err(error) =
+                process.check(listen).and_then(|()| if is_changed { process.reload(&export) } else { Ok(()) })
+            {
+                return Ok(error);
+            }
+            let clients = export.clients.keys().cloned().collect();
+            let phase = Phase::Running(Report { port: listen.port(), clients, size: *size, message: message.clone() });
+            if upkeep_at.elapsed() >= UPKEEP_INTERVAL {
+                upkeep_at = Instant::now();
+                self.advance(phase.clone(), START_TIMEOUT)?;
+                if is_floating {
+                    self.address().hold(listen.ip())?;
+                }
+                let failure = self.expand(size).err();
+                message = failure
+                    .map(|error| format!("cannot expand the file system: {}", error.message()))
+                    .unwrap_or_default();
+            }
+            self.advance(phase, STALL_TIMEOUT)?;
+            std::thread::park_timeout(CHECK_INTERVAL);
+        }
+    }
+
+    fn expand(&self, size: &mut i64) -> Result<()> {
+        // An unavailable API server must not delay the health checks.
+        let request =
+            async { tokio::time::timeout(CHECK_INTERVAL, self.context.objects.get::<Volume>(&self.volume)).await };
+        let config = self.runtime.block_on(request).ok().and_then(|found| found.ok()?.status?.config);
+        if let Some(config) = config.filter(|config| config.size > *size) {
+            self.context.steps.expand(&self.volume, &self.root(), 0)?;
+            *size = config.size;
+        }
+        Ok(())
+    }
+
+    fn stage_request(&self, spec: &ShareManagerSpec) -> Result<Stage> {
+        // NFS-Ganesha syncs neither the directory changes that it acknowledges nor its recovery state.
+        let flags = ["dirsync", "nodev", "nosuid"].map(str::to_owned).into();
+        let how = VolumeAccess { file_system: FileSystem::named(&spec.fs_type), flags, ..VolumeAccess::default() };
+        let options = Some(spec.mkfs_options.join(" ")).filter(|options| !options.is_empty());
+        let context =
+            options.map(|options| (crate::parameters::MKFS_OPTIONS.to_owned(), options)).into_iter().collect();
+        let mut stage = Stage::new(self.root(), how, &context, &Map::new())?;
+        if spec.encrypted {
+            let file = self.context.passphrase_file(&self.volume);
+            let secrets =
+                fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Map>(&Zeroizing::new(text)).ok());
+            let invalid =
+                || Status::failed_precondition(format!("{} is missing or is not a JSON object", file.display()));
+            stage.passphrases = Some(Passphrases::of(&secrets.ok_or_else(invalid)?)?);
+        }
+        Ok(stage)
+    }
+
+    /// Moves the volume to this node, which raises its epoch and fences the previous server.
+    async fn attach(&self) -> Result<()> {
+        let (Context { objects, node, steps, .. }, name) = (&*self.context, self.volume.as_str());
+        let volume = objects.get::<Volume>(name).await?;
+        if is_deleting(&volume) {
+            return Err(Status::failed_precondition(format!("volume {name} is being deleted")));
+        }
+        let keeps_rdma = volume.spec.frontend == Frontend::Rdma && steps.can.frontend == Frontend::Nvmf;
+        if volume.spec.frontend != steps.can.frontend && !keeps_rdma {
+            objects.patch::<Volume>(name, json!({"spec": {"frontend": steps.can.frontend}})).await?;
+        }
+        self.update_tickets(Some(steps.can)).await?;
+        let timeout = Backoff::new();
+        loop {
+            self.advance(Phase::Starting, START_TIMEOUT)?;
+            let mut status = objects.get::<VolumeAttachment>(name).await?.status.unwrap_or_default();
+            let ticket = status.tickets.remove(&tickets::ticket_name(node)).unwrap_or_default();
+            if ticket.satisfied {
+                return Ok(());
+            }
+            timeout.pause(format!("volume {name} is not attached yet: {}", ticket.message)).await?;
+        }
+    }
+
+    /// Removes this node's ticket. It retries, because no successor does so for a share without clients.
+    async fn detach(&self) -> Result<()> {
+        let timeout = Backoff::of(START_TIMEOUT);
+        while let Err(error) = self.update_tickets(None).await {
+            timeout.pause(error.message()).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds this node's ticket, or removes it if `wanted` is `None`. The elected node also removes its predecessor's.
+    async fn update_tickets(&self, wanted: Option<Abilities>) -> Result<()> {
+        let (Context { objects, node, .. }, name) = (&*self.context, self.volume.as_str());
+        let timeout = Backoff::new();
+        loop {
+            // The attachment is read first. If another node is elected after the check below, either its ticket makes
+            // the patch fail, or it replaces this node's ticket afterwards.
+            let Some(attachment) = objects.find::<VolumeAttachment>(name).await? else { return Ok(()) };
+            let status = objects.find::<ShareManager>(name).await?.and_then(|share| share.status);
+            let is_elected = status.is_some_and(|status| status.node_id == *node);
+            let obsolete = tickets::nodes(&attachment)
+                .into_iter()
+                .find(|(holder, mode)| *mode == MODE && if holder == node { wanted.is_none() } else { is_elected });
+            let patch = match (obsolete, wanted) {
+                (Some((holder, _)), _) => tickets::unpublish(&attachment, &holder),
+                (None, Some(can)) if is_elected => tickets::publish(&attachment, node, MODE, can)?,
+                (None, Some(_)) => return Err(Status::cancelled("another node has taken over the share")),
+                (None, None) => None,
+            };
+            let Some(patch) = patch else { return Ok(()) };
+            match objects.patch::<VolumeAttachment>(name, patch).await {
+                Err(error) if error.code() != Code::Aborted => return Err(error),
+                _ => timeout.pause(format!("the tickets of volume {name} keep changing")).await?,
+            }
+        }
+    }
+
+    /// Mounts the recovery state outside the export, and covers its original location with an empty directory.
+    fn mount_recovery_state(&self) -> Result<()> {
+        let (steps, top) = (&self.context.steps, self.root().join(STATE_DIRECTORY));
+        let (state, cover) = (top.join("state"), top.join("cover"));
+        let prepare = || {
+            remove_special_files(&top)?;
+            [&state, &cover, &self.recovery()].into_iter().try_for_each(fs::create_dir_all)
+        };
+        prepare().map_err(|error| Status::internal(format!("cannot prepare {}: {error}", top.display())))?;
+        steps.change(Change::Bind { from: &state, to: &self.recovery() })?;
+        steps.change(Change::Bind { from: &cover, to: &top })
+    }
+
+    fn clean_up(&self) -> Result<()> {
+        let steps = &self.context.steps;
+        self.address().release()?;
+        if record::file(&steps.state, &self.volume).exists() {
+            // The lock lets a freeze finish. A client on this node may hold it while it waits for a server, so the
+            // cleanup continues after a timeout.
+            let _guard = self.runtime.block_on(self.context.locks.take(&[&self.volume]));
+            steps.thaw(&self.volume)?;
+            for path in [self.root().join(STATE_DIRECTORY), self.recovery()] {
+                if !path.is_symlink() && steps.host.mounted(&path)?.is_some() {
+                    steps.change(Change::Unmount { path: &path })?;
+                }
+            }
+            steps.unstage(&self.volume, &self.root())?;
+        }
+        // The removal is not recursive, so it cannot delete data from a volume that is still mounted.
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            let _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir(entry.path()));
+        }
+        let _ = fs::remove_dir(&self.directory);
+        Ok(())
+    }
+}
+
+/// Removes symbolic links and device files, which a pod could have created while it used the volume directly.
+fn remove_special_files(top: &Path) -> io::Result<()> {
+    match top.symlink_metadata() {
+        Ok(found) if found.is_dir() => {
+            // Listing the directory first keeps only one of them open. PATH_MAX bounds the recursion.
+            let paths = fs::read_dir(top)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+            paths.iter().try_for_each(|path| remove_special_files(path))
+        }
+        Ok(found) if !found.is_file() => fs::remove_file(top),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Writes a block through to the replicas. A full file system is healthy, because clients need the server to free space.
+fn check_volume(path: &Path) -> Result<()> {
+    let file = File::options().write(true).create(true).truncate(false).open(path);
+    match file.and_then(|file| file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_all())) {
+        Err(error) if error.kind() != io::ErrorKind::StorageFull => {
+            Err(Status::internal(format!("the health check cannot write to the volume: {error}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the wildcard address of the Service's family, with the first free port.
+fn free_port(service: IpAddr, preferred: u16) -> Result<SocketAddr> {
+    let any: IpAddr = if service.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let ports = [preferred].into_iter().chain(preferred..SERVICE_PORTS.end).chain(SERVICE_PORTS);
+    let free = ports.map(|port| SocketAddr::new(any, port)).find(|address| TcpListener::bind(address).is_ok());
+    free.ok_or_else(|| Status::resource_exhausted(format!("no TCP port in the range {SERVICE_PORTS:?} is free")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_in_the_recovery_state_are_removed_without_following_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["state/client", "outside/kept"] {
+            fs::create_dir_all(path(name)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("outside"), path("state/link")).unwrap();
+        remove_special_files(&path("state")).unwrap();
+        assert_eq!(["state/client", "outside/kept", "state/link"].map(|name| path(name).exists()), [true, true, false]);
+    }
+}

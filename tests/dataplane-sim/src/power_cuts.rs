@@ -1,0 +1,232 @@
+//! Power cuts at every disk write during partial-block writes to a volume with 512-byte sectors.
+//!
+//! One workload is repeated for each write and flush that each of the three disks receives, with and without checksums.
+//! All machines lose power during that operation. Unflushed data blocks are torn between their sectors.
+//!
+//! *Checks.* After the restart, the data is readable. Each sector has its last durable value or a later one, so a sector
+//! that the host did not write is unchanged. The resync makes all replicas equal to that data, and finds no corruption.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+
+use addax_engine::bdev::{Bufs, IoOp, awaited};
+use addax_engine::reactor::driver::NANOS_PER_MS;
+use addax_hugepages::Buf;
+use futures::channel::oneshot;
+use futures::future::{AbortHandle, Abortable};
+use serde_json::json;
+
+use crate::disk::BLOCK_BYTES;
+use crate::membership_store::MembershipStore;
+use crate::replica::Replica;
+use crate::run::{Broken, Outcome, REPLICAS, record};
+use crate::site::{CallError, Fleet, Order};
+use crate::volume::{MIRROR, RECOVERY_TIMEOUT_NS, Serving, Volume};
+
+const SECTOR_BYTES: usize = 512;
+/// Size of the volume.
+const MIB: u64 = 2;
+/// The machine that serves the volume.
+const ENGINE: usize = 1;
+/// The sectors that are checked. Sector 2048 begins a region and a cluster, which is unallocated at first.
+const CHECKED: Range<usize> = 2016..2080;
+const WRITE: IoOp = IoOp::Write { fua: false };
+const FLUSH: Step = (IoOp::Flush, 0..0, 0);
+
+/// An operation, its sectors, and the byte with which it fills them.
+type Step = (IoOp, Range<usize>, u8);
+
+const WORKLOAD: [Step; 10] = [
+    (WRITE, 2017..2018, 2),
+    (IoOp::Write { fua: true }, 2019..2021, 3),
+    (WRITE, 2022..2035, 4),
+    (WRITE, 2045..2051, 5),
+    FLUSH,
+    (WRITE, 2052..2053, 6),
+    (IoOp::WriteZeroes, 2041..2043, 0),
+    (IoOp::Unmap, 2023..2034, 0),
+    (IoOp::Write { fua: true }, 2047..2049, 7),
+    FLUSH,
+];
+
+/// Runs all power cuts with the delays and losses of one seed. The outcome counts them as faults.
+///
+/// # Errors
+/// Returns a description of the first violation.
+pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
+    let mut faults = 0;
+    for checksums in [false, true] {
+        for disk in REPLICAS {
+            for count in 1.. {
+                let mut fleet = Fleet::new(REPLICAS.end() + 1, seed, trace);
+                let was_cut = cut_once(&mut fleet, seed, checksums, broken, (disk, count));
+                REPLICAS.for_each(|machine| fleet.site().order(machine, Order::Kill));
+                fleet.close();
+                faults += 1;
+                if !was_cut.map_err(|error| format!("checksums {checksums}, write {count} of disk {disk}: {error}"))? {
+                    break;
+                }
+            }
+        }
+    }
+    Ok(Outcome { faults, ..Outcome::default() })
+}
+
+/// Returns whether the power failed during the workload. If not, it failed afterwards.
+fn cut_once(
+    fleet: &mut Fleet,
+    seed: u64,
+    checksums: bool,
+    broken: Option<Broken>,
+    (disk, count): (usize, u64),
+) -> Result<bool, String> {
+    let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
+    let replicas = REPLICAS.map(|machine| (machine, Replica::new(machine, MIB, broken))).collect();
+    let mut config = record(|error| error.to_string())?;
+    config.size_blocks = (MIB << 20) / BLOCK_BYTES as u64;
+    let store = MembershipStore::new(config, seed);
+    let mut volume = Volume::new(core.clone(), Rc::clone(&site), store, replicas);
+    volume.options = json!({ "checksums": checksums, "sector_size": SECTOR_BYTES });
+    let host = Rc::new(Host { volume: Rc::new(volume), allowed: RefCell::new(vec![vec![0]; CHECKED.end]) });
+    for machine in REPLICAS {
+        let volume = Rc::clone(&host.volume);
+        core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
+    }
+    drive(fleet, Rc::clone(&host).prepare(), || false)?;
+    if broken == Some(Broken::Flush) {
+        REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
+    }
+    let image = site.disk_image(disk);
+    image.cut_after(count);
+    drive(fleet, Rc::clone(&host).perform(WORKLOAD.to_vec()), || image.is_cut())?;
+    let was_cut = image.is_cut();
+    for machine in REPLICAS {
+        // This selects the host's data. The blobstore format requires atomic metadata pages.
+        site.disk_image(machine).tear(|block| block.chunks(SECTOR_BYTES).all(is_uniform));
+        site.order(machine, Order::PowerOff);
+    }
+    drive(fleet, host.verify(), || false).map(|()| was_cut)
+}
+
+/// Runs a task until it ends or `interrupt` returns true.
+fn drive(
+    fleet: &mut Fleet,
+    task: impl Future<Output = Result<(), String>> + 'static,
+    interrupt: impl Fn() -> bool,
+) -> Result<(), String> {
+    let (result, (handle, registration)) = (Rc::new(RefCell::new(None)), AbortHandle::new_pair());
+    let output = Rc::clone(&result);
+    fleet.agents().spawn(async move { drop(output.replace(Abortable::new(task, registration).await.ok())) });
+    fleet.run(fleet.site().network.now() + RECOVERY_TIMEOUT_NS, || result.borrow().is_some() || interrupt())?;
+    handle.abort();
+    result.take().unwrap_or(Ok(()))
+}
+
+fn is_uniform(sector: &[u8]) -> bool {
+    sector.iter().all(|byte| *byte == sector[0])
+}
+
+fn describe(error: CallError) -> String {
+    format!("{error:?}")
+}
+
+struct Host {
+    volume: Rc<Volume>,
+    /// For each sector, its last durable value and all later ones.
+    allowed: RefCell<Vec<Vec<u8>>>,
+}
+
+impl Host {
+    /// Starts the machines that are off, and opens the volume.
+    async fn open(&self) -> Result<Serving, String> {
+        let Volume { core, site, .. } = &*self.volume;
+        REPLICAS.for_each(|machine| site.order(machine, Order::Start));
+        core.sleep(500 * NANOS_PER_MS).await;
+        let serving = self.volume.open(ENGINE).await?;
+        let (volume, engine) = (Rc::clone(&self.volume), serving.clone());
+        core.spawn(async move {
+            futures::future::join(volume.serve_swaps(engine.clone()), volume.maintain_replicas(engine)).await;
+        });
+        if serving.hosts_must_detach {
+            site.call(core, ENGINE, "addax_mirror_hosts_detached", json!({ "name": MIRROR }))
+                .await
+                .map_err(describe)?;
+        }
+        Ok(serving)
+    }
+
+    /// Writes the initial data. The clean close stores its checksums and clears the write-intent bitmap.
+    async fn prepare(self: Rc<Self>) -> Result<(), String> {
+        let serving = self.open().await?;
+        Rc::clone(&self).perform(vec![(WRITE, CHECKED.start..2048, 1), FLUSH]).await?;
+        self.volume.close(&serving).await.map_err(describe)?;
+        self.open().await.map(drop)
+    }
+
+    /// Performs one I/O on the mirror, and returns the contents of its buffer.
+    async fn io(&self, (op, sectors, byte): Step) -> Result<Vec<u8>, String> {
+        let app = self.volume.site.process(ENGINE).ok_or("the engine is not running")?.app;
+        let (core, entry) = (app.core().clone(), app.registry().find(MIRROR).ok_or("the mirror does not exist")?);
+        let chan = entry.open(&core).map_err(|error| error.to_string())?;
+        let data = matches!(op, IoOp::Read | IoOp::Write { .. })
+            .then(|| Buf::copy_of(&vec![byte; sectors.len() * SECTOR_BYTES]).into_slice());
+        let (bufs, range) = (Bufs::from_iter(data.clone()), (sectors.start as u64, sectors.len() as u64));
+        let (sender, receiver) = oneshot::channel();
+        app.core().spawn(async move {
+            let _ = sender.send(awaited::try_run(&core, &chan, op, range, bufs).await);
+            chan.close(&core);
+        });
+        match receiver.await {
+            Ok(Ok(())) => Ok(data.map(|data| data.to_vec()).unwrap_or_default()),
+            failure => Err(format!("{op:?} of sectors {sectors:?} failed: {failure:?}")),
+        }
+    }
+
+    async fn perform(self: Rc<Self>, steps: Vec<Step>) -> Result<(), String> {
+        for (op, sectors, byte) in steps {
+            self.allowed.borrow_mut()[sectors.clone()].iter_mut().for_each(|values| values.push(byte));
+            self.io((op, sectors.clone(), byte)).await?;
+            let durable = match op {
+                IoOp::Flush => CHECKED,
+                IoOp::Write { fua: true } => sectors,
+                _ => continue,
+            };
+            for values in &mut self.allowed.borrow_mut()[durable] {
+                values.drain(..values.len() - 1);
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify(self: Rc<Self>) -> Result<(), String> {
+        let (serving, volume) = (self.open().await?, &self.volume);
+        let data = self.io((IoOp::Read, CHECKED, 0xee)).await?;
+        for (number, sector) in CHECKED.zip(data.chunks(SECTOR_BYTES)) {
+            let allowed = self.allowed.borrow()[number].clone();
+            if !is_uniform(sector) || !allowed.contains(&sector[0]) {
+                return Err(format!("sector {number} begins with {}, but must be one of {allowed:?}", sector[0]));
+            }
+        }
+        loop {
+            let mirror = volume.state(&serving).await.ok_or("the mirror has stopped")?;
+            if mirror["integrity"]["corruptions"] != json!([]) {
+                return Err(format!("the mirror reports corruption: {}", mirror["integrity"]));
+            }
+            if mirror["inherited_regions"] == 0 && volume.membership_store.record().in_sync.len() == REPLICAS.count() {
+                break;
+            }
+            volume.core.sleep(20 * NANOS_PER_MS).await;
+        }
+        if self.io((IoOp::Read, CHECKED, 0xee)).await? != data {
+            return Err("the resync changed data that the host had read".to_owned());
+        }
+        for (machine, replica) in &volume.replicas {
+            let contents = replica.contents(&volume.core, &volume.site).await.map_err(describe)?;
+            if contents[CHECKED.start * SECTOR_BYTES..CHECKED.end * SECTOR_BYTES] != data {
+                return Err(format!("r{machine} differs from the data that the host read"));
+            }
+        }
+        volume.false_alarm.take().map_or(Ok(()), Err)
+    }
+}
