@@ -159,12 +159,13 @@ impl Lvol {
     /// concurrent unmap may have released one again, so repeat the map lookup. A write that must be durable needs a
     /// subsequent flush.
     ///
-    /// The calling I/O counts as in flight, so this call proceeds even while [`crate::Hooks::quiesce`] is waiting.
+    /// The calling I/O counts as in flight, so this call proceeds even while [`crate::Hooks::quiesce`] is waiting. A
+    /// request that arrives after the hook has returned waits for the operation. It could otherwise replace a cluster
+    /// that the volume inherits from a deleted snapshot, and lose the writes to that cluster.
     ///
     /// Errors: [`Error::NoSpace`] (clusters allocated so far are kept), [`Error::NotPermitted`] on a read-only volume.
     pub async fn ensure_allocated(&self, clusters: Range<u64>) -> Result<(), Error> {
-        self.check_io(true)?;
-        let _inside = self.blob.io.enter_now();
+        let _inside = self.enter(true).await?;
         self.inner.allocate(&self.blob, clusters, Fill::Shown).await
     }
 
