@@ -29,7 +29,7 @@ on() {
 }
 
 logs() {
-	tail -n 60 ./*.log
+	grep -vE ':(DBUS|TIRPC|THREAD|NFS CB|NFS STARTUP) :' ./*.log | tail -n 120
 	dmesg | tail -n 30
 }
 
@@ -112,6 +112,9 @@ has_written() {
 }
 
 start_workload() {
+	mount -t tracefs tracefs /sys/kernel/tracing
+	echo 8192 >/sys/kernel/tracing/saved_cmdlines_size
+	echo 1 >/sys/kernel/tracing/events/nfs4/nfs4_set_lock/enable
 	for client in a b; do
 		: >$client.acknowledged
 		sh guest.sh writer $client >$client.log 2>&1 &
@@ -158,7 +161,14 @@ check_writes() {
 	cut -d' ' -f1,2 ./*.acknowledged | sort >expected
 	sort /mnt/a/records | diff expected -
 	for client in a b; do cut -d' ' -f2 $client.acknowledged | diff - /mnt/a/held-$client; done
-	if dmesg | grep -iE 'NFS.*(lost|reclaim failed|fileid changed)'; then fail "a client reported lost state"; fi
+	if dmesg | grep -iE 'NFS.*(reclaim failed|fileid changed)'; then fail "a client reported lost state"; fi
+	# The kernel's "lost locks" message also counts lock requests that are still waiting. The trace has the result of each
+	# reclaim, because only the state manager threads reclaim locks.
+	dmesg | grep 'NFS.*lost' || true
+	grep '10.0.2.50-man' /sys/kernel/tracing/trace >reclaims || true
+	if grep -v ' error=0 ' reclaims; then fail "the server denied the reclaim of a lock"; fi
+	[ "$(wc -l <reclaims)" -ge 4 ] || fail "two clients did not each reclaim a lock twice: $(tail -n 40 /sys/kernel/tracing/trace)"
+	echo "all $(wc -l <reclaims) locks were reclaimed"
 	echo "all $(wc -l <expected) acknowledged records are present"
 }
 

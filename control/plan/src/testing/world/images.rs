@@ -103,7 +103,7 @@ fn a_volume_waits_for_its_image_which_does_not_pin_the_source_snapshot() {
     assert!(world.truth.snapshots.is_empty());
 
     let mut small = world.truth.volumes.get("a").unwrap().clone();
-    small.spec.size = addax_api::MIB;
+    small.spec.size = world.image().size - 1;
     assert_eq!(crate::image::uuid_for(&world.truth, &small).unwrap_err().reason, "TooSmall");
 }
 
