@@ -259,7 +259,8 @@ impl Inner {
     /// Stops the channel. Returns a receiver that resolves when its disk I/O has drained, or `None` if there is none.
     pub(super) fn stop(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.stopped.set(true);
-        // Requests queued before the stop must reach the owner core before the stop is acknowledged.
+        // Requests queued before the stop are sent first. The acknowledgement can still overtake them, in which case
+        // the lvstore holds them back until its operation has ended.
         self.send_requests(core);
         if self.running.borrow().is_empty() {
             return None;
