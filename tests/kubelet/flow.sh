@@ -136,10 +136,14 @@ classes() {
 	all_is_gone
 }
 
+# This cluster has no service proxy. The only node accepts the dynamically allocated Service addresses itself.
+route_services() {
+	for range in 16/28 32/27 64/26 128/25; do on_node "ip route replace local 10.0.0.$range dev lo src 192.0.2.2 table 255"; done
+}
+
 shared() {
 	step "two pods share a ReadWriteMany file system"
-	# This cluster has no service proxy. The only node accepts the dynamically allocated Service addresses itself.
-	for range in 16/28 32/27 64/26 128/25; do on_node "ip route replace local 10.0.0.$range dev lo src 192.0.2.2 table 255"; done
+	route_services
 	kubectl apply -f deploy/examples/shared.yaml
 	await condition=Ready pod/shared-{a,b}
 	local service
@@ -165,6 +169,30 @@ shared() {
 	eventually none kubectl -n addax-system get sharemanagers
 	eventually none kubectl -n addax-system get --ignore-not-found "service/$service" "endpointslice/$service"
 	on_node '! grep " nfs4 " /proc/mounts && ! pidof ganesha.nfsd'
+}
+
+shared_encrypted() {
+	step "an encrypted, shared XFS file system, its snapshot, and a restart of the node plugin"
+	route_services
+	kubectl create secret generic shared --from-literal passphrase=correct-horse
+	echo "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: shared}, provisioner: csi.addax.io,
+		parameters: {encrypted: 'true', csi.storage.k8s.io/fstype: xfs,
+		csi.storage.k8s.io/node-stage-secret-name: shared, csi.storage.k8s.io/node-stage-secret-namespace: default}}" | apply
+	sed 's/Name: addax/Name: shared/; s/1Gi/320Mi/' deploy/examples/shared.yaml | kubectl apply -f -
+	await condition=Ready pod/shared-{a,b}
+	on_node 'grep -h "^/dev/mapper/.* xfs " /proc/$(pidof ganesha.nfsd)/mounts'
+	inside shared-a 'umask 002; echo a >/data/log'
+	sed s/first/shared/ deploy/examples/snapshot.yaml | kubectl apply -f -
+	await 'jsonpath={.status.readyToUse}=true' volumesnapshot/monday
+	on_node "kill -KILL $(process csi.node)"
+	[ "$(timeout 600 kubectl exec shared-b -- sh -ec 'echo b >>/data/log; xargs </data/log')" = "a b" ]
+	claim restored shared 'dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: monday}'
+	pod restored
+	await condition=Ready pod/restored
+	[ "$(inside restored 'cat /data/log')" = a ]
+	kubectl delete pod/{restored,shared-a,shared-b} pvc/{restored,shared} volumesnapshot/monday
+	all_is_gone
+	kubectl delete secret,storageclass shared
 }
 
 # Upgrades the chart to add the required certificate. This cluster has no DNS or service proxy, so use a forwarded port.
@@ -255,6 +283,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides care migration classes shared benchmark metadata deaths
+[ $# != 0 ] || set -- install guides care migration classes shared shared_encrypted benchmark metadata deaths
 for part; do $part; done
 step passed

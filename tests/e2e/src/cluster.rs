@@ -449,6 +449,8 @@ impl LocalCluster {
     /// It cannot be started.
     pub fn start(&self, role: &str, node: Option<&str>) -> Result<()> {
         let name = node.map_or_else(|| role.to_owned(), |node| format!("{node}-{role}"));
+        let pid_file = self.dir().join("run").join(format!("{name}.pid"));
+        wait_if_exiting(&pid_file)?;
         let log = self.dir().join("log").join(format!("{name}.log"));
         let log = fs::OpenOptions::new().create(true).append(true).open(log)?;
         let mut args = vec![role];
@@ -456,7 +458,7 @@ impl LocalCluster {
         let child = self.command_at(node.unwrap_or(HUB), &args)?.stdout(log.try_clone()?).stderr(log).spawn()?;
         // Write the PID file as `addax up` does, so that the next `up` finds the process and `down` stops it.
         let start = start_time(child.id()).with_context(|| format!("{name} has ended at once"))?;
-        fs::write(self.dir().join("run").join(format!("{name}.pid")), format!("{} {start}\n", child.id()))?;
+        fs::write(pid_file, format!("{} {start}\n", child.id()))?;
         std::thread::spawn(move || child.wait_with_output());
         Ok(())
     }
@@ -578,6 +580,19 @@ fn kill_until_gone(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
         ensure!(Instant::now() < until, "processes do not exit: {exiting:?}");
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Waits for the process in `pid_file` if it is exiting. A killed process loses its command line, and therefore seems
+/// to be gone, before it releases its ports and locks.
+fn wait_if_exiting(pid_file: &Path) -> Result<()> {
+    let text = fs::read_to_string(pid_file).unwrap_or_default();
+    let Some((number, started)) = text.trim().split_once(' ') else { return Ok(()) };
+    let (pid, until) = (Pid::from_raw(number.parse()?), Instant::now() + WAIT_TIMEOUT);
+    while start_time(number.parse()?).as_deref() == Some(started) && arguments(pid).is_empty() && !has_exited(pid) {
+        ensure!(Instant::now() < until, "process {pid} of {} does not exit", pid_file.display());
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
 }
 
 /// Whether all threads of a process have exited.
