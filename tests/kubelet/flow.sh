@@ -150,7 +150,7 @@ shared() {
 	service=share-$(kubectl get pvc shared -o 'jsonpath={.spec.volumeName}')
 	await 'jsonpath={.endpoints[0].addresses[0]}=192.0.2.2' -n addax-system "endpointslice/$service"
 	inside shared-a 'grep " /data nfs4 " /proc/mounts; umask 002; echo a >/data/log'
-	inside shared-b 'flock /data/log echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
+	inside shared-b 'echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
 
 	step "the NFS server is killed"
 	on_node 'killall -KILL ganesha.nfsd'
