@@ -9,6 +9,7 @@ plugin=${SPDK_DIR:-}/build/fio/spdk_bdev
 memory_mib=1024
 free_mib=$(awk '/^HugePages_Free/ { pages = $2 } /^Hugepagesize/ { kib = $2 } END { print pages * kib / 1024 }' /proc/meminfo)
 [ "$free_mib" -ge $memory_mib ] || fail "the plugin needs $memory_mib MiB of hugepages, but $free_mib MiB are free; reserve more"
+grep -q ' hugetlbfs ' /proc/mounts || fail "the plugin needs a mounted hugetlbfs; run: mount -m -t hugetlbfs none /dev/hugepages"
 subsystem "${TRANSPORT:=tcp}"
 
 keys='' key_names=''
