@@ -304,6 +304,7 @@ async fn an_addax_backup_excludes_a_deletion_by_longhorn() -> Result {
 }
 
 #[tokio::test]
+#[ignore = "needs Go"]
 async fn longhorn_restores_a_backing_image_and_the_changes_to_it() -> Result {
     let (shared, transfer, mut image) = (Shared::new()?, Transfer::default(), Snapshot::new());
     // The image has a hole and a short last block.
