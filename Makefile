@@ -68,7 +68,7 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 	@mkdir -p $(TARGET)
 	$(DEBUG) --bins --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
-	$(if $(filter all guest-latest kubelet,$(TIER)),$(MAKE) build)
+	$(if $(filter all guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 

@@ -78,7 +78,8 @@ impl Job {
         }
         command.arg(program).current_dir(ROOT).stdin(Stdio::null());
         if std::env::var_os("ADDAX_BIN_DIR").is_none() {
-            command.env("ADDAX_BIN_DIR", target.join(if tier.uses_release_binaries() { "release" } else { "debug" }));
+            let profile = if tier.uses_release_binaries(name) { "release" } else { "debug" };
+            command.env("ADDAX_BIN_DIR", target.join(profile));
         }
         if tier == Tier::GuestLatest {
             command.env("ADDAX_LATEST_KERNEL", "1");

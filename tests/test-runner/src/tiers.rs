@@ -44,9 +44,9 @@ impl Tier {
         }
     }
 
-    /// Whether the tier runs whole nodes under emulation, for which debug builds are too slow.
-    pub fn uses_release_binaries(self) -> bool {
-        matches!(self, GuestLatest | Kubelet)
+    /// Whether a job of the tier runs whole nodes under emulation, for which debug builds are too slow.
+    pub fn uses_release_binaries(self, job: &str) -> bool {
+        matches!(self, GuestLatest | Kubelet) || job == "spdk::guest_pci"
     }
 
     /// Whether the tier only computes. Such tests run at low priority, in the time that the others spend waiting.
