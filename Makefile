@@ -18,7 +18,7 @@ RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e
 SPDK = $(CARGO) build --locked --profile $(PROFILE) --package addax-spdk --features link
 OPTIMIZED = $(TARGET)/$(PROFILE)
 
-.PHONY: help setup build spdk programs images images-spdk deb deb-spdk generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
+.PHONY: help setup build ui spdk programs images images-spdk deb deb-spdk generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
 	bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
@@ -35,6 +35,10 @@ else
 	$(RELEASE) --bin addax --bin addax-engine --bin addax-perf
 endif
 
+ui: ## Build the web UI into target/release/ui, where `addax` finds it (needs Node.js 20)
+	cd control/ui && npm ci --no-audit --no-fund && npm run build
+	rm -rf $(OPTIMIZED)/ui && mkdir -p $(OPTIMIZED) && cp -r control/ui/dist $(OPTIMIZED)/ui
+
 # bindgen changes the features of build dependencies, so this selection has its own artifacts in any case.
 spdk: ## Build addax-spdk into target/release from SPDK_DIR, a built SPDK 26.05 to 26.09 (needs libclang)
 	$(SPDK)
@@ -47,10 +51,10 @@ images: ## Build the two container images as REGISTRY=localhost/NAME:VERSION wit
 	for image in addax addax-node; do \
 		$(BUILDER) build -f deploy/images/Containerfile --target $$image -t $(REGISTRY)/$$image:$(VERSION) . || exit 1; done
 
-deb: build ## Build the Debian package into target/debian
+deb: build ui ## Build the Debian package into target/debian
 	deploy/debian/package.sh $(OPTIMIZED) $(TARGET)/debian
 
-images-spdk: build spdk ## Build the container image addax-spdk from SPDK_DIR and the libraries of this Debian machine
+images-spdk: build ui spdk ## Build the container image addax-spdk from SPDK_DIR and the libraries of this Debian machine
 	rm -rf $(TARGET)/image-spdk
 	deploy/images/roots.sh $(OPTIMIZED) $(TARGET)/image-spdk "$(SPDK_DIR)"
 	$(BUILDER) build -f deploy/images/Containerfile.spdk -t $(REGISTRY)/addax-spdk:$(VERSION) $(TARGET)/image-spdk/addax-spdk
@@ -70,9 +74,11 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
 	$(if $(filter all guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
+	$(if $(filter all browser,$(TIER)),$(MAKE) ui)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 
 test-all: setup ## Run every tier except the manual one
+	command -v chromium || apt-get install -y -qq --no-install-recommends chromium
 	$(MAKE) test TIER=all
 
 guest: setup ## Run the tests with a real Linux kernel as the host

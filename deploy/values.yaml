@@ -31,7 +31,7 @@ controllers:
   priorityClassName: system-cluster-critical
 
 agent:
-  updateStrategy: OnDelete
+  updateStrategy: Automatic
   cores: ""
   memoryMiB: 64
   hugepages: false
@@ -52,6 +52,11 @@ manager:
 
 clusterController:
   resources: { requests: { cpu: 20m, memory: 128Mi } }
+
+ui:
+  enabled: false
+  tlsSecret: ""
+  resources: { requests: { cpu: 10m, memory: 64Mi } }
 
 csi:
   controllerReplicas: 2

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: package.sh BINARY_DIR OUT
-# Builds OUT/addax_VERSION_ARCHITECTURE.deb from the three binaries in BINARY_DIR.
+# Builds OUT/addax_VERSION_ARCHITECTURE.deb from the three binaries in BINARY_DIR, and the web UI in BINARY_DIR/ui.
 set -eu
 umask 022
 programs=$(realpath "$1") here=$(dirname "$(realpath "$0")")
@@ -11,6 +11,7 @@ cd "$work"
 
 mkdir -p root/DEBIAN root/usr/bin root/usr/share/bash-completion/completions debian
 for program in addax addax-engine addax-perf; do strip -o "root/usr/bin/$program" "$programs/$program"; done
+[ ! -d "$programs/ui" ] || { mkdir root/usr/share/addax && cp -r --no-preserve=mode "$programs/ui" root/usr/share/addax; }
 ln -s addax root/usr/bin/kubectl-addax
 root/usr/bin/addax completions bash >root/usr/share/bash-completion/completions/addax
 install -D -m 644 -t root/lib/systemd/system "$here"/../systemd/*.service

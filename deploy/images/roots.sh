@@ -37,6 +37,11 @@ ours() {
 
 root=$out/addax
 ours addax
+if [ -d "$programs/ui" ]; then
+	mkdir -p "$root/usr/share/addax"
+	cp -r "$programs/ui" "$root/usr/share/addax"
+	chmod -R a+rX "$root/usr/share/addax"
+fi
 # Backup targets on public clouds need the CA certificates. The bundle is generated, so no package lists it.
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
 install -D -m 644 /usr/share/doc/ca-certificates/copyright "$root/usr/share/doc/ca-certificates/copyright"

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cluster;
+mod codes;
 mod commands;
 mod csi;
 mod data_plane;
@@ -13,6 +14,7 @@ mod restart;
 mod serve;
 mod support_bundle;
 mod telemetry;
+mod ui;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -81,6 +83,9 @@ enum Command {
         #[arg(long)]
         delete: bool,
     },
+    /// Serve the web UI and print a login link. A local cluster already serves it; see `addax ui link`.
+    #[command(after_help = "Example: addax ui --kubeconfig ~/.kube/config")]
+    Ui(ui::UiArgs),
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
@@ -246,6 +251,7 @@ fn main() -> ExitCode {
         Command::Manager { .. } => Some("addax-manager"),
         Command::Csi { .. } => Some("addax-csi"),
         Command::ClusterController(_) => Some("addax-cluster-controller"),
+        Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
         _ => None,
     };
     // Files, sockets and directories are private unless the code that creates them sets another mode.
@@ -283,6 +289,9 @@ async fn run(cli: Cli) -> Result<()> {
             if !cli.quiet {
                 println!("{} nodes are ready", cluster.nodes.len());
                 println!("  export KUBECONFIG={}", layout.kubeconfig().display());
+                if let Ok(url) = ui::local_url(&layout) {
+                    println!("The web UI is at {url}. To log in, run `addax ui link`.");
+                }
             }
             Ok(())
         }
@@ -293,6 +302,7 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
+        Command::Ui(args) => ui::run(args, layout, cli.kubeconfig.as_deref(), cli.output).await,
         Command::Volume { command } => {
             let layout = layout?;
             let client = client(&layout, cli.kubeconfig.as_deref()).await?;

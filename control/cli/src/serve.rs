@@ -209,7 +209,7 @@ pub fn on_signals() -> Result<CancellationToken> {
     Ok(token)
 }
 
-/// Runs the embedded API server.
+/// Runs the embedded API server, and the web UI of its cluster.
 pub async fn apiserver(layout: &Layout) -> Result<()> {
     let cluster = layout.require()?;
     let config = addax_apiserver::ServerConfig {
@@ -222,6 +222,9 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         ..addax_apiserver::ServerConfig::default()
     };
     let shutdown = on_signals()?;
+    if let Err(error) = crate::ui::start_local(layout).await {
+        tracing::warn!("cannot serve the web UI: {error:#}");
+    }
     let server = addax_apiserver::Server::start(config).await.context("API server")?;
     shutdown.cancelled().await;
     server.shutdown().await;

@@ -47,7 +47,7 @@ const LOG_LINES: i64 = 20_000;
 
 /// Summary of an archive, printed by the command.
 #[derive(Serialize)]
-struct Summary {
+pub struct Summary {
     file: PathBuf,
     entries: usize,
     /// Error message for each item that could not be collected.
@@ -60,7 +60,7 @@ struct Bundle {
     bar: indicatif::ProgressBar,
 }
 
-/// Writes the archive, with data from the API server if `client` is available, and from the local cluster in `local`.
+/// Writes the archive and prints its summary.
 pub async fn run(
     client: Result<Client>,
     local: Option<&Layout>,
@@ -70,6 +70,15 @@ pub async fn run(
 ) -> Result<()> {
     let now = Timestamp::now();
     let file = file.unwrap_or_else(|| format!("addax-support-{}.tar.gz", now.strftime("%Y%m%d-%H%M%S")).into());
+    output::print(format, &["file", "entries", "missing"], &[write(client, local, file, quiet).await?], |made| {
+        let missing: Vec<&str> = made.missing.keys().map(String::as_str).collect();
+        vec![made.file.display().to_string(), made.entries.to_string(), missing.join(", ")]
+    })
+}
+
+/// Writes the archive, with data from the API server if `client` is available, and from the local cluster in `local`.
+pub async fn write(client: Result<Client>, local: Option<&Layout>, file: PathBuf, quiet: bool) -> Result<Summary> {
+    let now = Timestamp::now();
     let opened = File::options().write(true).create_new(true).mode(0o600).open(&file);
     let opened = opened.with_context(|| format!("cannot create {}", file.display()))?;
     let archive = tar::Builder::new(GzEncoder::new(opened, Compression::fast()));
@@ -95,10 +104,7 @@ pub async fn run(
     bundle.json("bundle.json", Ok(about))?;
     bundle.archive.into_inner()?.finish()?.sync_all()?;
     bundle.bar.finish_and_clear();
-    output::print(format, &["file", "entries", "missing"], &[bundle.summary], |made| {
-        let missing: Vec<&str> = made.missing.keys().map(String::as_str).collect();
-        vec![made.file.display().to_string(), made.entries.to_string(), missing.join(", ")]
-    })
+    Ok(bundle.summary)
 }
 
 impl Bundle {

@@ -139,6 +139,7 @@ fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
     let cargo = std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from);
     for (name, tier, program, arguments) in [
         ("doctests", Tier::Fast, cargo, &["test", "--offline", "--workspace", "--doc"][..]),
+        ("ui::browser", Tier::Browser, "npm".into(), &["--prefix", "control/ui", "test"]),
         ("sim::more_seeds", Tier::Simulation, target.join("release/mirror-sim"), &["--seeds", "0..2000"]),
     ] {
         let mut job = Job::new(name, tier, &program, target);

@@ -27,6 +27,7 @@ pub enum Tier {
     GuestCsi,
     GuestLatest,
     Kubelet,
+    Browser,
     Model,
     /// Benchmarks, and tests that change the host or need a special build of SPDK. `--all` does not include them.
     Manual,

@@ -32,6 +32,7 @@ const OWN_PATHS: &[&str] = &[
     "run/{apiserver,@-agent,@-manager}.{pid,part}",
     "run/{,#-}@.{job,%.nbd,%.vhost}",
     "run/{,#-}@.sock{,.spdk}{,.lock,.addax-key-%}",
+    "run/{ui.url,code.%}",
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.1}",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_api::Node;
@@ -37,11 +38,12 @@ pub struct TopArgs {
     lines: usize,
     /// CA certificate for metrics that are served with TLS. Their certificate must have the name addax-metrics.addax-system.svc.
     #[arg(long, value_name = "FILE")]
-    metrics_ca: Option<std::path::PathBuf>,
+    metrics_ca: Option<PathBuf>,
 }
 
+/// The rates of one volume or replica.
 #[derive(Debug, Serialize)]
-struct Row {
+pub struct Row {
     name: String,
     node: String,
     read: Rate,
@@ -57,9 +59,11 @@ struct Rate {
     bytes_per_second: f64,
     /// Mean number of commands in flight.
     queue_depth: f64,
-    /// Upper bound of the histogram bucket that contains the 99th percentile. `None` if there was no I/O or it exceeds
-    /// the last bucket.
+    /// Upper bound of the histogram bucket that contains the percentile. `None` if there was no I/O or it exceeds the
+    /// last bucket.
+    p50_ns: Option<u64>,
     p99_ns: Option<u64>,
+    p999_ns: Option<u64>,
 }
 
 impl Rate {
@@ -74,16 +78,22 @@ impl Rate {
                 .zip(old.buckets.iter().chain(std::iter::repeat(&0)))
                 .map(|(new, old)| new.saturating_sub(*old))
         };
-        let (all, mut below) = (counts().sum::<u64>(), 0);
-        let p99 = counts().zip(bounds).find(|(count, _)| {
-            below += count;
-            all > 0 && below * 100 >= all * 99
-        });
+        let all = counts().sum::<u64>();
+        let quantile = |thousandths: u64| {
+            let mut below = 0;
+            let bucket = counts().zip(bounds).find(|(count, _)| {
+                below += count;
+                all > 0 && below * 1000 >= all * thousandths
+            });
+            bucket.map(|(_, bound)| *bound)
+        };
         Self {
             per_second: all as f64 / seconds,
             bytes_per_second: (new.bytes - old.bytes) as f64 / seconds,
             queue_depth: (new.latency_ns - old.latency_ns) as f64 / 1e9 / seconds,
-            p99_ns: p99.map(|(_, bound)| *bound),
+            p50_ns: quantile(500),
+            p99_ns: quantile(990),
+            p999_ns: quantile(999),
         }
     }
 
@@ -93,15 +103,17 @@ impl Rate {
     }
 }
 
-type Sample = (Instant, pb::GetIoStatsResponse);
+/// The counters of one node, and the time at which they were read.
+pub type Sample = (Instant, pb::GetIoStatsResponse);
 
-async fn sample(node: &Node, args: &TopArgs) -> Result<Sample> {
+/// Reads the counters from the node's manager.
+pub async fn sample(node: &Node, metrics_ca: Option<&Path>) -> Result<Sample> {
     let address = node.status.as_ref().map(|status| &status.metrics_address).filter(|address| !address.is_empty());
     let address = address.context("its manager does not serve metrics")?;
     let url = if address.starts_with("https://") { address.clone() } else { format!("http://{address}") };
     let mut config = kube::Config::new(url.parse()?);
     config.tls_server_name = Some(format!("addax-metrics.{}.svc", addax_api::NAMESPACE));
-    if let Some(file) = &args.metrics_ca {
+    if let Some(file) = metrics_ca {
         let read = CertificateDer::pem_file_iter(file).and_then(|all| all.map(|der| Ok(der?.to_vec())).collect());
         config.root_cert = Some(read.with_context(|| format!("cannot read --metrics-ca {}", file.display()))?);
     }
@@ -116,20 +128,21 @@ async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, 
     Ok(nodes
         .iter()
         .map(ResourceExt::name_any)
-        .zip(futures::future::join_all(nodes.iter().map(|node| sample(node, args))).await)
+        .zip(futures::future::join_all(nodes.iter().map(|node| sample(node, args.metrics_ca.as_deref()))).await)
         .collect())
 }
 
-fn rows(args: &TopArgs, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
+/// Returns the rates of `volumes`, or of their replicas, between two samples. An empty list selects all volumes.
+pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
     let old: BTreeMap<_, _> = old.stats.iter().map(|stats| ((&stats.volume, &stats.replica), stats)).collect();
     let rate = |old, counted| Rate::between(old, counted, &new.bounds_ns, (*now - *then).as_secs_f64());
     let shown = new.stats.iter().filter(|stats| {
-        stats.replica.is_empty() != args.replicas && (args.volumes.is_empty() || args.volumes.contains(&stats.volume))
+        stats.replica.is_empty() != replicas && (volumes.is_empty() || volumes.contains(&stats.volume))
     });
     shown
         .filter_map(|stats| {
             let old = old.get(&(&stats.volume, &stats.replica))?;
-            let name = if args.replicas { stats.replica.clone() } else { stats.volume.clone() };
+            let name = if replicas { stats.replica.clone() } else { stats.volume.clone() };
             let (read, write) =
                 (rate(old.read.as_ref(), stats.read.as_ref()), rate(old.write.as_ref(), stats.write.as_ref()));
             Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })
@@ -145,9 +158,9 @@ pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> 
         if format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
             print!("\x1b[H\x1b[2J");
         }
-        let both = new
-            .iter()
-            .filter_map(|(node, new)| Some(rows(args, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?)));
+        let both = new.iter().filter_map(|(node, new)| {
+            Some(rows(&args.volumes, args.replicas, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
+        });
         let mut all: Vec<Row> = both.flatten().collect();
         let load = |row: &Row| row.read.per_second + row.write.per_second;
         all.sort_by(|a, b| load(b).total_cmp(&load(a)).then_with(|| a.name.cmp(&b.name)));
@@ -175,8 +188,25 @@ mod tests {
         let rate = |old, new| Rate::between(Some(old), Some(new), &[10, 20], 2.0);
         assert_eq!(
             rate(&old, &new),
-            Rate { per_second: 50.0, bytes_per_second: 100.0, queue_depth: 2.0, p99_ns: Some(20) }
+            Rate {
+                per_second: 50.0,
+                bytes_per_second: 100.0,
+                queue_depth: 2.0,
+                p50_ns: Some(10),
+                p99_ns: Some(20),
+                p999_ns: None
+            }
         );
-        assert_eq!(rate(&new, &old), Rate { per_second: 25.0, bytes_per_second: 50.0, queue_depth: 0.0, p99_ns: None });
+        assert_eq!(
+            rate(&new, &old),
+            Rate {
+                per_second: 25.0,
+                bytes_per_second: 50.0,
+                queue_depth: 0.0,
+                p50_ns: None,
+                p99_ns: None,
+                p999_ns: None
+            }
+        );
     }
 }

@@ -3,4 +3,5 @@
 
 mod k8s_api;
 mod k8s_chart;
+mod k8s_ui;
 mod k8s_webhooks;

@@ -1,0 +1,226 @@
+// Attaching, moving and detaching volumes. The tickets and Secrets are those of `addax volume attach`, so that the UI and the
+// command can each continue the work of the other (see control/cli/src/commands/tickets.rs).
+//
+// All tickets change in one request, so no host is allowed before its Secret is named. Keys are never displayed.
+import CRC32 from "crc-32";
+import { v5 } from "uuid";
+import { create, find, get, ignoring, ownedBy, patch, patchSpec } from "../api/objects";
+import type { Attachment, Volume } from "../api/types";
+import { parseList } from "../model/format";
+import { nameOf } from "../model/objects";
+import { allowedHosts, isRestoring } from "../model/volume";
+import { type Action, type Field, type Values, addax, ensure, flagsOf, objectsOf } from "./action";
+
+const TICKETS = Array.from({ length: 32 }, (_, index) => (index ? `cli-${index + 1}` : "cli"));
+const UUID_NAMESPACE_OID = "6ba7b812-9dad-11d1-80b4-00c04fd430c8";
+export const HOST_TICKET_TYPES = ["api", "csi-attacher"];
+
+export const ticketsOf = async (volume: string) =>
+  Object.entries((await find("VolumeAttachment", volume))?.spec.tickets ?? {});
+
+/** Reads a volume, and fails if a deletion or a restore prevents its use. */
+export async function usableVolume(name: string) {
+  const volume = await get("Volume", name);
+  ensure(!volume.metadata.deletionTimestamp, `Volume ${name} is being deleted.`);
+  ensure(
+    !isRestoring(volume),
+    `Volume ${name} is a standby volume or is being restored. Activate it, or wait for the restore.`,
+  );
+  return volume;
+}
+
+/** Fails unless the node can serve the volume. Otherwise a move would close an engine that cannot be replaced. */
+async function requireNode(node: string, volume: Volume) {
+  const { status } = await get("Node", node);
+  ensure(
+    volume.spec.frontend !== "rdma" || !status?.dataPlane || status.capabilities?.includes("rdma"),
+    `Node ${node} does not support frontend rdma. Choose a node that runs addax-spdk and has an RDMA device.`,
+  );
+}
+
+/** Generates a DH-HMAC-CHAP key in the NVMe representation: 32 random bytes and their little-endian CRC-32, in Base64. */
+function newKey() {
+  const key = new Uint8Array(36);
+  const secret = crypto.getRandomValues(key.subarray(0, 32));
+  new DataView(key.buffer).setInt32(32, CRC32.buf(secret), true);
+  return `DHHC-1:00:${btoa(String.fromCharCode(...key))}:`;
+}
+
+/** Chooses the Secret of a host, and returns the annotation that preserves the choice across a detach. */
+async function chooseSecret(volume: Volume, attachment: Attachment | undefined, host: string, values: Values) {
+  // The UID keeps a later volume of the same name from inheriting keys.
+  const id = v5(`${volume.metadata.uid}/${host}`, UUID_NAMESPACE_OID).replaceAll("-", "").slice(16);
+  const [generated, annotation] = [`${nameOf(volume)}-host-${id}`, `addax.io/host-secret-${id}`];
+  let secret = volume.spec.hostSecrets?.[host] ?? values.secret;
+  if (!secret && values.noAuth) return { secret: "" };
+  if (!secret) {
+    const previous =
+      allowedHosts(volume, attachment, values.node).get(host) ?? attachment?.metadata.annotations?.[annotation];
+    secret = previous && (await find("Secret", previous)) ? previous : generated;
+    if (secret === generated) {
+      const data = { dhchapKey: btoa(newKey()), dhchapCtrlrKey: btoa(newKey()) };
+      await ignoring(409, create("Secret", generated, { data }, ownedBy("Volume", volume)));
+    }
+  }
+  if (volume.spec.frontend === "rdma") {
+    const { data } = await get("Secret", secret);
+    ensure(!data?.psk, `Secret ${secret} requires TLS, which frontend rdma lacks. Use a Secret without the entry psk.`);
+  }
+  return { secret, annotations: { [annotation]: secret === generated ? null : secret } };
+}
+
+async function requestAttachment(name: string, values: Values) {
+  const { node } = values;
+  const hosts = parseList(values.hosts).sort();
+  for (const host of hosts)
+    ensure(/^(?=.{11,223}$)nqn\..*:/.test(host), `"${host}" is not an NQN. Use the form nqn.yyyy-mm.domain:name.`);
+  ensure(
+    hosts.length <= TICKETS.length || values.noAuth || values.secret,
+    `At most ${TICKETS.length} hosts can have their own keys. Name a shared Secret.`,
+  );
+  const volume = await usableVolume(name);
+  await requireNode(node, volume);
+  const { frontend, nodeID } = volume.spec;
+  ensure(
+    !hosts.length || !["nbd", "ublk", "vhost"].includes(frontend),
+    `Volume ${name} has the node-local frontend ${frontend}. Remove the host NQNs.`,
+  );
+  const attachment = await find("VolumeAttachment", name);
+  const isHeld = Object.values(attachment?.spec.tickets ?? {}).some((ticket) =>
+    HOST_TICKET_TYPES.includes(ticket.type),
+  );
+  ensure(
+    !nodeID || nodeID === node || !isHeld,
+    `Volume ${name} is attached to ${nodeID}. Move it, or detach it first.`,
+  );
+  if (values.secret) {
+    const { data = {} } = await get("Secret", values.secret);
+    ensure(
+      data.dhchapKey || data.dhchapCtrlrKey || data.psk,
+      `Secret ${values.secret} has no host keys. Create one with \`addax host-secret create\`.`,
+    );
+  }
+
+  const groups = new Map<string, string[]>(hosts.length ? [] : [["", []]]);
+  const annotations = {};
+  for (const host of hosts) {
+    const choice = await chooseSecret(volume, attachment, host, values);
+    groups.set(choice.secret, [...(groups.get(choice.secret) ?? []), host]);
+    Object.assign(annotations, choice.annotations);
+  }
+  // Every field is given, because a merge patch keeps omitted ones.
+  const wanted = [...groups].map(([secret, allowedHosts]) => ({
+    type: "api",
+    nodeID: node,
+    parameters: { allowedHosts, hostSecret: secret || null, failover: values.failover ? true : null },
+  }));
+  const tickets = Object.fromEntries(TICKETS.map((id, index) => [id, wanted[index] ?? null]));
+  if (!attachment) await ignoring(409, create("VolumeAttachment", name, { spec: { volume: name } }));
+  await patch("VolumeAttachment", name, { metadata: { annotations }, spec: { tickets } });
+}
+
+const NODE: Field = { name: "node", label: "Node", required: true, source: objectsOf("Node"), flag: "--node" };
+
+export function attach(volume: Volume): Action {
+  const name = nameOf(volume);
+  const fields: Field[] = [
+    NODE,
+    {
+      name: "hosts",
+      label: "Host NQNs",
+      type: "list",
+      flag: "--host-nqn",
+      placeholder: "nqn.2014-08.org.nvmexpress:uuid:…",
+      hint: "Hosts that may connect, separated by spaces. The list replaces that of an earlier attachment.",
+    },
+    {
+      name: "secret",
+      label: "Host Secret",
+      flag: "--host-secret",
+      advanced: true,
+      hint: "Existing Secret with the keys of these hosts.",
+      visible: (values) => !!values.hosts && !values.noAuth,
+    },
+    {
+      name: "failover",
+      label: "Fail over when the node is lost",
+      type: "switch",
+      flag: "--failover",
+      advanced: true,
+      hint: "The hosts must then connect to the new node, which `addax connect` does by itself.",
+    },
+    {
+      name: "noAuth",
+      label: "Allow these hosts without authentication",
+      type: "switch",
+      flag: "--no-auth",
+      advanced: true,
+      hint: "Any process that reaches the port and knows a host's NQN can then use the volume.",
+    },
+  ];
+  return {
+    label: "Attach",
+    title: `Attach volume ${name}`,
+    fields,
+    description:
+      "The engine starts on the node. Each host gets its own keys for bidirectional DH-HMAC-CHAP authentication.",
+    command: (values) => addax("volume attach", name, ...flagsOf(fields, values)),
+    async run(values) {
+      await requestAttachment(name, values);
+      if (values.hosts)
+        return "The request was accepted. To export a host's keys, run `addax host-secret export SECRET --to DIR`.";
+    },
+  };
+}
+
+export function move(volume: Volume): Action {
+  const name = nameOf(volume);
+  return {
+    label: "Move",
+    title: `Move volume ${name}`,
+    fields: [NODE],
+    description: "Hosts that use multipath pause I/O until they have connected to the new node.",
+    command: (values) => addax("volume move", name, ...flagsOf([NODE], values)),
+    async run({ node }) {
+      await requireNode(node, await get("Volume", name));
+      const { metadata, spec } = await get("VolumeAttachment", name);
+      const tickets = Object.entries(spec.tickets ?? {});
+      const from = spec.tickets?.cli?.nodeID;
+      ensure(from, `Volume ${name} was attached by another client, such as Kubernetes. Move it through that client.`);
+      const holder = tickets.find(([id, ticket]) => !TICKETS.includes(id) && ticket.nodeID === from);
+      ensure(
+        from === node || !holder,
+        `Ticket ${holder?.[0]} also holds volume ${name} on ${from}. Try again when it is released.`,
+      );
+      const moved = Object.fromEntries(
+        tickets.filter(([id]) => TICKETS.includes(id)).map(([id]) => [id, { nodeID: node }]),
+      );
+      return patch("VolumeAttachment", name, {
+        metadata: { resourceVersion: metadata.resourceVersion },
+        spec: { tickets: moved },
+      });
+    },
+  };
+}
+
+export function detach(volume: Volume): Action {
+  const name = nameOf(volume);
+  return {
+    label: "Detach",
+    title: `Detach volume ${name}`,
+    confirm: name,
+    description: "Connected hosts lose access, and their I/O fails. Unmount the volume on all hosts first.",
+    command: () => addax("volume detach", name),
+    async run() {
+      const tickets = Object.fromEntries(TICKETS.map((id) => [id, null]));
+      const left = await ignoring(404, patchSpec("VolumeAttachment", name, { tickets }));
+      const holder = Object.entries(left?.spec.tickets ?? {}).find(([, ticket]) =>
+        HOST_TICKET_TYPES.includes(ticket.type),
+      );
+      ensure(
+        !holder,
+        `Volume ${name} stays attached, because ticket ${holder?.[0]} holds it. Stop the pod or the share that uses the volume.`,
+      );
+    },
+  };
+}

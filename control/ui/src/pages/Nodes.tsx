@@ -1,0 +1,124 @@
+// Nodes, their disks, and the orphaned replicas on those disks.
+import { diskActions, nodeActions, orphanActions } from "../actions/node";
+import { useObjects } from "../api/store";
+import type { Node, Orphan } from "../api/types";
+import { type Column, DataTable, statusColumn } from "../components/DataTable";
+import { Meter, Note, Page, Prose, Section } from "../components/widgets";
+import { bytes } from "../model/format";
+import {
+  type Disk,
+  capacity,
+  condition,
+  disksOf,
+  isTrue,
+  nameOf,
+  obstacle,
+  reasonOf,
+  replicaCount,
+} from "../model/objects";
+
+function sharedColumns<T extends Node | Disk>(disks: (row: T) => Disk[]): Column<T>[] {
+  const meter = (title: string, part: "used" | "scheduled"): Column<T> => ({
+    title,
+    value: (row) => capacity(disks(row))[part],
+    cell: (row) => <Meter label={title} part={capacity(disks(row))[part]} total={capacity(disks(row)).total} />,
+  });
+  return [
+    statusColumn(
+      "State",
+      ({ status }) => (!isTrue(status, "Ready") ? "not ready" : isTrue(status, "LowSpace") ? "low space" : "ready"),
+      ({ status }) => obstacle(status, "Ready"),
+    ),
+    statusColumn("Scheduling", ({ status }) => reasonOf(status, "Schedulable")),
+    meter("Used", "used"),
+    meter("Scheduled", "scheduled"),
+    { title: "Replicas", value: (row) => disks(row).reduce((sum, disk) => sum + replicaCount(disk), 0) },
+    { title: "Tags", value: ({ spec }) => spec?.tags?.join(", ") },
+  ];
+}
+
+const NODE_COLUMNS: Column<Node>[] = [
+  {
+    title: "Node",
+    value: nameOf,
+    cell: (node) => (
+      <>
+        {nameOf(node)}
+        <Note>{node.status?.agentAddress}</Note>
+      </>
+    ),
+  },
+  ...sharedColumns(disksOf),
+  { title: "Zone", value: ({ spec, status }) => spec.zone || status?.kubernetes?.zone },
+  { title: "Data plane", value: ({ status }) => status?.dataPlane },
+];
+
+const diskName = ({ node, name }: Disk) => `${node}/${name}`;
+
+const DISK_COLUMNS: Column<Disk>[] = [
+  {
+    title: "Disk",
+    value: diskName,
+    cell: (disk) => (
+      <>
+        {diskName(disk)}
+        <Note>
+          {disk.spec?.type ?? "being removed"} · {disk.status?.location ?? disk.spec?.path}
+        </Note>
+      </>
+    ),
+  },
+  ...sharedColumns((disk: Disk) => [disk]),
+];
+
+const retention = ({ status }: Orphan) => condition(status, "Retained")?.message;
+
+const ORPHAN_COLUMNS: Column<Orphan>[] = [
+  { title: "Name", value: nameOf },
+  { title: "Disk", value: ({ spec }) => `${spec.nodeID}/${spec.diskID}` },
+  { title: "Size", value: ({ status }) => status?.size, cell: ({ status }) => bytes(status?.size) },
+  { title: "Reason for keeping it", value: retention, cell: (orphan) => <Prose text={retention(orphan)} /> },
+];
+
+export function Nodes() {
+  const [nodes, orphans] = [useObjects("Node"), useObjects("Orphan")];
+  const searchable = nodes.items.length > 10;
+  return (
+    <Page title="Nodes and disks">
+      <Section title="Nodes">
+        <DataTable
+          label="nodes"
+          listing={nodes}
+          columns={NODE_COLUMNS}
+          rowKey={nameOf}
+          actions={nodeActions}
+          searchable={searchable}
+          pageSize={10}
+          empty="There are no nodes. A node appears when its manager starts."
+        />
+      </Section>
+      <Section title="Disks">
+        <DataTable
+          label="disks"
+          listing={{ ...nodes, items: nodes.items.flatMap(disksOf) }}
+          columns={DISK_COLUMNS}
+          rowKey={diskName}
+          actions={diskActions}
+          searchable={searchable}
+          empty="There are no disks. Add one from the menu of a node."
+        />
+      </Section>
+      <Section title="Orphans">
+        <DataTable
+          label="orphans"
+          listing={orphans}
+          columns={ORPHAN_COLUMNS}
+          rowKey={nameOf}
+          actions={orphanActions}
+          pageSize={10}
+          empty="No disk holds replica data without a Replica object."
+        />
+      </Section>
+    </Page>
+  );
+}

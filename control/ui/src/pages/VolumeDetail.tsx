@@ -1,0 +1,134 @@
+// One volume: its problems, data path, live I/O, details, snapshots, backups and events.
+import { SimpleGrid } from "@mantine/core";
+import { Suspense, lazy } from "react";
+import { volumeActions } from "../actions/volume";
+import { useObject, useObjects } from "../api/store";
+import type { Volume } from "../api/types";
+import { ActionButton, ActionMenu } from "../components/actions";
+import { SnapshotTree } from "../components/SnapshotTree";
+import { BackupTable, EventTable } from "../components/tables";
+import { Topology } from "../components/Topology";
+import { Facts, Notice, Page, Section, Status } from "../components/widgets";
+import { bytes, sentence } from "../model/format";
+import { nameOf, obstacle, volumeOfEvent } from "../model/objects";
+import { volumeProblems } from "../model/problems";
+import { GROUP_LABEL, JOB_LABEL, assigned, robustnessOf, sizeOf, stateOf } from "../model/volume";
+
+const LiveStats = lazy(() => import("../components/LiveStats"));
+
+/** The number of actions that have their own button. The others are in the menu. */
+const BUTTONS = 4;
+
+function facts(volume: Volume) {
+  const { spec, status } = volume;
+  const verify = status?.integrity?.verify;
+  const jobs = [...assigned(volume, JOB_LABEL), ...assigned(volume, GROUP_LABEL).map((group) => `group ${group}`)];
+  return {
+    Size: `${bytes(sizeOf(volume))} (${bytes(status?.usedBytes)} used)`,
+    Replicas: `${status?.config?.inSync.length ?? 0} of ${spec.numberOfReplicas} in sync; a write needs ${spec.minInSync}`,
+    Options: [
+      `${spec.sectorSize}-byte sectors`,
+      spec.checksums && "checksums",
+      spec.writeThrough && "write-through",
+      spec.dataLocality !== "disabled" && `${spec.dataLocality} locality`,
+    ]
+      .filter(Boolean)
+      .join(", "),
+    NQN: status?.endpoint?.nqn,
+    PersistentVolumeClaim: status?.kubernetes?.persistentVolumeClaim ?? "None",
+    PersistentVolume: status?.kubernetes?.persistentVolume,
+    Pods: status?.kubernetes?.pods?.join(", "),
+    "Recurring jobs": jobs.join(", ") || "Group default",
+    "Source snapshot": spec.source?.snapshot,
+    "Backing image": spec.backingImage,
+    "Restored backup": status?.restore?.restoredBackup,
+    Flattening: obstacle(status, "Flattened"),
+    "Replica removal": status?.conditions?.find(({ type }) => type === "ReplicaRemovalPending")?.message,
+    Verification:
+      verify &&
+      `${verify.phase}: ${verify.message || `${bytes(verify.position)} checked, ${bytes(verify.repaired)} repaired`}`,
+    "Last revert": status?.revert && `${status.revert.snapshot} (${status.revert.phase})`,
+  };
+}
+
+export function VolumeDetail({ name }: { name: string }) {
+  const {
+    items: [volume],
+    loading,
+    error,
+  } = useObject("Volume", name);
+  const allSnapshots = useObjects("Snapshot");
+  const failure = error && <Notice text={`Volume ${name} cannot be loaded: ${error}`} />;
+  if (!volume)
+    return (
+      <Page title={name}>
+        {failure || (loading ? "Loading…" : `Volume ${name} does not exist. It may have been deleted.`)}
+      </Page>
+    );
+
+  const state = stateOf(volume);
+  const snapshots = allSnapshots.items.filter(({ spec }) => spec.volume === name);
+  const actions = volumeActions(volume).filter((action) => !!action);
+  const waiting =
+    state === "attaching" && (obstacle(volume.status, "ReplicasReady") || obstacle(volume.status, "EngineReady"));
+  return (
+    <Page
+      title={name}
+      status={
+        <span role="status" aria-label="Volume status">
+          <Status value={state} percent={state === "restoring" ? volume.status?.restore?.progress : undefined} />{" "}
+          <Status value={robustnessOf(volume)} />
+        </span>
+      }
+      controls={
+        <>
+          {actions.slice(0, BUTTONS).map((action) => (
+            <ActionButton key={action.label} action={action} />
+          ))}
+          {actions.length > BUTTONS && <ActionMenu subject={name} actions={() => actions.slice(BUTTONS)} />}
+        </>
+      }
+    >
+      {failure}
+      {waiting && <Notice tone="busy" text={sentence(waiting)} />}
+      {volumeProblems(volume).map(({ severity, cause, remedy }) => (
+        <Notice key={cause} tone={severity === "critical" ? "bad" : "warn"} text={`${cause} ${remedy}`} />
+      ))}
+      <Section title="Data path">
+        <Topology volume={volume} />
+      </Section>
+      {state === "attached" && (
+        <Section title="Live I/O">
+          <Suspense fallback="Loading…">
+            <LiveStats volume={name} />
+          </Suspense>
+        </Section>
+      )}
+      <SimpleGrid cols={{ base: 1, lg: 2 }}>
+        <Section title="Details">
+          <Facts facts={facts(volume)} />
+        </Section>
+        <Section title="Snapshots">
+          {allSnapshots.error ? (
+            <Notice text={`The snapshots cannot be loaded: ${allSnapshots.error}`} />
+          ) : (
+            <SnapshotTree volume={volume} snapshots={snapshots} />
+          )}
+        </Section>
+      </SimpleGrid>
+      <Section title="Backups">
+        <BackupTable volume={name} />
+      </Section>
+      <Section title="Events">
+        <EventTable
+          pageSize={8}
+          filter={(event) =>
+            volumeOfEvent(event) === name ||
+            (event.regarding?.kind === "Snapshot" &&
+              snapshots.some((snapshot) => nameOf(snapshot) === event.regarding?.name))
+          }
+        />
+      </Section>
+    </Page>
+  );
+}

@@ -1,0 +1,118 @@
+// The list of volumes, with search, filters and bulk actions.
+import { NativeSelect, Paper } from "@mantine/core";
+import { useMemo, useState } from "react";
+import { type Action, bulk } from "../actions/action";
+import { detach } from "../actions/attachment";
+import { backUp } from "../actions/backup";
+import { assignJobs, createVolume, deleteVolume, takeSnapshot, volumeActions } from "../actions/volume";
+import { useObjects } from "../api/store";
+import type { Volume } from "../api/types";
+import { ActionButton } from "../components/actions";
+import { type Column, DataTable, statusColumn, timeColumn } from "../components/DataTable";
+import { Page, PageLink } from "../components/widgets";
+import { bytes } from "../model/format";
+import { nameOf } from "../model/objects";
+import { robustnessOf, sizeOf, stateOf } from "../model/volume";
+
+const inSync = ({ status }: Volume) => status?.config?.inSync.length ?? 0;
+
+const COLUMNS: Column<Volume>[] = [
+  {
+    title: "Name",
+    value: nameOf,
+    cell: (volume) => <PageLink href={`/volumes/${nameOf(volume)}`}>{nameOf(volume)}</PageLink>,
+  },
+  statusColumn("State", stateOf),
+  statusColumn("Robustness", robustnessOf),
+  { title: "Size", value: sizeOf, cell: (volume) => bytes(sizeOf(volume)) },
+  { title: "Used", value: ({ status }) => status?.usedBytes ?? 0, cell: ({ status }) => bytes(status?.usedBytes) },
+  { title: "In sync", value: inSync, cell: (volume) => `${inSync(volume)}/${volume.spec.numberOfReplicas}` },
+  { title: "Node", value: ({ status }) => status?.currentNodeID },
+  { title: "PVC", value: ({ status }) => status?.kubernetes?.persistentVolumeClaim },
+  timeColumn("Last backup", ({ status }) => status?.lastBackup?.at),
+];
+
+const BULK_ACTIONS: Record<string, (volume: Volume) => Action> = {
+  "Take snapshot": (volume) => takeSnapshot(volume, false),
+  "Back up": (volume) => backUp(volume, undefined, false),
+  "Assign jobs": (volume) => assignJobs(volume),
+  Detach: detach,
+  Delete: deleteVolume,
+};
+
+const STATES = [
+  "attached",
+  "detached",
+  "creating",
+  "attaching",
+  "detaching",
+  "maintenance",
+  "restoring",
+  "restore failed",
+  "standby",
+  "deleting",
+];
+
+const Filter = ({
+  label,
+  options,
+  onChange,
+}: {
+  label: string;
+  options: string[];
+  onChange: (value: string) => void;
+}) => (
+  <NativeSelect
+    size="xs"
+    aria-label={`Filter by ${label}`}
+    data={[{ value: "", label: `Any ${label}` }, ...options]}
+    onChange={({ target }) => onChange(target.value)}
+  />
+);
+
+export function Volumes() {
+  const volumes = useObjects("Volume");
+  const [state, setState] = useState("");
+  const [robustness, setRobustness] = useState("");
+  const items = useMemo(
+    () =>
+      volumes.items.filter(
+        (volume) => (!state || stateOf(volume) === state) && (!robustness || robustnessOf(volume) === robustness),
+      ),
+    [volumes, state, robustness],
+  );
+  return (
+    <Page title="Volumes" controls={<ActionButton action={createVolume} primary />}>
+      <Paper withBorder p="md">
+        <DataTable
+          label="volumes"
+          listing={{ ...volumes, items }}
+          columns={COLUMNS}
+          rowKey={nameOf}
+          searchable
+          actions={volumeActions}
+          empty={
+            volumes.items.length
+              ? "No volumes match the filters."
+              : "There are no volumes. Create one, or create a PersistentVolumeClaim."
+          }
+          filters={
+            <>
+              <Filter label="state" options={STATES} onChange={setState} />
+              <Filter
+                label="robustness"
+                options={["healthy", "degraded", "faulted", "unknown"]}
+                onChange={setRobustness}
+              />
+            </>
+          }
+          bulk={(selected) =>
+            Object.entries(BULK_ACTIONS).map(([label, actionOf]) => (
+              <ActionButton key={label} label={label} action={() => bulk(selected, actionOf)} />
+            ))
+          }
+        />
+      </Paper>
+    </Page>
+  );
+}

@@ -1,0 +1,13 @@
+// Builds the UI into dist/, as index.html and flat files under assets/, which is the layout that `addax ui` serves.
+import { defineConfig } from "vite";
+
+export default defineConfig({
+  build: {
+    chunkSizeWarningLimit: 800,
+    reportCompressedSize: false,
+    rollupOptions: {
+      // The "use client" directives of the component library matter only for server-side rendering.
+      onwarn: (warning, warn) => warning.code !== "MODULE_LEVEL_DIRECTIVE" && warn(warning),
+    },
+  },
+});
