@@ -36,6 +36,7 @@ agent:
   memoryMiB: 64
   hugepages: false
   diskDirs: []
+  storageNetwork: ""
   resources: { requests: { cpu: 250m, memory: 256Mi } }
 
 spdk:

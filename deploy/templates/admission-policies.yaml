@@ -87,15 +87,25 @@ spec:
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
         (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
     # An arbitrary pod in this namespace would be root on any node.
-    - message: the cluster controller may create and delete only unprivileged guard pods
+    {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+    - message: the cluster controller may create only unprivileged guard pods, and pull pods for the agent images of the chart
       expression: >-
-        variables.resource != '/pods' || variables.name.startsWith('addax-guard-') && (object == null ||
+        variables.resource != '/pods' || object == null ||
         object.spec.?serviceAccountName.orValue('default') == 'default' &&
         ['volumes', 'initContainers', 'hostPID', 'hostIPC', 'hostNetwork'].all(field, !(field in object.spec)) &&
-        object.spec.containers.all(container, container.image == '{{ .Values.sidecars.pause }}' &&
+        object.spec.containers.all(container,
+          (variables.name.startsWith('addax-guard-') && container.image == '{{ .Values.sidecars.pause }}' && !('args' in container) ||
+            variables.name.startsWith('addax-pull-') && container.?args.orValue([]) == ['--version'] &&
+            ['node', 'spdk'].exists(name, container.image == '{{ .Values.image.registry }}/addax-' + name + ':{{ $tag }}')) &&
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
-          ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
-            !(field in container))))
+          ['command', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
+            !(field in container)))
+    - message: the cluster controller may delete only guard pods, pull pods, and agent pods whose rollout is automatic
+      expression: >-
+        variables.resource != '/pods' || object != null || variables.name.matches('^addax-(guard|pull)-')
+        {{- if eq .Values.agent.updateStrategy "Automatic" }} ||
+        oldObject.metadata.?labels[?'app.kubernetes.io/name'].orValue('') in ['addax-agent', 'addax-agent-spdk']
+        {{- end }}
     {{- include "addax.persistentVolumeRules" . | nindent 4 }}
     # Otherwise, the claim could be provisioned from the data of another claim.
     - message: the cluster controller may create only claims that name their PersistentVolume and have no data source

@@ -27,9 +27,13 @@ rules:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {{- include "addax.metadata" $name | nindent 2 }}
+  {{- if eq .Values.agent.updateStrategy "Automatic" }}
+  # The cluster controller deletes outdated pods, because a rolling update would not wait for volumes.
+  annotations: { addax.io/rollout: automatic }
+  {{- end }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: {{ $name }} } }
-  updateStrategy: { type: {{ .Values.agent.updateStrategy }} }
+  updateStrategy: { type: {{ .Values.agent.updateStrategy | replace "Automatic" "OnDelete" }} }
   template:
     metadata: { labels: {{ include "addax.podLabels" $name }} }
     spec:
@@ -56,6 +60,9 @@ spec:
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --tls-dir={{ .Values.stateDir }}/tls
             - --memory-mib={{ $plane.memoryMiB }}
+            {{- with .Values.agent.storageNetwork }}
+            - --storage-address={{ . }}
+            {{- end }}
             {{- with $plane.cores }}
             - --cores={{ . }}
             {{- end }}

@@ -14,6 +14,8 @@ rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
+  # It finds outdated agent pods, but cannot change what replaces them.
+  - { apiGroups: [apps], resources: [controllerrevisions, daemonsets], verbs: [list] }
   # The backup controller.
   {{- $backups := list "backups" "backupbackingimages" "backuptargets" "backupvolumes" "systembackups" "systemrestores" }}
   - { apiGroups: [addax.io], resources: {{ append $backups "snapshots" | toJson }}, verbs: [list, watch, create, patch, delete] }

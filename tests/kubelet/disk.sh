@@ -51,10 +51,22 @@ image() {
 }
 deploy/images/roots.sh "$PROGRAMS" "$WORK/ours/roots"
 version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
+previous=ours
+if [ -n "${ADDAX_KUBELET_PREVIOUS:-}" ]; then
+	previous=previous
+	deploy/images/roots.sh "$ADDAX_KUBELET_PREVIOUS" "$WORK/previous/roots"
+fi
+# addax_image NAME TAG BUILD
+addax_image() {
+	names+=("localhost/$1:$2")
+	"${builder[@]}" build -q --isolation chroot --build-context build="$WORK/$3" --target "$1" -t "${names[-1]}" deploy/images >/dev/null
+}
 for name in addax addax-node; do
-	names+=("localhost/$name:$version")
-	"${builder[@]}" build -q --isolation chroot --build-context build="$WORK/ours" --target $name -t "${names[-1]}" deploy/images >/dev/null
+	addax_image $name "$version" ours
+	addax_image $name previous $previous
 done
+# With this tag, the cluster controller runs but the agent's image cannot be pulled.
+addax_image addax incomplete ours
 while read -r name; do
 	names+=("$name") program=$(basename "${name%:*}")
 	install -D "$SIDECARS/$program" "$WORK/$program/$program"

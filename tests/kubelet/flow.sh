@@ -54,6 +54,63 @@ all_is_gone() {
 	on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]'
 }
 
+# Installs the previous build and upgrades it while a pod writes. This part takes the place of `install`.
+upgrade() {
+	# While all pods restart on the emulated CPU, the default share is too small for the cluster controller to meet its deadlines.
+	install --set image.tag=previous,clusterController.resources.requests.cpu=300m
+	claim writer addax
+	# The pod fails on the first I/O error. It numbers its records, so that a lost one is detected.
+	echo "{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {terminationGracePeriodSeconds: 0, restartPolicy: Never,
+		volumes: [{name: data, persistentVolumeClaim: {claimName: writer}}],
+		containers: [{name: main, image: 'docker.io/library/busybox:1.37', volumeMounts: [{name: data, mountPath: /data}],
+		command: [sh, -ec, 'for n in \`seq 100000\`; do echo \$n | dd of=/data/log bs=16 seek=\$n conv=sync,notrunc,fsync status=none;
+			echo \$n; sleep 1; done']}]}}" | apply
+	await condition=Ready pod/writer
+	local old
+	old=$(agent metadata.uid)
+
+	step "an upgrade to an image that cannot be pulled"
+	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=incomplete
+	eventually rollout_reports 'cannot run the new image'
+	is_writing
+	[ "$(agent metadata.uid)" = "$old" ]
+
+	step "an upgrade to the build under test"
+	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=
+	addax post-upgrade --timeout 900
+	[ "$(agent metadata.uid)" != "$old" ]
+	[ "$(agent 'spec.containers[0].image')" = "localhost/addax-node:$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)" ]
+	is_writing
+
+	step "an upgrade whose agent pod cannot start, and its rollback"
+	helm upgrade addax ./deploy -n addax-system --reuse-values --set agent.resources.requests.cpu=1000
+	eventually rollout_reports Unschedulable
+	helm rollback addax -n addax-system
+	addax post-upgrade --timeout 900
+	is_writing
+	none kubectl -n addax-system get pods -l app.kubernetes.io/name=addax-pull
+	kubectl -n addax-system events --for daemonset/addax-agent
+
+	# A new pod mounts the volume again, so it reads from the replica and not from the page cache.
+	local count
+	count=$(written)
+	kubectl delete pod writer
+	eventually none kubectl get volumeattachments.storage.k8s.io
+	pod writer
+	await condition=Ready pod/writer
+	diff <(seq "$count") <(inside writer 'cat /data/log' | tr -d '\0' | sed -n "1,${count}p")
+	kubectl delete pod,pvc writer
+	all_is_gone
+}
+agent() { kubectl -n addax-system get pods -l app.kubernetes.io/name=addax-agent -o "jsonpath={.items[*].$1}"; }
+rollout_reports() { [[ $(kubectl -n addax-system get events --field-selector reason=RolloutBlocked) = *"$1"* ]]; }
+written() { kubectl logs writer --tail 1; }
+has_written_since() { [ "$(written)" != "$1" ]; }
+is_writing() {
+	[ "$(kubectl get pod writer -o 'jsonpath={.status.phase}')" = Running ]
+	eventually has_written_since "$(written)"
+}
+
 guides() {
 	follow docs/guide/first-steps.md
 	all_is_gone

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_manager::cluster_controller::Rollout;
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::upgrade::{self, Check};
@@ -46,20 +47,31 @@ fn report(checks: &[Check], format: Format) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the cluster controller has no agent pod left to replace or verify.
+async fn agent_pods(rollout: &mut Rollout) -> Result<Check> {
+    // The embedded API server has no DaemonSets.
+    let failed = ignore_not_found(rollout.pending().await).context("cannot read the rollout of the agent pods")?;
+    Ok(Check { check: "no agent pod rollout is in progress", failed: failed.flatten() })
+}
+
 pub async fn before(client: &Client, format: Format) -> Result<()> {
     report(&upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE), format)
 }
 
 pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -> Result<()> {
     let (bar, until) = (progress(quiet, String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+    let mut rollout = Rollout::new(client.clone());
     let checks = loop {
-        let checks = upgrade::after(&observe(client, &[Kind::Node, Kind::InstanceManager]).await?, RELEASE);
-        match checks.iter().find_map(|check| check.failed.as_ref()) {
+        let mut checks = vec![agent_pods(&mut rollout).await?];
+        // A check of a pending rollout can list all volumes.
+        let interval = Duration::from_secs(if checks[0].failed.is_some() { 5 } else { 1 });
+        checks.extend(upgrade::after(&observe(client, &[Kind::Node, Kind::InstanceManager]).await?, RELEASE));
+        match checks.iter().find_map(|check| Some((check.check, check.failed.as_ref()?))) {
             None => break checks,
             Some(_) if Instant::now() >= until => return report(&checks, format),
-            Some(who) => bar.set_message(format!("waiting for {who}")),
+            Some((check, failed)) => bar.set_message(format!("waiting until {check}: {failed}")),
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(interval).await;
     };
     // An empty patch makes the API server store the object with the current schema and defaults. Unchanged objects are
     // not written.

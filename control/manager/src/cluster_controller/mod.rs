@@ -5,11 +5,13 @@
 //! - It serves the webhooks, and rotates their certificate.
 //! - It creates a guard pod for each PodDisruptionBudget of a node. A drain ignores the pods of DaemonSets, so a budget on the agent's
 //!   own pod would not block it.
+//! - It replaces outdated agent pods, one node at a time (see `rollout`).
 //!
 //! *Failures.* Attached volumes do not depend on it. Failed reconciles are retried with backoff, and two instances can run concurrently.
 
 mod certificate;
 mod credentials;
+mod rollout;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -37,6 +39,7 @@ use crate::datastore::kubernetes::{Foreign, named};
 use crate::queue::delay;
 use crate::tls::TlsFiles;
 pub use credentials::admin_tls;
+pub use rollout::Rollout;
 
 /// Maximum number of changes that one reconcile consumes.
 const CHANGES_MAX: usize = 4096;
@@ -98,7 +101,7 @@ pub async fn run(
     let guards = reconcile_loop("guard pods", stream::select_all(watched), async || guard(client).await);
 
     let webhook_server = crate::webhook::serve(webhook_listener, client.clone(), &webhook_tls);
-    tokio::join!(ca, webhooks, guards, credentials.serve(credentials_listener), webhook_server);
+    tokio::join!(ca, webhooks, guards, rollout::run(client), credentials.serve(credentials_listener), webhook_server);
     Ok(())
 }
 

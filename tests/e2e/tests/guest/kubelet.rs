@@ -9,6 +9,9 @@
 //! `$CSI_PROGRAMS` must name a directory with the files that are not available as Go modules: the binaries
 //! `csi-attacher`, `csi-snapshot-metadata` and `snapshot-metadata-lister`, and
 //! `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
+//!
+//! `$ADDAX_KUBELET_PREVIOUS` can name a directory with `addax` and `addax-engine` of an older build, from which the
+//! script upgrades. It defaults to the binaries under test.
 
 use std::path::Path;
 use std::process::Command;

@@ -2,6 +2,7 @@
 //! the test itself starts the processes of two nodes, with the arguments and service accounts from the chart.
 
 mod permissions;
+mod rollout;
 mod system_restore;
 
 use std::fs::{self, File};

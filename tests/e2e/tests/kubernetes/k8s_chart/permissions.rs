@@ -31,6 +31,7 @@ fn violations(site: &Site, clients: &[Objects], has_node_down_settings: bool) ->
         .replace("/~/", "/namespaces/addax-system/")
         .replace("SIZE", "capacity: {storage: 1Gi}, accessModes: [ReadWriteOnce]")
         .replace("SHA256", &"a".repeat(64))
+        .replace("VERSION", env!("CARGO_PKG_VERSION"))
         .replace("GUARD", &guard)
         .replace("CA_BUNDLE", &ca);
     let (mut violations, mut created) = (Vec::new(), Vec::new());

@@ -1,0 +1,361 @@
+//! Replaces outdated agent pods, one node at a time (ADR 50). `decision` has the rules; this module reads their inputs
+//! and performs the steps.
+//!
+//! *Invariants.* All inputs are read from the API server, never from a cache. A step that relies on the health of
+//! volumes runs only after every reconcile during [`SETTLE_PERIOD`] has chosen it, because a status can lag behind a
+//! failure. Without a pending rollout, a reconcile reads only the DaemonSets and the pull pods.
+//!
+//! *Failures.* A failed reconcile is retried, and restarts the settle period, as does a restart of the process. Two
+//! instances choose the same pod and delete it by UID. Events on the DaemonSet `addax-agent` report the progress.
+
+mod decision;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use addax_api::node::CONDITION_READY;
+use addax_api::volume::{Robustness, VolumeState};
+use addax_api::{InstanceManager, NAMESPACE, Node, Volume, condition};
+use addax_credentials::Error;
+use addax_plan::model::action::Severity;
+use addax_plan::model::observed::Tabled;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
+use kube::{Api, Client, Resource, ResourceExt};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::RECONCILE_TIMEOUT;
+use crate::events::EventWriter;
+use decision::{Agent, Observed, Pull, Step, decide};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const SETTLE_PERIOD: Duration = Duration::from_secs(15);
+/// Interval at which an unchanged step is reported again, because events expire and are rate-limited.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of volumes that are held in memory.
+const PAGE_SIZE: u32 = 500;
+
+const AGENT: &str = "addax-agent";
+const MANAGER: &str = "addax-manager";
+/// Application name of the pull pods, and the prefix of their names.
+const PULL: &str = "addax-pull";
+const LABEL_NAME: &str = "app.kubernetes.io/name";
+/// Label that Kubernetes sets on the pods and ControllerRevisions of a DaemonSet.
+const LABEL_REVISION: &str = "controller-revision-hash";
+/// Annotation of the DaemonSets whose pods this module replaces. Its value is `automatic`.
+const ANNOTATION_ROLLOUT: &str = "addax.io/rollout";
+/// Annotations of a pull pod: the revision that it pulls, and the agent pod and the data plane that are replaced.
+const ANNOTATION_REVISION: &str = "addax.io/revision";
+const ANNOTATION_REPLACES: &str = "addax.io/replaces";
+const ANNOTATION_INCARNATION: &str = "addax.io/incarnation";
+
+/// Runs until the future is dropped.
+pub(super) async fn run(client: &Client) {
+    let events = EventWriter::new(client.clone(), "addax.io/cluster-controller", "agent-rollout".to_owned());
+    let mut rollout = Rollout::new(client.clone());
+    let (mut chosen, mut reported) = ((Step::Done, Instant::now()), (describe(&Step::Done), Instant::now()));
+    loop {
+        let reconcile = async {
+            let step = rollout.next_step().await?;
+            if step != chosen.0 {
+                chosen = (step.clone(), Instant::now());
+            }
+            if !needs_settling(&step) || chosen.1.elapsed() >= SETTLE_PERIOD {
+                rollout.perform(&step).await?;
+            }
+            Ok::<_, Error>(describe(&step))
+        };
+        let result = timeout(RECONCILE_TIMEOUT, reconcile).await.unwrap_or_else(|late| Err(late.into()));
+        let report = result.unwrap_or_else(|error| {
+            chosen.0 = Step::Done;
+            (Severity::Warning, "RolloutError", format!("cannot reconcile the agent pods: {error}; retrying"))
+        });
+        let is_due = report != describe(&Step::Done) && reported.1.elapsed() >= REPORT_INTERVAL;
+        if report != reported.0 || is_due {
+            reported = (report.clone(), Instant::now());
+            let (severity, reason, message) = report;
+            tracing::info!(reason, "agent rollout: {message}");
+            if let Some(regarding) = &rollout.regarding {
+                events.record(regarding.clone(), severity, reason, message).await;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn needs_settling(step: &Step) -> bool {
+    matches!(step, Step::Replace(_) | Step::Finish(_))
+}
+
+/// The severity, reason and message of a step's event.
+fn describe(step: &Step) -> (Severity, &'static str, String) {
+    let normal = |reason, message| (Severity::Normal, reason, message);
+    match step {
+        Step::Done => normal("RolloutIdle", "no agent pod is waiting for an automatic replacement".to_owned()),
+        Step::Wait(message) => normal("RolloutWaiting", message.clone()),
+        Step::Blocked(message) => (Severity::Warning, "RolloutBlocked", message.clone()),
+        Step::Pull(agent) => normal("RolloutPulling", format!("pulling the new image on node {}", agent.node)),
+        Step::Replace(Agent { name, node, .. }) => {
+            normal("RolloutReplacing", format!("replacing pod {name} on node {node}"))
+        }
+        Step::Finish(pull) => normal("RolloutVerifying", format!("verifying the new agent on node {}", pull.node)),
+        Step::Cancel(pull) => normal("RolloutCanceled", format!("deleting the obsolete pod {}", pull.name)),
+    }
+}
+
+/// Observes the rollout of agent pods.
+pub struct Rollout {
+    client: Client,
+    /// The object on which events are reported.
+    regarding: Option<ObjectReference>,
+    /// The latest revision of each DaemonSet with automatic rollout, by revision hash.
+    desired: BTreeMap<String, ControllerRevision>,
+    /// The volume that last blocked the rollout. It is checked first, so that a long wait does not list all volumes.
+    unhealthy_volume: Option<String>,
+}
+
+impl Rollout {
+    /// Creates an observer. It sends no request yet.
+    pub fn new(client: Client) -> Self {
+        Self { client, regarding: None, desired: BTreeMap::new(), unhealthy_volume: None }
+    }
+
+    /// Describes the current step, or returns `None` if no rollout is pending. It changes no object.
+    ///
+    /// # Errors
+    /// When a request to the API server fails.
+    pub async fn pending(&mut self) -> kube::Result<Option<String>> {
+        let step = self.next_step().await?;
+        Ok((step != Step::Done).then(|| describe(&step).2))
+    }
+
+    fn api<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Api<K> {
+        Api::namespaced(self.client.clone(), NAMESPACE)
+    }
+
+    async fn next_step(&mut self) -> kube::Result<Step> {
+        let mut observed = self.observe().await?;
+        // Volumes are numerous, so they are read only if the step can depend on them.
+        if needs_settling(&decide(&observed)) {
+            self.unhealthy_volume = self.find_unhealthy_volume().await?;
+            observed.unhealthy_volume.clone_from(&self.unhealthy_volume);
+        }
+        Ok(decide(&observed))
+    }
+
+    /// Reads all inputs except the volumes.
+    async fn observe(&mut self) -> kube::Result<Observed> {
+        let named = |name: &str| ListParams::default().labels(&format!("{LABEL_NAME}={name}"));
+        let sets = self.api::<DaemonSet>().list(&ListParams::default()).await?.items;
+        let pulls = self.api::<Pod>().list(&named(PULL)).await?.items;
+        self.regarding = sets.iter().find(|set| set.name_any() == AGENT).map(|set| set.object_ref(&()));
+        self.desired.clear();
+        let is_available = |set: &DaemonSet| {
+            is_updated(set) && set.status.as_ref().is_some_and(|own| own.number_ready >= own.desired_number_scheduled)
+        };
+        let managers_are_unavailable = sets.iter().any(|set| set.name_any() == MANAGER && !is_available(set));
+        let mut observed = Observed { managers_are_unavailable, ..Observed::default() };
+        let automatic = || sets.iter().filter(|set| annotation(*set, ANNOTATION_ROLLOUT) == "automatic");
+        if pulls.is_empty() && automatic().all(is_updated) {
+            return Ok(observed);
+        }
+
+        let nodes = self.api::<Node>().list(&ListParams::default()).await?;
+        let is_ready = |node: &&Node| {
+            node.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
+        };
+        let ready: Vec<String> = nodes.iter().filter(is_ready).map(ResourceExt::name_any).collect();
+        for set in automatic() {
+            let name = set.name_any();
+            // The template generation in a pod's labels would make unchanged pods outdated after a rollback.
+            let revisions = self.api::<ControllerRevision>().list(&named(&name)).await?;
+            let latest = revisions.into_iter().filter(|found| is_owned(found, set)).max_by_key(|found| found.revision);
+            let mut pods = self.api::<Pod>().list(&named(&name)).await?.items;
+            pods.retain(|pod| is_owned(pod, set));
+            let is_complete = set.status.as_ref().is_some_and(|status| {
+                status.observed_generation == set.metadata.generation
+                    && usize::try_from(status.desired_number_scheduled).is_ok_and(|desired| pods.len() >= desired)
+            });
+            let Some(latest) = latest.filter(|_| is_complete) else {
+                observed.incomplete_daemon_set = Some(name);
+                continue;
+            };
+            observed.agents.extend(pods.iter().map(|pod| agent(pod, revision_of(&latest), &ready)));
+            self.desired.insert(revision_of(&latest), latest);
+        }
+        observed.agents.sort_by(|a, b| a.node.cmp(&b.node));
+        for pod in &pulls {
+            let (node, old) = (node_of(pod), annotation(pod, ANNOTATION_INCARNATION));
+            observed.pulls.push(Pull {
+                name: pod.name_any(),
+                revision: annotation(pod, ANNOTATION_REVISION).to_owned(),
+                replaces: annotation(pod, ANNOTATION_REPLACES).to_owned(),
+                has_succeeded: pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Succeeded")),
+                failure: failure(pod),
+                reports_old_data_plane: !old.is_empty() && self.incarnation(&node).await? == old,
+                node,
+            });
+        }
+        Ok(observed)
+    }
+
+    /// The incarnation ID of the data plane that the node last reported, or an empty string.
+    async fn incarnation(&self, node: &str) -> kube::Result<String> {
+        let found = self.api::<InstanceManager>().get_opt(node).await?;
+        Ok(found.and_then(|found| found.status).map(|status| status.engine_incarnation).unwrap_or_default())
+    }
+
+    async fn find_unhealthy_volume(&self) -> kube::Result<Option<String>> {
+        let volumes = self.api::<Volume>();
+        if let Some(name) = &self.unhealthy_volume
+            && volumes.get_opt(name).await?.as_ref().is_some_and(is_unhealthy)
+        {
+            return Ok(Some(name.clone()));
+        }
+        let mut params = ListParams::default().limit(PAGE_SIZE);
+        loop {
+            let page = volumes.list(&params).await?;
+            let found = page.iter().find(|volume| is_unhealthy(volume)).map(ResourceExt::name_any);
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if found.is_some() || params.continue_token.is_none() {
+                return Ok(found);
+            }
+        }
+    }
+
+    async fn perform(&self, step: &Step) -> Result<(), Error> {
+        let pods = self.api::<Pod>();
+        match step {
+            Step::Done | Step::Wait(_) | Step::Blocked(_) => {}
+            Step::Pull(agent) => {
+                let revision = self.desired.get(&agent.desired_revision).ok_or("the revision is unknown")?;
+                let pod = pull_pod(agent, revision, &self.incarnation(&agent.node).await?)?;
+                pods.create(&PostParams::default(), &pod).await?;
+            }
+            Step::Replace(agent) => {
+                let preconditions = Some(Preconditions { uid: Some(agent.uid.clone()), resource_version: None });
+                pods.delete(&agent.name, &DeleteParams { preconditions, ..DeleteParams::default() }).await?;
+            }
+            Step::Finish(pull) | Step::Cancel(pull) => _ = pods.delete(&pull.name, &DeleteParams::default()).await?,
+        }
+        Ok(())
+    }
+}
+
+fn annotation<'a>(object: &'a impl ResourceExt, key: &str) -> &'a str {
+    object.annotations().get(key).map_or("", String::as_str)
+}
+
+fn revision_of(object: &impl ResourceExt) -> String {
+    object.labels().get(LABEL_REVISION).cloned().unwrap_or_default()
+}
+
+fn is_owned(object: &impl ResourceExt, set: &DaemonSet) -> bool {
+    object.owner_references().iter().any(|owner| Some(&owner.uid) == set.metadata.uid.as_ref())
+}
+
+/// Whether every node of the DaemonSet has a pod of the latest revision.
+fn is_updated(set: &DaemonSet) -> bool {
+    set.status.as_ref().is_some_and(|status| {
+        status.observed_generation == set.metadata.generation
+            && status.updated_number_scheduled.unwrap_or(0) >= status.desired_number_scheduled
+    })
+}
+
+/// Whether the volume is in use or about to be, and is not both attached and healthy.
+fn is_unhealthy(volume: &Volume) -> bool {
+    volume.status.as_ref().is_some_and(|status| match status.state {
+        VolumeState::Attached => status.robustness != Robustness::Healthy,
+        VolumeState::Attaching => true,
+        // A volume whose engine has failed passes through these states before it is opened again.
+        VolumeState::Detaching | VolumeState::Detached => volume.node().is_some(),
+        VolumeState::Creating | VolumeState::Deleting => false,
+    })
+}
+
+/// The node of a pod. Until the pod of a DaemonSet is scheduled, only its node affinity names the node.
+fn node_of(pod: &Pod) -> String {
+    let find = || {
+        let spec = pod.spec.as_ref()?;
+        spec.node_name.clone().or_else(|| {
+            let affinity = spec.affinity.as_ref()?.node_affinity.as_ref()?;
+            let terms = &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
+            terms.first()?.match_fields.as_ref()?.first()?.values.as_ref()?.first().cloned()
+        })
+    };
+    find().unwrap_or_default()
+}
+
+/// The reason why a pod cannot be scheduled or cannot run, if Kubernetes reports one.
+fn failure(pod: &Pod) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let waiting = status.container_statuses.iter().flatten().filter_map(|own| own.state.as_ref()?.waiting.as_ref());
+    let unscheduled = status.conditions.iter().flatten().filter(|own| own.type_ == "PodScheduled");
+    let reasons = waiting.map(|own| &own.reason).chain(unscheduled.map(|own| &own.reason)).chain([&status.reason]);
+    reasons.flatten().find(|reason| *reason != "ContainerCreating").cloned()
+}
+
+fn agent(pod: &Pod, desired_revision: String, ready_nodes: &[String]) -> Agent {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let node = node_of(pod);
+    let problem = if conditions.any(|own| own.type_ == "Ready" && own.status == "True") {
+        (!ready_nodes.contains(&node)).then(|| "the Addax Node is not ready".to_owned())
+    } else {
+        Some(format!("the pod is not ready{}", failure(pod).map(|why| format!(" ({why})")).unwrap_or_default()))
+    };
+    Agent {
+        name: pod.name_any(),
+        uid: pod.uid().unwrap_or_default(),
+        node,
+        revision: revision_of(pod),
+        desired_revision,
+        is_terminating: pod.metadata.deletion_timestamp.is_some(),
+        problem,
+    }
+}
+
+/// An unprivileged pod that prints the version of the revision's image. The chart's admission policy allows no other.
+fn pull_pod(agent: &Agent, revision: &ControllerRevision, incarnation: &str) -> Result<Pod, Error> {
+    let data = serde_json::to_value(&revision.data)?;
+    let template = &data["spec"]["template"]["spec"];
+    let container = &template["containers"][0];
+    Ok(serde_json::from_value(json!({
+        "metadata": {
+            "name": format!("{PULL}-{}", agent.uid),
+            "labels": {LABEL_NAME: PULL, "app.kubernetes.io/part-of": "addax"},
+            "annotations": {
+                ANNOTATION_REVISION: agent.desired_revision,
+                ANNOTATION_REPLACES: agent.uid,
+                ANNOTATION_INCARNATION: incarnation,
+            },
+            // A drain needs the pod to have a controller. The DaemonSet would release a pod that it does not select.
+            "ownerReferences": [{
+                "apiVersion": "apps/v1", "kind": "ControllerRevision", "controller": true,
+                "name": revision.name_any(), "uid": revision.uid(),
+            }],
+        },
+        "spec": {
+            "nodeName": agent.node,
+            "restartPolicy": "OnFailure",
+            "automountServiceAccountToken": false,
+            "terminationGracePeriodSeconds": 0,
+            "tolerations": [{"operator": "Exists"}],
+            "priorityClassName": template["priorityClassName"],
+            "imagePullSecrets": template["imagePullSecrets"],
+            "containers": [{
+                "name": "pull",
+                "image": container["image"],
+                "imagePullPolicy": container["imagePullPolicy"],
+                "args": ["--version"],
+                "securityContext": {
+                    "runAsNonRoot": true, "runAsUser": 65532, "runAsGroup": 65532, "allowPrivilegeEscalation": false,
+                    "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},
+                    "seccompProfile": {"type": "RuntimeDefault"},
+                },
+            }],
+        },
+    }))?)
+}
