@@ -227,6 +227,8 @@ rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
+  # It finds outdated agent pods, but cannot change what replaces them.
+  - { apiGroups: [apps], resources: [controllerrevisions, daemonsets], verbs: [list] }
   # The backup controller.
   - { apiGroups: [addax.io], resources: ["backups","backupbackingimages","backuptargets","backupvolumes","systembackups","systemrestores","snapshots"], verbs: [list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [backups/status, backupbackingimages/status, backuptargets/status, backupvolumes/status, systembackups/status, systemrestores/status, volumes/status], verbs: [patch] }
@@ -377,6 +379,8 @@ metadata:
   name: addax-agent
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
+  # The cluster controller deletes outdated pods, because a rolling update would not wait for volumes.
+  annotations: { addax.io/rollout: automatic }
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-agent } }
   updateStrategy: { type: OnDelete }
@@ -951,15 +955,22 @@ spec:
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
         (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
     # An arbitrary pod in this namespace would be root on any node.
-    - message: the cluster controller may create and delete only unprivileged guard pods
+    - message: the cluster controller may create only unprivileged guard pods, and pull pods for the agent images of the chart
       expression: >-
-        variables.resource != '/pods' || variables.name.startsWith('addax-guard-') && (object == null ||
+        variables.resource != '/pods' || object == null ||
         object.spec.?serviceAccountName.orValue('default') == 'default' &&
         ['volumes', 'initContainers', 'hostPID', 'hostIPC', 'hostNetwork'].all(field, !(field in object.spec)) &&
-        object.spec.containers.all(container, container.image == 'registry.k8s.io/pause:3.10.2' &&
+        object.spec.containers.all(container,
+          (variables.name.startsWith('addax-guard-') && container.image == 'registry.k8s.io/pause:3.10.2' && !('args' in container) ||
+            variables.name.startsWith('addax-pull-') && container.?args.orValue([]) == ['--version'] &&
+            ['node', 'spdk'].exists(name, container.image == 'localhost/addax-' + name + ':0.1.0')) &&
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
-          ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
-            !(field in container))))
+          ['command', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
+            !(field in container)))
+    - message: the cluster controller may delete only guard pods, pull pods, and agent pods whose rollout is automatic
+      expression: >-
+        variables.resource != '/pods' || object != null || variables.name.matches('^addax-(guard|pull)-') ||
+        oldObject.metadata.?labels[?'app.kubernetes.io/name'].orValue('') in ['addax-agent', 'addax-agent-spdk']
     # A hostPath volume would give a pod the file system of its node.
     - message: this account may write only the PersistentVolumes of csi.addax.io
       expression: >-

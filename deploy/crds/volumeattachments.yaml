@@ -53,6 +53,11 @@ spec:
                             type: string
                           maxItems: 64
                           type: array
+                        failover:
+                          description: |-
+                            Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
+                            must then connect to the new address, as `addax connect` does.
+                          type: boolean
                         hostSecret:
                           description: |-
                             Name of the Secret with which these hosts must authenticate. An entry in the volume's `hostSecrets` takes

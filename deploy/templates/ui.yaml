@@ -19,7 +19,7 @@ spec:
         - name: ui
           {{- include "addax.image" (list . "addax") | nindent 10 }}
           {{- if $secret }}
-          args: [ui, --token-login, "--listen=0.0.0.0:7480", --tls-dir=/etc/addax/tls]
+          args: [ui, --token-login, "--listen=$(POD_IP):7480", --tls-dir=/etc/addax/tls]
           readinessProbe: { tcpSocket: { port: ui } }
           {{- else }}
           # Without TLS, only `kubectl port-forward` can reach the server.

@@ -78,6 +78,11 @@ pub struct TicketParameters {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
     pub host_secret: String,
+
+    /// Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
+    /// must then connect to the new address, as `addax connect` does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub failover: bool,
 }
 
 impl TicketParameters {

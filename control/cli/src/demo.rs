@@ -111,8 +111,15 @@ pub async fn run(args: DemoArgs) -> Result<()> {
 
 async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<()> {
     let data_planes = args.data_planes.clone();
-    let options =
-        UpOptions { nodes: Some(3), address: None, data_port: 4420, disk_size: None, data_planes, quiet: true };
+    let options = UpOptions {
+        nodes: Some(3),
+        address: None,
+        storage_address: None,
+        data_port: 4420,
+        disk_size: None,
+        data_planes,
+        quiet: true,
+    };
     let cluster = cluster::up(layout, &options).await?;
     let client = cluster::client(layout).await?;
     timeline.print("3 nodes are ready, each with its own address, manager, agent, engine and disk");
@@ -179,7 +186,8 @@ async fn under_load(
     ensure_running(load)?;
     // The agent would restart the engine within the one second that the mirror waits for a lost replica. Pause the
     // agent so that the volume becomes degraded.
-    let agent = Daemon::agent(layout, &cluster.nodes[1].name).find().context("the agent of node-2 is not running")?;
+    let [agent, _] = Daemon::of(layout, &cluster.nodes[1].name);
+    let agent = agent.find().context("the agent of node-2 is not running")?;
     agent.signal(Signal::SIGSTOP);
     kill_engine(layout, &cluster.nodes[1].name)?;
     timeline.print(

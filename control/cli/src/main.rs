@@ -2,6 +2,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod address;
 mod cluster;
 mod codes;
 mod commands;
@@ -9,6 +10,7 @@ mod csi;
 mod data_plane;
 mod demo;
 mod doctor;
+mod host;
 mod output;
 mod restart;
 mod serve;
@@ -16,8 +18,10 @@ mod support_bundle;
 mod telemetry;
 mod ui;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
@@ -57,23 +61,48 @@ enum Command {
     /// Start a local multi-node cluster on this machine, or restart its stopped processes.
     #[command(after_help = "Example: addax up --nodes 3")]
     Up {
-        /// Number of nodes. Defaults to 3 for a new cluster and to the current number for an existing one. Node n has
-        /// the address 127.0.0.n.
+        /// Number of nodes. Defaults to 3 for a new cluster, to 1 with an --address other than loopback, and to the
+        /// current number for an existing cluster. Node n has the address 127.0.0.n.
         #[arg(long)]
         nodes: Option<u32>,
         /// Address of the first node of a new cluster, instead of 127.0.0.1; further nodes use the following addresses.
         /// This machine must have them all. NVMe/RDMA needs the address of an RDMA interface. Other machines can then
-        /// reach the nodes' ports.
+        /// use the volumes and join the cluster.
         #[arg(long, value_name = "IP")]
-        address: Option<std::net::Ipv4Addr>,
-        /// First NVMe/TCP port to try. addax-spdk also uses the port below it.
-        #[arg(long, default_value_t = 4420)]
-        port: u16,
-        /// Size of each node's disk, which is a sparse file. Defaults to the free space of the file system.
-        #[arg(long, value_parser = output::parse_size)]
-        disk_size: Option<i64>,
+        address: Option<IpAddr>,
+        /// Stay in the foreground and restart every process that exits. SIGTERM stops all processes.
+        #[arg(long)]
+        supervise: bool,
         #[command(flatten)]
-        data_planes: data_plane::ClusterOptions,
+        machine: MachineArgs,
+    },
+    /// Print a token with which one other machine can join this cluster. Run it on the machine of `addax up --address`.
+    #[command(after_help = "Example: addax join-token node-2")]
+    JoinToken {
+        /// Name of the new node.
+        node: String,
+        /// Time until the token expires, in seconds.
+        #[arg(long, default_value_t = 900, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        lifetime: u64,
+    },
+    /// Add this machine to a cluster as a node, and start its processes.
+    #[command(after_help = "Example: addax join TOKEN --address 192.0.2.12")]
+    Join {
+        /// Output of `addax join-token`.
+        #[arg(env = "ADDAX_JOIN_TOKEN", hide_env_values = true)]
+        token: String,
+        /// Address of this machine, at which the other nodes and the hosts reach it.
+        #[arg(long, value_name = "IP")]
+        address: IpAddr,
+        #[command(flatten)]
+        machine: MachineArgs,
+    },
+    /// Move all replicas off this machine, stop its processes, and remove it from the cluster that it has joined.
+    #[command(after_help = "Example: addax leave")]
+    Leave {
+        /// Maximum time to wait for the replicas to move, in seconds.
+        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+        timeout: u64,
     },
     /// Stop the local cluster. Its data is kept by default.
     #[command(after_help = "Example: addax down --delete")]
@@ -86,6 +115,18 @@ enum Command {
     /// Serve the web UI and print a login link. A local cluster already serves it; see `addax ui link`.
     #[command(after_help = "Example: addax ui --kubeconfig ~/.kube/config")]
     Ui(ui::UiArgs),
+    /// Attach a volume, connect it as a block device of this machine, and print the device. The connection follows the
+    /// volume when it moves or fails over, and returns after a reboot. Needs root.
+    #[command(after_help = "Example: addax connect data --kubeconfig /etc/addax/kubeconfig")]
+    Connect(host::ConnectArgs),
+    /// Remove the block device of `addax connect`, and detach the volume unless other hosts may use it.
+    #[command(after_help = "Example: addax disconnect data")]
+    Disconnect {
+        /// Name of the volume.
+        volume: String,
+        #[command(flatten)]
+        state: host::State,
+    },
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
@@ -231,6 +272,29 @@ enum Command {
     ClusterController(serve::ClusterControllerArgs),
 }
 
+/// The options of a machine's nodes.
+#[derive(Debug, Args)]
+struct MachineArgs {
+    /// Address for the NVMe traffic of hosts and replicas, if it differs from --address. It applies to a new node.
+    #[arg(long, value_name = "IP", requires = "address")]
+    storage_address: Option<IpAddr>,
+    /// First NVMe/TCP port to try. addax-spdk also uses the port below it.
+    #[arg(long, default_value_t = 4420)]
+    port: u16,
+    /// Size of each node's disk, which is a sparse file. Defaults to the free space of the file system.
+    #[arg(long, value_parser = output::parse_size)]
+    disk_size: Option<i64>,
+    #[command(flatten)]
+    data_planes: data_plane::ClusterOptions,
+}
+
+impl MachineArgs {
+    fn into_options(self, nodes: Option<u32>, address: Option<IpAddr>, quiet: bool) -> UpOptions {
+        let Self { storage_address, port, disk_size, data_planes } = self;
+        UpOptions { nodes, address, storage_address, data_port: port, disk_size, data_planes, quiet }
+    }
+}
+
 #[derive(Debug, Args)]
 struct AgentArgs {
     #[command(flatten)]
@@ -251,6 +315,7 @@ fn main() -> ExitCode {
         Command::Manager { .. } => Some("addax-manager"),
         Command::Csi { .. } => Some("addax-csi"),
         Command::ClusterController(_) => Some("addax-cluster-controller"),
+        Command::Connect(ref args) if args.follow => Some("addax-connect"),
         Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
         _ => None,
     };
@@ -282,9 +347,11 @@ fn main() -> ExitCode {
 async fn run(cli: Cli) -> Result<()> {
     let layout = Layout::new(cli.dir.clone());
     match cli.command {
-        Command::Up { nodes, address, port, disk_size, data_planes } => {
-            let layout = layout?;
-            let options = UpOptions { nodes, address, data_port: port, disk_size, data_planes, quiet: cli.quiet };
+        Command::Up { nodes, address, supervise, machine } => {
+            let (layout, options) = (layout?, machine.into_options(nodes, address, cli.quiet));
+            if supervise {
+                return cluster::supervise::run(&layout, &options).await;
+            }
             let cluster = cluster::up(&layout, &options).await?;
             if !cli.quiet {
                 println!("{} nodes are ready", cluster.nodes.len());
@@ -295,6 +362,20 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
+        Command::JoinToken { node, lifetime } => {
+            output::print_value(cli.output, "token", &cluster::join::create_token(&layout?, &node, lifetime).await?)
+        }
+        Command::Join { token, address, machine } => {
+            let options = machine.into_options(Some(1), Some(address), cli.quiet);
+            let node = cluster::join::join(&layout?, &token, &options).await?;
+            if !cli.quiet {
+                println!("node {node} has joined the cluster and is ready");
+            }
+            Ok(())
+        }
+        Command::Leave { timeout } => {
+            cluster::join::leave(&layout?, Duration::from_secs(timeout), cli.output, cli.quiet).await
+        }
         Command::Down { delete } => {
             let layout = layout?;
             for path in cluster::down(&layout, delete, cli.quiet).await? {
@@ -302,6 +383,8 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
+        Command::Connect(args) => host::connect(args, layout, cli.kubeconfig, cli.output, cli.quiet).await,
+        Command::Disconnect { volume, state } => host::disconnect(&volume, state, cli.quiet).await,
         Command::Ui(args) => ui::run(args, layout, cli.kubeconfig.as_deref(), cli.output).await,
         Command::Volume { command } => {
             let layout = layout?;

@@ -31,6 +31,15 @@ pub fn print<T: Serialize>(
     Ok(())
 }
 
+/// Prints one value: by itself for people and shell scripts, and otherwise as the `field` of an object.
+pub fn print_value(format: Format, field: &str, value: &str) -> Result<()> {
+    if format == Format::Table {
+        println!("{value}");
+        return Ok(());
+    }
+    print(format, &[], &[serde_json::json!({ field: value })], |_| Vec::new())
+}
+
 /// Builds a table with aligned columns and no borders.
 pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
@@ -49,6 +58,11 @@ pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table 
 /// Escapes control characters, so that text from an object cannot forge lines or send commands to the terminal.
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+/// Joins an IP address and a port, with brackets around an IPv6 address.
+pub fn socket_address(address: &str, port: impl std::fmt::Display) -> String {
+    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
 }
 
 /// The items separated by commas, or `none`.

@@ -4,7 +4,7 @@
 //! gracefully. When the files in `--tls-dir` change, the manager and the agent shut down gracefully and restart in the
 //! same process.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use kube::config::Kubeconfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::address;
 use crate::cluster;
 use crate::cluster::layout::{Layout, NodeLayout};
 use crate::cluster::pki;
@@ -33,7 +34,7 @@ impl std::str::FromStr for MetricsAddress {
         if text == "off" {
             return Ok(Self(None));
         }
-        let address = text.parse().map_err(|_| format!("invalid address {text:?}: expected IP:PORT or off"))?;
+        let address = address::parse(text).map_err(|error| format!("{error} or off"))?;
         Ok(Self(Some(address)))
     }
 }
@@ -80,10 +81,10 @@ pub fn certificate_files(directory: &Path, controller: Option<ControllerClient>)
 #[derive(Debug, clap::Args)]
 pub struct ClusterControllerArgs {
     /// Address on which certificates and host keys are served. It is published to the nodes, which must be able to reach it.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7452")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7452", value_parser = address::parse)]
     listen: SocketAddr,
     /// Address on which the webhooks are served.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9443")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9443", value_parser = address::parse)]
     webhook: SocketAddr,
     /// Additional DNS name or IP address for the webhooks' certificate. May be repeated.
     #[arg(long, value_name = "NAME")]
@@ -99,7 +100,7 @@ pub struct NodeArgs {
     /// Address on which the node's agent listens. Required unless the node is part of a local cluster. With this flag,
     /// the API server is reached through --kubeconfig or the in-cluster configuration, and --dir holds the node's
     /// state.
-    #[arg(long, value_name = "IP:PORT", requires = "tls_dir")]
+    #[arg(long, value_name = "IP:PORT", requires = "tls_dir", value_parser = address::parse)]
     address: Option<SocketAddr>,
     /// Directory for the certificate. With --token-file, the certificate is obtained and stored there. Otherwise it must contain
     /// ca.crt, tls.key, and a tls.crt with the common name addax:host:NODE and the IP address. Replaced files apply within seconds.
@@ -107,7 +108,11 @@ pub struct NodeArgs {
     tls_dir: Option<PathBuf>,
     #[command(flatten)]
     token: TokenArgs,
-    /// NVMe/TCP port at the IP address of --address. Volumes with dedicated processes use the ports that follow it.
+    /// Address for the NVMe traffic of hosts and replicas, or a subnet in which this machine has exactly one address.
+    /// Defaults to the IP address of --address.
+    #[arg(long, value_name = "IP|CIDR", requires = "address", value_parser = address::parse_own)]
+    storage_address: Option<IpAddr>,
+    /// NVMe/TCP port at the storage address. Volumes with dedicated processes use the ports that follow it.
     /// addax-spdk serves replicas on the port below it.
     #[arg(long, default_value_t = 4420, requires = "address")]
     data_port: u16,
@@ -116,7 +121,7 @@ pub struct NodeArgs {
 /// Resolved configuration of a node's daemons.
 struct NodeConfig {
     agent: SocketAddr,
-    data_port: u16,
+    data: SocketAddr,
     metrics_port: u16,
     tls: TlsFiles,
     controller: Option<ControllerClient>,
@@ -125,6 +130,7 @@ struct NodeConfig {
     local: Option<(usize, NodeLayout)>,
     /// Size of the initial disk, in bytes.
     disk_size: Option<i64>,
+    renewal: Renewal,
 }
 
 impl NodeConfig {
@@ -138,8 +144,9 @@ impl NodeConfig {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             return Ok(Self {
+                renewal: Renewal::of(Some(&tls))?,
                 agent,
-                data_port: args.data_port,
+                data: SocketAddr::new(args.storage_address.unwrap_or(agent.ip()), args.data_port),
                 metrics_port: cluster::layout::metrics_port(),
                 tls,
                 controller,
@@ -150,12 +157,15 @@ impl NodeConfig {
         }
         let cluster = layout.require()?;
         let node = cluster.node(&args.node)?;
+        let tls = TlsFiles::named(&layout.pki(), &node.name);
+        let renewal = Renewal::of(cluster.is_joined.then_some(&tls))?;
         let kubeconfig = pki::kubeconfig(&layout.pki(), &node.name, &cluster.api_url())?;
         Ok(Self {
+            renewal,
             agent: cluster.agent_address(node),
-            data_port: cluster.data_port,
+            data: SocketAddr::new(node.storage_ip(), cluster.data_port),
             metrics_port: cluster.metrics_port,
-            tls: TlsFiles::named(&layout.pki(), &node.name),
+            tls,
             controller: None,
             client: cluster::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
             local: cluster.nodes.iter().cloned().enumerate().find(|(_, other)| other == node),
@@ -209,11 +219,16 @@ pub fn on_signals() -> Result<CancellationToken> {
     Ok(token)
 }
 
-/// Runs the embedded API server, and the web UI of its cluster.
+/// Runs the embedded API server, and the join service and the web UI of its cluster.
 pub async fn apiserver(layout: &Layout) -> Result<()> {
     let cluster = layout.require()?;
+    anyhow::ensure!(
+        !cluster.is_joined,
+        "this machine has joined a cluster whose API server is at {}",
+        cluster.api_url()
+    );
     let config = addax_apiserver::ServerConfig {
-        listen: ([127, 0, 0, 1], cluster.api_port).into(),
+        listen: cluster.api_address(),
         data_file: Some(layout.api_file()),
         tls: Some(TlsFiles::named(&layout.pki(), "apiserver").read()?),
         crds: addax_api::crds(),
@@ -222,6 +237,9 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         ..addax_apiserver::ServerConfig::default()
     };
     let shutdown = on_signals()?;
+    if let Some(host) = cluster.api_host {
+        cluster::join::serve(layout, host).await.context("join service")?;
+    }
     if let Err(error) = crate::ui::start_local(layout).await {
         tracing::warn!("cannot serve the web UI: {error:#}");
     }
@@ -238,9 +256,8 @@ pub async fn agent(
     kubeconfig: Option<&Path>,
     mut options: AgentOptions,
 ) -> Result<()> {
-    let NodeConfig { agent, data_port, tls, client, local, .. } = NodeConfig::of(layout, args, kubeconfig).await?;
+    let NodeConfig { agent, data, tls, client, local, renewal, .. } = NodeConfig::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
-    let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
     for directory in [layout.run(), layout.disk_file(name).with_file_name("")] {
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
@@ -250,7 +267,7 @@ pub async fn agent(
     let config = addax_agent::AgentConfig {
         node: name.to_owned(),
         listen: agent,
-        data_plane: options.into_config(SocketAddr::new(agent.ip(), data_port), layout.engine_socket(name))?,
+        data_plane: options.into_config(data, layout.engine_socket(name))?,
         runtime_dir: layout.node_dir(name).join("agent"),
         tls: Some(tls),
     };
@@ -265,9 +282,11 @@ pub async fn manager(
     MetricsArgs { metrics, metrics_tls_dir }: MetricsArgs,
     first_disk: Option<i64>,
 ) -> Result<()> {
-    let NodeConfig { agent, metrics_port, tls, controller, client, disk_size, .. } =
+    let NodeConfig { agent, metrics_port, tls, controller, client, disk_size, renewal, .. } =
         NodeConfig::of(layout, args, kubeconfig).await?;
-    let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
+    if let Some(cluster) = layout.load().ok().flatten().filter(|cluster| cluster.is_joined) {
+        tokio::spawn(cluster::join::keep_renewing(layout.clone(), cluster));
+    }
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);
     let metrics = listen.map(|listen| MetricsConfig { listen, tls_dir: metrics_tls_dir });

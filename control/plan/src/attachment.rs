@@ -5,15 +5,19 @@
 //! never moves under a workload: the old ticket is removed, the volume is fully detached, and then the next ticket
 //! wins. The tickets of hosts are ignored until a restore from a backup is complete.
 //!
+//! *Failover.* If all host tickets for a lost node allow it, they are changed to a node with an in-sync replica. The volume
+//! then moves like any other, and its new epoch fences an engine that is only partitioned.
+//!
 //! *Invariant.* The choice is written to `Volume.spec.nodeID` with the volume's resourceVersion as a precondition.
 //!
 //! *Failures.* The status of every unsatisfied ticket gives the reason.
 
 use std::collections::BTreeMap;
 
+use addax_api::node::CONDITION_READY;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketStatus, TicketType};
-use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus};
+use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus, condition};
 use jiff::Timestamp;
 
 use crate::model::action::Action;
@@ -26,6 +30,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (Some(old), Some(volume)) = (observed.attachments.get(name), observed.volumes.get(name)) else {
         return Vec::new();
     };
+    if let Some(moved) = fail_over(observed, volume, old, now) {
+        return patch::patches(old, &moved);
+    }
     let node = desired_node(observed, volume, old, now);
     let mut attached = volume.clone();
     attached.spec.node_id = node.to_owned();
@@ -40,6 +47,38 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut actions = patch::patches(volume, &attached);
     actions.extend(patch::patches(old, &new));
     actions
+}
+
+/// Returns the attachment with the tickets of a lost node moved to another node, if that is allowed and possible.
+fn fail_over(
+    observed: &Observed,
+    volume: &Volume,
+    attachment: &VolumeAttachment,
+    now: Timestamp,
+) -> Option<VolumeAttachment> {
+    let tickets = || attachment.spec.tickets.values().filter(|ticket| ticket.type_.is_for_hosts());
+    let lost =
+        &tickets().find(|ticket| ticket.parameters.failover && !observed.is_alive(&ticket.node_id, now))?.node_id;
+    let is_pinned = tickets().any(|ticket| ticket.node_id == *lost && !ticket.parameters.failover);
+    if is_pinned || volume.spec.frontend.is_local() || volume.is_deleting() {
+        return None;
+    }
+    let config = observed.config_of(&attachment.spec.volume)?;
+    let replicas = observed.replicas.of_volume(&attachment.spec.volume);
+    let is_ready = |node: &&str| {
+        let status = observed.nodes.get(node).and_then(|node| node.status.as_ref());
+        observed.is_alive(node, now)
+            && status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
+    };
+    let nodes =
+        replicas.filter(|replica| config.is_in_sync(&replica.name_any())).map(|replica| replica.spec.node_id.as_str());
+    let target = nodes.filter(is_ready).min_by_key(|node| (observed.engines.on_node(node).count(), *node))?;
+    let mut moved = attachment.clone();
+    for ticket in moved.spec.tickets.values_mut().filter(|ticket| ticket.node_id == *lost && ticket.parameters.failover)
+    {
+        target.clone_into(&mut ticket.node_id);
+    }
+    Some(moved)
 }
 
 /// Returns the node to attach the volume to, or an empty string if it should be detached.
@@ -150,7 +189,7 @@ fn ticket_status(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::builders::{at, attachment, engine, node, observed, volume};
+    use crate::testing::builders::{at, attachment, engine, node, observed, replica, volume};
     use addax_api::restore::{RestorePhase, RestoreStatus};
     use addax_api::volume_attachment::TicketType;
     use proptest::prelude::*;
@@ -212,6 +251,31 @@ mod tests {
     fn a_restore_does_not_delay_the_deletion_of_its_volume() {
         let seen = seen().with(attachment("v").ticket("restore", TicketType::Restore, "n1"));
         assert_eq!(chosen(&seen.with(detached().attached_to("n1").deleting())), "");
+    }
+
+    #[test]
+    fn tickets_fail_over_only_if_all_allow_it_and_only_to_an_in_sync_replica() {
+        let after = |lost: &[&str], allowed: &[&str]| {
+            let tickets = attachment("v").ticket("a", TicketType::Api, "n1").ticket("b", TicketType::Api, "n1");
+            let mut seen =
+                seen().with(node("n3")).with(volume("v").in_sync(&["r1", "r3"]).attached_to("n1")).with(tickets);
+            for number in 1..=3 {
+                seen = seen.with(replica(&format!("r{number}"), "v").on(&format!("n{number}"), "d"));
+            }
+            seen = lost.iter().fold(seen, |seen, name| seen.with(node(name).dead()));
+            seen.edit::<VolumeAttachment>("v", |attachment| {
+                let tickets = attachment.spec.tickets.iter_mut();
+                tickets.for_each(|(id, ticket)| ticket.parameters.failover = allowed.contains(&id.as_str()));
+            });
+            let after = seen.apply(&plan(&seen, "v", at(0)));
+            Vec::from_iter(
+                after.attachments.get("v").unwrap().spec.tickets.values().map(|ticket| ticket.node_id.clone()),
+            )
+        };
+        assert_eq!(after(&["n1"], &["a", "b"]), ["n3", "n3"]);
+        assert_eq!(after(&[], &["a", "b"]), ["n1", "n1"]);
+        assert_eq!(after(&["n1"], &["a"]), ["n1", "n1"]);
+        assert_eq!(after(&["n1", "n3"], &["a", "b"]), ["n1", "n1"]);
     }
 
     #[test]

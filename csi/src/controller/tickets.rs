@@ -91,6 +91,7 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, ca
         Frontend::Nvmf | Frontend::Rdma => TicketParameters {
             allowed_hosts: vec![csi_host_nqn(node)],
             host_secret: if can.keys { addax_api::kubernetes::csi_object_name(node) } else { String::new() },
+            failover: false,
         },
         _ => TicketParameters::default(),
     };

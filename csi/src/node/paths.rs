@@ -24,7 +24,7 @@ const DEVICE_TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the connections to delete, and whether a new one must be created afterwards.
-fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath: bool) -> (Vec<&'a Connection>, bool) {
+pub(super) fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath: bool) -> (Vec<&'a Connection>, bool) {
     let (right, wrong): (Vec<_>, Vec<_>) = present.iter().partition(|one| one.to == *to);
     let can_go = !multipath || right.iter().any(|one| one.serves);
     (if can_go { wrong } else { Vec::new() }, right.is_empty())
@@ -37,7 +37,7 @@ fn invalid(volume: &str, field: &str, value: &str, allowed: &str) -> Status {
 }
 
 /// Validates the endpoint, because any manager can write it and its fields become options of the kernel.
-fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> {
+pub(super) fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> {
     if endpoint.nqn != volume_nqn(volume) {
         return Err(invalid(volume, "nqn", &endpoint.nqn, "the volume's NQN"));
     }

@@ -25,6 +25,7 @@ pub mod node_loss;
 pub mod nvme_tcp;
 pub mod objects;
 pub mod pauses;
+pub mod plain_hosts;
 pub mod programs;
 pub mod python;
 pub mod rebuilds;

@@ -29,6 +29,7 @@ const OWN_PATHS: &[&str] = &[
     "keys/{,%/,%/%.{dhchapKey,dhchapCtrlrKey,psk,part}}",
     "log/{apiserver,@-agent,@-manager}.log",
     "pki/{ca,admin,apiserver,@}.{crt,key,part}",
+    "pki/%.member",
     "run/{apiserver,@-agent,@-manager}.{pid,part}",
     "run/{,#-}@.{job,%.nbd,%.vhost}",
     "run/{,#-}@.sock{,.spdk}{,.lock,.addax-key-%}",

@@ -17,7 +17,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -40,8 +40,14 @@ const DISK_SIZE_MAX: i64 = 256 << 30;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Cluster {
-    /// Port of the API server on 127.0.0.1.
+    /// Port of the API server.
     pub api_port: u16,
+    /// The machine of the API server, if other machines can reach it. Otherwise the API server listens on 127.0.0.1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_host: Option<ApiHost>,
+    /// Whether this machine has joined the cluster, and so has one node and no API server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_joined: bool,
     /// Port of every agent on its node's address.
     pub agent_port: u16,
     /// NVMe/TCP port on every node's address.
@@ -58,6 +64,14 @@ pub struct Cluster {
     pub preexisting: BTreeSet<PathBuf>,
 }
 
+/// The address of the API server and of the join service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct ApiHost {
+    pub address: IpAddr,
+    pub join_port: u16,
+}
+
 /// Default metrics port.
 pub fn metrics_port() -> u16 {
     9808
@@ -71,6 +85,9 @@ pub struct NodeLayout {
     pub name: String,
     /// IP address of the node.
     pub address: IpAddr,
+    /// IP address for NVMe traffic, if it is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_address: Option<IpAddr>,
     /// Data plane of the node.
     #[serde(default, skip_serializing_if = "DataPlane::is_default")]
     pub data_plane: DataPlane,
@@ -82,34 +99,61 @@ pub struct NodeLayout {
     pub reactor_mode: Option<ReactorMode>,
 }
 
+impl NodeLayout {
+    /// The address at which the node serves volumes and replicas.
+    pub fn storage_ip(&self) -> IpAddr {
+        self.storage_address.unwrap_or(self.address)
+    }
+}
+
 impl Cluster {
     /// Plans a cluster of `count` nodes at consecutive addresses, on ports that are currently free.
-    pub fn plan(first: Ipv4Addr, count: u32, data_port: u16, disk_size: i64) -> Result<Self> {
+    pub fn plan(first: IpAddr, count: u32, data_port: u16, disk_size: i64) -> Result<Self> {
         if !(1..=NODES_MAX).contains(&count) {
             bail!("--nodes {count}: must be in the range 1 to {NODES_MAX}");
         }
         let nodes: Vec<NodeLayout> = (1..=count)
             .map(|n| NodeLayout {
                 name: format!("node-{n}"),
-                address: IpAddr::V4(Ipv4Addr::from_bits(first.to_bits().wrapping_add(n - 1))),
+                address: match first {
+                    IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits().wrapping_add(n - 1)).into(),
+                    IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits().wrapping_add(u128::from(n - 1))).into(),
+                },
+                storage_address: None,
                 data_plane: DataPlane::Builtin,
                 cores: None,
                 reactor_mode: None,
             })
             .collect();
         for NodeLayout { name, address, .. } in &nodes {
-            if address.is_unspecified() || address.is_multicast() || std::net::TcpListener::bind((*address, 0)).is_err()
-            {
+            if !is_own(*address) {
                 bail!(
                     "{name} needs the address {address}, which this machine does not have; change --address or --nodes"
                 );
             }
         }
-        let api_port = free_port(&[NodeLayout { address: Ipv4Addr::LOCALHOST.into(), ..nodes[0].clone() }], 7443)?;
+        let address = if first.is_loopback() { Ipv4Addr::LOCALHOST.into() } else { first };
+        let api_port = free_port(&[NodeLayout { address, ..nodes[0].clone() }], 7443)?;
+        let api_host = match first.is_loopback() {
+            true => None,
+            false => Some(ApiHost { address, join_port: free_port(&nodes[..1], api_port + 1)? }),
+        };
         let agent_port = free_port(&nodes, 7450)?;
         let data_port = free_port(&nodes, data_port)?;
         let metrics_port = free_port(&nodes, metrics_port())?;
-        Ok(Self { api_port, agent_port, data_port, metrics_port, disk_size, nodes, preexisting: BTreeSet::new() })
+        let (is_joined, preexisting) = (false, BTreeSet::new());
+        Ok(Self { api_port, api_host, is_joined, agent_port, data_port, metrics_port, disk_size, nodes, preexisting })
+    }
+
+    /// Gives the only node a separate address for NVMe traffic, and a data port that is also free there.
+    pub fn plan_storage_address(&mut self, address: IpAddr, data_port: u16) -> Result<()> {
+        let [node] = &mut self.nodes[..] else { bail!("--storage-address needs --nodes 1") };
+        if !is_own(address) {
+            bail!("--storage-address {address}: this machine does not have that address");
+        }
+        node.storage_address = Some(address);
+        self.data_port = free_port(&self.nodes, data_port)?;
+        Ok(())
     }
 
     /// Raises the data port until the port below it, where `addax-spdk` serves replicas, is also free.
@@ -122,9 +166,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Address of the API server.
+    pub fn api_address(&self) -> SocketAddr {
+        SocketAddr::new(self.api_host.map_or(Ipv4Addr::LOCALHOST.into(), |host| host.address), self.api_port)
+    }
+
     /// URL of the API server.
     pub fn api_url(&self) -> String {
-        format!("https://127.0.0.1:{}", self.api_port)
+        format!("https://{}", self.api_address())
     }
 
     /// Address of a node's agent.
@@ -138,8 +187,13 @@ impl Cluster {
     }
 }
 
+fn is_own(address: IpAddr) -> bool {
+    !address.is_unspecified() && !address.is_multicast() && std::net::TcpListener::bind((address, 0)).is_ok()
+}
+
 fn is_free(nodes: &[NodeLayout], port: u16) -> bool {
-    nodes.iter().all(|n| std::net::TcpListener::bind((n.address, port)).is_ok())
+    let mut addresses = nodes.iter().flat_map(|node| [node.address].into_iter().chain(node.storage_address));
+    addresses.all(|address| std::net::TcpListener::bind((address, port)).is_ok())
 }
 
 /// Returns the first port, starting at `wanted`, that can be bound on every node's address.

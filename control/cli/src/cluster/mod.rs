@@ -5,19 +5,23 @@
 //! the processes that are not running. `down` stops all processes and keeps the data; `--delete` also deletes the files
 //! that the cluster created.
 //!
+//! A machine that has [joined](join) another one's cluster has the same layout and flow, without the CA and the API server.
+//!
 //! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status
 //! that an earlier manager or agent left behind.
 //!
 //! *Failures.* If a process fails to start, the error names it and includes the tail of its log.
 
 mod directory;
+pub mod join;
 pub mod layout;
 pub mod pki;
 pub mod process;
 pub mod salvage;
+pub mod supervise;
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,10 +54,12 @@ const NODES_DEFAULT: u32 = 3;
 /// Options of `up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
-    /// Number of nodes. Defaults to the current number, or to [`NODES_DEFAULT`] for a new cluster.
+    /// Number of nodes. Defaults to the current number, or for a new cluster to [`NODES_DEFAULT`] on loopback and to 1 elsewhere.
     pub nodes: Option<u32>,
     /// Address of the first node of a new cluster. Defaults to 127.0.0.1.
-    pub address: Option<Ipv4Addr>,
+    pub address: Option<IpAddr>,
+    /// Address of the only node of a new cluster for NVMe traffic. Defaults to `address`.
+    pub storage_address: Option<IpAddr>,
     pub data_port: u16,
     /// Size of each node's disk in a new cluster, in bytes.
     pub disk_size: Option<i64>,
@@ -98,6 +104,14 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
                     "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster"
                 );
             }
+            if let Some((wanted, node)) = options.storage_address.zip(cluster.nodes.first()) {
+                ensure!(
+                    wanted == node.storage_ip(),
+                    "{} has the storage address {}: --storage-address {wanted} is not allowed for an existing node",
+                    node.name,
+                    node.storage_ip()
+                );
+            }
             let before = cluster.clone();
             options.data_planes.apply(&mut cluster)?;
             ensure!(
@@ -116,22 +130,26 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         }
     };
     layout.save(&cluster)?;
-    if ensure_certificates(layout, &cluster)? {
+    if cluster.is_joined {
+        join::renew(layout, &cluster).await?;
+    } else if ensure_certificates(layout, &cluster)? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
         // Data planes do not use the certificates, and keep serving volumes.
         process::stop(layout, STOP_TIMEOUT, |role| *role != Role::DataPlane).await?;
     }
-    let api = Daemon::api_server(layout);
-    if api.find().is_none() {
+    let api = (!cluster.is_joined).then(|| Daemon::api_server(layout));
+    if api.as_ref().is_some_and(|api| api.find().is_none()) {
         check_store(layout, &cluster);
     }
     let progress = spinner(options.quiet);
     progress.set_message("API server");
-    api.start().await?;
+    if let Some(api) = &api {
+        api.start().await?;
+    }
     let client = client(layout).await?;
-    wait_for(&progress, &[api], "the API server", || api_responds(client.clone())).await?;
+    wait_for(&progress, api.as_slice(), "the API server", || api_responds(client.clone())).await?;
     lower_free_space_threshold(&client).await?;
-    let daemons = |node: &str| [Daemon::agent(layout, node), Daemon::manager(layout, node)];
+    let daemons = |node: &str| Daemon::of(layout, node);
     for node in &cluster.nodes {
         progress.set_message(format!("node {}", node.name));
         let [agent, manager] = daemons(&node.name);
@@ -171,9 +189,13 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     );
     let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
     let last_with_disks = layout.disk_files().into_iter().map(|(number, _)| number).max();
-    let first = options.address.unwrap_or(Ipv4Addr::LOCALHOST);
+    let first = options.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let nodes_default = if first.is_loopback() { NODES_DEFAULT } else { 1 };
     let mut cluster =
-        Cluster::plan(first, options.nodes.or(last_with_disks).unwrap_or(NODES_DEFAULT), options.data_port, size)?;
+        Cluster::plan(first, options.nodes.or(last_with_disks).unwrap_or(nodes_default), options.data_port, size)?;
+    if let Some(address) = options.storage_address {
+        cluster.plan_storage_address(address, options.data_port)?;
+    }
     options.data_planes.apply_to_new(&mut cluster)?;
     cluster.plan_replica_port()?;
     check_can_start(layout, &cluster).map(|()| cluster)
@@ -248,7 +270,7 @@ pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<Path
         process::stop(layout, STOP_TIMEOUT, |_| true).await?;
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
-    let daemons = nodes.flat_map(|node| [Daemon::agent(layout, &node.name), Daemon::manager(layout, &node.name)]);
+    let daemons = nodes.flat_map(|node| Daemon::of(layout, &node.name));
     daemons.chain(cluster.iter().map(|_| Daemon::api_server(layout))).for_each(|daemon| daemon.remove_pid_file());
     match cluster {
         Some(cluster) if delete => directory::delete(layout.dir(), &cluster),
@@ -280,19 +302,19 @@ fn processes(matches: impl Fn(&[u8]) -> bool) -> Vec<nix::unistd::Pid> {
 
 /// Returns whether a certificate was replaced.
 fn ensure_certificates(layout: &Layout, cluster: &Cluster) -> Result<bool> {
-    let local = vec!["127.0.0.1".parse()?];
-    let mut parties = vec![("admin".to_owned(), vec![]), ("apiserver".to_owned(), local)];
+    let mut parties = vec![("admin".to_owned(), vec![]), ("apiserver".to_owned(), vec![cluster.api_address().ip()])];
     parties.extend(cluster.nodes.iter().map(|n| (n.name.clone(), vec![n.address])));
     let is_replaced = pki::ensure(&layout.pki(), &parties)?;
     let text = pki::kubeconfig(&layout.pki(), "admin", &cluster.api_url())?;
     layout::write_durable(&layout.kubeconfig(), text.as_bytes(), 0o600).map(|()| is_replaced)
 }
 
-/// Fails with a hint if the cluster's API server is not running.
+/// Fails with a hint if the cluster's API server belongs on this machine and is not running.
 pub fn require_running(layout: &Layout) -> Result<()> {
     let dir = layout.dir().display();
     match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
+        None if layout.load()?.is_some_and(|cluster| cluster.is_joined) => Ok(()),
         None => bail!("the cluster in {dir} is not up; start it with `addax up --dir {dir}`"),
     }
 }
@@ -335,8 +357,10 @@ where
         if exited.is_some() || tokio::time::Instant::now() > until {
             bar.finish_and_clear();
             let how = if exited.is_some() { "exited" } else { "did not become ready in time" };
-            let log = exited.or(daemons.last()).map(Daemon::log_tail).unwrap_or_default();
-            bail!("{what} {how}; last lines of its log:\n{log}");
+            match exited.or(daemons.last()) {
+                Some(daemon) => bail!("{what} {how}; last lines of its log:\n{}", daemon.log_tail()),
+                None => bail!("{what} {how}; check that the API host is running and reachable"),
+            }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

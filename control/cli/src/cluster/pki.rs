@@ -1,5 +1,5 @@
 //! Certificates of a local cluster: one certificate authority (CA) and one certificate per component, all issued by
-//! `addax up`.
+//! `addax up`. Machines that join the cluster receive certificates that expire.
 //!
 //! *Invariants.* Keys are readable only by their owner. Every certificate is valid for both server and client
 //! authentication, because agents act as both. Validity does not depend on the clock at the time of issue. Valid
@@ -11,12 +11,12 @@ use std::path::Path;
 
 use addax_credentials::Identity;
 use addax_credentials::tls::TlsFiles;
-use addax_credentials::validity::is_valid_at;
+use addax_credentials::validity::{LIFETIME, is_valid_at};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use rustls::server::WebPkiClientVerifier;
@@ -45,9 +45,7 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
         issue_ca(&ca_cert, &ca_key)?;
     }
-    let ca_pem = fs::read_to_string(&ca_cert)?;
-    let key = KeyPair::from_pem(&fs::read_to_string(&ca_key)?).context("cannot parse the CA key")?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_pem, key).context("cannot parse the CA certificate")?;
+    let issuer = issuer(pki)?;
     for (party, addresses) in parties {
         let files = TlsFiles::named(pki, party);
         if verify(&files, party).is_err() {
@@ -56,6 +54,20 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
         }
     }
     Ok(is_replaced)
+}
+
+fn issuer(pki: &Path) -> Result<Issuer<'static, KeyPair>> {
+    let key = KeyPair::from_pem(&fs::read_to_string(pki.join("ca.key"))?).context("cannot parse the CA key")?;
+    Issuer::from_ca_cert_pem(&fs::read_to_string(pki.join("ca.crt"))?, key).context("cannot parse the CA certificate")
+}
+
+/// Returns a certificate for a joined node and the public key of its signing `request`. It expires after [`LIFETIME`].
+pub fn issue_for_member(pki: &Path, node: &str, address: IpAddr, request: &str) -> Result<String> {
+    let request = CertificateSigningRequestParams::from_pem(request).context("the signing request is invalid")?;
+    let (mut params, end) =
+        (params(node, &[address])?, (Timestamp::now() + LIFETIME).to_zoned(jiff::tz::TimeZone::UTC));
+    params.not_after = rcgen::date_time_ymd(end.year().into(), end.month().unsigned_abs(), end.day().unsigned_abs());
+    Ok(params.signed_by(&request.public_key, &issuer(pki)?)?.pem())
 }
 
 /// Whether the CA in the directory is that of a local cluster.
@@ -95,7 +107,7 @@ fn issue_ca(cert: &Path, key: &Path) -> Result<()> {
     write_durable(cert, made.pem().as_bytes(), 0o600)
 }
 
-fn issue_certificate(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
+fn params(party: &str, addresses: &[IpAddr]) -> Result<CertificateParams> {
     let mut params = always_valid(vec![party.to_owned()])?;
     params
         .distinguished_name
@@ -103,8 +115,12 @@ fn issue_certificate(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(params)
+}
+
+fn issue_certificate(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
     let pair = KeyPair::generate()?;
-    let made = params.signed_by(&pair, issuer)?;
+    let made = params(party, addresses)?.signed_by(&pair, issuer)?;
     write_durable(&files.key, pair.serialize_pem().as_bytes(), 0o600)?;
     write_durable(&files.cert, made.pem().as_bytes(), 0o600)
 }

@@ -132,12 +132,16 @@ impl Daemon {
         Self { layout: layout.clone(), role: Role::ApiServer, name: "apiserver".into(), args: vec!["apiserver".into()] }
     }
 
-    pub fn agent(layout: &Layout, node: &str) -> Self {
-        Self::of_node(layout, Role::Agent(node.to_owned()), "agent", node)
+    /// The agent and the manager of a node.
+    pub fn of(layout: &Layout, node: &str) -> [Self; 2] {
+        [
+            Self::of_node(layout, Role::Agent(node.to_owned()), "agent", node),
+            Self::of_node(layout, Role::Manager(node.to_owned()), "manager", node),
+        ]
     }
 
-    pub fn manager(layout: &Layout, node: &str) -> Self {
-        Self::of_node(layout, Role::Manager(node.to_owned()), "manager", node)
+    pub fn role(&self) -> &Role {
+        &self.role
     }
 
     fn of_node(layout: &Layout, role: Role, subcommand: &str, node: &str) -> Self {

@@ -181,7 +181,7 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
             quote(secret)
         )?;
     }
-    let target = if traddr.contains(':') { format!("[{traddr}]:{trsvcid}") } else { format!("{traddr}:{trsvcid}") };
+    let target = output::socket_address(traddr, trsvcid);
     let (traddr, nqn) = (quote(traddr), quote(nqn));
     let mut connect = format!("nvme connect -t {trtype} -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
     let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));

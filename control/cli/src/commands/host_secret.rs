@@ -126,7 +126,7 @@ pub async fn run(client: &Client, command: HostSecretCommand, format: Format) ->
 }
 
 /// Returns the named Secret, and fails if it holds no host keys.
-pub(super) async fn find(client: &Client, name: &str) -> Result<Secret> {
+pub async fn find(client: &Client, name: &str) -> Result<Secret> {
     let found = api::<Secret>(client).get_opt(name).await.map_err(api_error)?;
     let found = found
         .with_context(|| format!("Secret {name:?} does not exist; create it with `addax host-secret create {name}`"))?;

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use addax_api::Node;
-use anyhow::{Context, Result};
+use addax_api::node::CONDITION_READY;
+use addax_api::reason::NodeReason;
+use addax_api::{Node, Volume};
+use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
 use serde_json::{Value, json};
 
-use super::{api, api_error, disk, given, patch_spec, progress, removal, tags};
+use super::{api, api_error, disk, given, patch_spec, progress, removal, tags, wait_until};
 use crate::output::{self, Format};
 
 const HEADER: [&str; 9] =
@@ -100,17 +102,49 @@ pub async fn run(client: &Client, command: NodeCommand, format: Format, quiet: b
             removal::node(client, &name, confirmation, Duration::from_secs(timeout), format).await
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
-            let fields = json!({ "allowScheduling": false, "evictionRequested": true });
-            patch_spec::<Node>(client, &name, given(&fields)?).await?;
-            disk::wait_status_updated(client, &name, None).await;
-            if !no_wait {
-                let bar = progress(quiet, format!("{name}: its replicas are being moved"));
-                disk::wait_empty(client, &name, None, Duration::from_secs(timeout)).await?;
-                bar.finish_and_clear();
-            }
+            evict(client, &name, (!no_wait).then(|| Duration::from_secs(timeout)), quiet).await?;
             output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
     }
+}
+
+/// Requests the eviction of a node. With a `limit`, waits until the node has no replicas.
+async fn evict(client: &Client, name: &str, limit: Option<Duration>, quiet: bool) -> Result<()> {
+    let fields = json!({ "allowScheduling": false, "evictionRequested": true });
+    patch_spec::<Node>(client, name, given(&fields)?).await?;
+    disk::wait_status_updated(client, name, None).await;
+    if let Some(limit) = limit {
+        let bar = progress(quiet, format!("{name}: its replicas are being moved"));
+        disk::wait_empty(client, name, None, limit).await?;
+        bar.finish_and_clear();
+    }
+    Ok(())
+}
+
+/// Evicts a node that is about to be stopped. Fails if the node serves a volume to hosts, before or after the eviction.
+pub async fn vacate(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
+    let check = async || {
+        let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
+        let is_served = |volume: &&Volume| {
+            volume.status.as_ref().is_some_and(|status| status.current_node_id == name && !status.maintenance)
+        };
+        let Some(volume) = volumes.iter().find(is_served).map(ResourceExt::name_any) else { return Ok(()) };
+        bail!("volume {volume} is attached to node {name}; run `addax volume move {volume} --node NODE` or detach it")
+    };
+    check().await?;
+    evict(client, name, Some(limit), quiet).await?;
+    check().await
+}
+
+/// Removes a node that was just stopped, unless that would lose data.
+pub async fn remove_stopped(client: &Client, name: &str, format: Format) -> Result<()> {
+    const LIMIT: Duration = Duration::from_secs(120);
+    wait_until(&api::<Node>(client), name, LIMIT, "reported as down", |node| {
+        let ready = addax_api::condition::get(&node?.status.as_ref()?.conditions, CONDITION_READY)?;
+        (ready.reason == NodeReason::ManagerDown).then_some(())
+    })
+    .await?;
+    removal::node(client, name, removal::Confirmation::IF_SAFE, LIMIT, format).await
 }
 
 fn condition(node: &Node, type_: &str) -> String {
@@ -123,7 +157,7 @@ fn row(node: &Node) -> Vec<String> {
     let sum = |f: fn(&addax_api::node::DiskStatus) -> i64| output::bytes(status.disk_status.values().map(f).sum());
     vec![
         node.name_any(),
-        condition(node, addax_api::node::CONDITION_READY),
+        condition(node, CONDITION_READY),
         condition(node, addax_api::node::CONDITION_SCHEDULABLE),
         status.agent_address.clone(),
         sum(|d| d.storage_maximum),
@@ -155,7 +189,7 @@ fn show(node: &Node, format: Format) -> Result<()> {
                 (*name).clone(),
                 disk.type_.as_str().to_owned(),
                 disk.place(),
-                disk::reason(&seen, addax_api::node::CONDITION_READY),
+                disk::reason(&seen, CONDITION_READY),
                 disk::reason(&seen, addax_api::node::CONDITION_SCHEDULABLE),
                 output::bytes(seen.storage_maximum),
                 output::bytes(seen.storage_available),

@@ -35,6 +35,11 @@ pub struct Confirmation {
     yes_i_lose_data: Option<String>,
 }
 
+impl Confirmation {
+    /// Confirms only a removal that loses no data.
+    pub(super) const IF_SAFE: Self = Self { yes: true, yes_i_lose_data: None };
+}
+
 /// The effect of a removal, and the objects from which it was derived.
 pub(super) struct Removal {
     observed: Observed,

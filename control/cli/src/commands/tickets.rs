@@ -39,6 +39,10 @@ pub struct HostArgs {
     /// Allow these hosts without authentication. Any process that reaches the port and knows a host's NQN can use the volume.
     #[arg(long, conflicts_with = "host_secret", help_heading = "Host access")]
     pub no_auth: bool,
+    /// Move the volume to a node with an in-sync replica if its node is lost. The hosts must then connect to the new
+    /// address, which `addax connect` does by itself.
+    #[arg(long, help_heading = "Host access")]
+    pub failover: bool,
 }
 
 fn parse_nqn(text: &str) -> Result<String, String> {
@@ -159,14 +163,14 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
             result => drop(result.map_err(api_error)?),
         }
     }
-    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"tickets": tickets_patch(node, &secrets)}});
+    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"tickets": tickets_patch(node, &secrets, args.failover)}});
     let new = attachments.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
     changes(&before, &allowed(&volume.spec, &new, node)).for_each(|change| eprintln!("warning: {change}"));
     Ok(())
 }
 
 /// A merge patch that replaces all of this command's tickets. Every field is given, because a merge keeps omitted ones.
-fn tickets_patch(node: &str, secrets: &Secrets) -> Map<String, Value> {
+fn tickets_patch(node: &str, secrets: &Secrets, failover: bool) -> Map<String, Value> {
     let mut groups: BTreeMap<Option<&String>, Vec<&String>> = BTreeMap::new();
     for (host, secret) in secrets {
         groups.entry(secret.as_ref()).or_default().push(host);
@@ -175,7 +179,8 @@ fn tickets_patch(node: &str, secrets: &Secrets) -> Map<String, Value> {
         groups.insert(None, Vec::new());
     }
     let mut tickets = groups.into_iter().map(|(secret, hosts)| {
-        json!({"type": TicketType::Api, "nodeID": node, "parameters": {"allowedHosts": hosts, "hostSecret": secret}})
+        let parameters = json!({"allowedHosts": hosts, "hostSecret": secret, "failover": failover.then_some(true)});
+        json!({"type": TicketType::Api, "nodeID": node, "parameters": parameters})
     });
     own_ids().map(|id| (id, tickets.next().unwrap_or_default())).collect()
 }

@@ -776,8 +776,8 @@ fn row(volume: &Volume) -> Vec<String> {
     let (in_sync, rebuilding) = status.config.as_ref().map_or((0, 0), |c| (c.in_sync.len(), c.rebuilding.len()));
     let place = |e: &Endpoint| match e.transport {
         _ if !e.path.is_empty() => e.path.clone(),
-        Transport::Tcp => format!("{}:{}", e.traddr, e.trsvcid),
-        Transport::Rdma => format!("rdma://{}:{}", e.traddr, e.trsvcid),
+        Transport::Tcp => output::socket_address(&e.traddr, e.trsvcid),
+        Transport::Rdma => format!("rdma://{}", output::socket_address(&e.traddr, e.trsvcid)),
     };
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     let state = if status.maintenance { "maintenance" } else { status.state.as_str() };

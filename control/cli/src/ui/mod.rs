@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 use addax_manager::metrics::MetricsConfig;
 use anyhow::{Context, Result, anyhow, ensure};
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::routes::Server;
@@ -34,7 +33,7 @@ pub struct UiArgs {
     #[command(subcommand)]
     command: Option<UiCommand>,
     /// Address to listen on. An address other than loopback needs --tls-dir.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7479")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7479", value_parser = crate::address::parse)]
     listen: SocketAddr,
     /// Serve HTTPS, with the files tls.crt and tls.key of this directory.
     #[arg(long, value_name = "DIR")]
@@ -128,6 +127,7 @@ fn url_file(layout: &Layout) -> PathBuf {
 /// Returns the URL of the UI of a running local cluster.
 pub fn local_url(layout: &Layout) -> Result<String> {
     cluster::require_running(layout)?;
+    ensure!(!layout.require()?.is_joined, "the API host serves the web UI; run this command there, or run `addax ui`");
     fs::read_to_string(url_file(layout)).or_else(|_| {
         files()?;
         Err(anyhow!("the cluster was started without the web UI; restart the cluster, or run `addax ui`"))
@@ -136,11 +136,7 @@ pub fn local_url(layout: &Layout) -> Result<String> {
 
 fn print_link(layout: &Layout, url: &str, read_only: bool, format: Format) -> Result<()> {
     let link = format!("{}/#login={}", url.trim_end_matches('/'), sessions::create_code(&layout.run(), read_only)?);
-    if format == Format::Table {
-        println!("{link}");
-        return Ok(());
-    }
-    output::print(format, &[], &[json!({ "url": link })], |_| Vec::new())
+    output::print_value(format, "url", &link)
 }
 
 /// Returns the directory with the built UI: `ADDAX_UI_DIR`, or its place in a package or in Cargo's target directory.

@@ -5,11 +5,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use addax_api::access::Transport;
-use addax_api::nqn::csi_host_nqn;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
@@ -67,9 +67,18 @@ pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
     named(keys).try_for_each(|(name, key)| write_attribute(controller, name, key.text()))
 }
 
+/// Makes a controller's keys private. Linux shows them in sysfs to all users.
+pub fn hide_keys(controller: &str) -> io::Result<()> {
+    let files = [OWN_KEY, CONTROLLER_KEY].map(|file| Path::new(CONTROLLERS).join(controller).join(file));
+    files
+        .iter()
+        .filter(|file| file.exists())
+        .try_for_each(|file| fs::set_permissions(file, fs::Permissions::from_mode(0o600)))
+}
+
 impl Fabrics {
-    pub fn of(node: &str, state: &Path) -> Self {
-        Self { host: csi_host_nqn(node), id_file: Mutex::new(state.join("hostid")) }
+    pub fn new(host: String, state: &Path) -> Self {
+        Self { host, id_file: Mutex::new(state.join("hostid")) }
     }
 
     /// The host ID. It is random, so that no other host can guess it, and stored, because reservations refer to it.

@@ -10,6 +10,7 @@ mod group;
 mod local;
 mod luks;
 mod mounts;
+pub mod plain_host;
 pub(super) mod programs;
 
 use std::fs::{self, File};
@@ -78,6 +79,17 @@ fn named(name: &str) -> Option<Device> {
     device(&Path::new("/dev").join(name))
 }
 
+/// Returns the device of a subsystem's namespace, and its UUID.
+fn find_namespace(nqn: &str) -> io::Result<Option<(Device, String)>> {
+    // With multipath, the individual paths are also listed here, but have no device files.
+    let of = |name: &String| {
+        let directory = Path::new("/sys/block").join(name);
+        attribute(directory.join("device/subsysnqn")).filter(|found| found == nqn)?;
+        named(name).zip(attribute(directory.join("uuid")))
+    };
+    Ok(entries("/sys/block", "nvme")?.iter().find_map(of))
+}
+
 fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{}: {error}", path.display()))
 }
@@ -96,7 +108,7 @@ impl Linux {
     pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
         Self {
             run_dirs,
-            fabrics: fabrics::Fabrics::of(node, state),
+            fabrics: fabrics::Fabrics::new(addax_api::nqn::csi_host_nqn(node), state),
             claims: Mutex::new(state.join("nbd")),
             runtime: Handle::current(),
         }
@@ -291,13 +303,7 @@ impl Host for Linux {
     }
 
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
-        // With multipath, the individual paths are also listed here, but have no device files.
-        let of = |name: &String| {
-            let directory = Path::new("/sys/block").join(name);
-            attribute(directory.join("device/subsysnqn")).filter(|found| found == nqn)?;
-            named(name).zip(attribute(directory.join("uuid")))
-        };
-        Ok(entries("/sys/block", "nvme")?.iter().find_map(of))
+        find_namespace(nqn)
     }
 
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {

@@ -9,5 +9,6 @@ mod devices;
 mod fencing;
 mod force_open;
 mod manager_faults;
+mod plain_hosts;
 mod power;
 mod snapshot_deaths;

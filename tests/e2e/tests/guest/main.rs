@@ -5,6 +5,7 @@ mod fio_rigs;
 mod guest;
 mod guest_access;
 mod guest_backup;
+mod guest_connect;
 mod guest_engine;
 mod guest_frontends;
 mod guest_image;

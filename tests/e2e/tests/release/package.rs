@@ -13,10 +13,9 @@ dpkg-deb --field addax_*.deb Depends | grep libssl
 dpkg-deb --extract addax_*.deb .
 usr/bin/addax-engine --version
 eval "$(sed 's/^#\([A-Z_]*=\)/\1/' etc/default/addax)"
+sed -n 's|^Exec[A-Za-z]*=/||p' lib/systemd/system/*.service >lines
 set -f
-cat lib/systemd/system/addax.service lib/systemd/system/addax-agent.service lib/systemd/system/addax-manager.service |
-    sed -n 's|^Exec[A-Za-z]*=/||p' >lines
-test "$(wc -l <lines)" = 5
+test "$(wc -l <lines)" = 4
 while read -r line; do eval "$line --help" >/dev/null; done <lines
 "#;
 

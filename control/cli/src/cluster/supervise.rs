@@ -1,0 +1,48 @@
+//! `addax up --supervise`: keeps the processes of a cluster's directory running, as the main process of a service.
+//!
+//! *Invariants.* A restart needs no API server. SIGTERM and SIGINT stop all processes in the order of `addax down`. If the
+//! supervisor itself is killed, the processes keep running, and the next supervisor adopts them.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::layout::Layout;
+use super::process::{self, Daemon};
+use super::{UpOptions, directory};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Starts the cluster, and restarts its processes until a signal arrives. Fails only if the first start does.
+pub async fn run(layout: &Layout, options: &UpOptions) -> Result<()> {
+    let signalled = crate::serve::on_signals()?;
+    let supervise = async {
+        let cluster = super::up(layout, options).await?;
+        if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+            UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
+        }
+        let nodes = cluster.nodes.iter().flat_map(|node| Daemon::of(layout, &node.name));
+        let daemons: Vec<_> =
+            (!cluster.is_joined).then(|| Daemon::api_server(layout)).into_iter().chain(nodes).collect();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            process::reap();
+            for daemon in daemons.iter().filter(|daemon| daemon.has_exited()) {
+                tracing::warn!("restarting the {}", daemon.role());
+                let restart = async {
+                    let _lock = directory::lock(layout.dir(), true).await?;
+                    daemon.start().await
+                };
+                if let Err(error) = restart.await {
+                    tracing::warn!("cannot restart the {}: {error:#}", daemon.role());
+                }
+            }
+        }
+    };
+    let result: Option<Result<()>> = signalled.run_until_cancelled(supervise).await;
+    match result {
+        Some(failed) => failed,
+        None => super::down(layout, false, true).await.map(drop),
+    }
+}

@@ -1,0 +1,319 @@
+//! `addax connect` and `addax disconnect`: a volume as a block device of this machine (ADR 52).
+//!
+//! ```text
+//! <state>/hostnqn, hostid    the identity of this host
+//! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
+//! <state>/VOLUME.lock        held while the volume's connections change
+//! ```
+//!
+//! `addax connect --follow` keeps one connection to the current endpoint of every recorded volume.
+//!
+//! *Invariants.* A record follows only the volume with its UUID, never a later volume of the same name. Only
+//! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached.
+//!
+//! *Failures.* Without the API server, the last endpoint and keys are used. I/O waits while no engine is reachable.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::name::{validate_volume_name, volume_of_replica};
+use addax_api::node::CONDITION_READY;
+use addax_api::volume::Endpoint;
+use addax_api::{Node, Volume, condition};
+use addax_csi::node::host::{HostKeys, Key};
+use addax_csi::node::linux::plain_host::PlainHost;
+use anyhow::{Context, Result, bail, ensure};
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::layout::{Layout, write_durable};
+use crate::commands::tickets::{self, HostArgs};
+use crate::commands::{api, api_error, host_secret, progress, volume, wait_until};
+use crate::output::{self, Format};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const API_TIMEOUT: Duration = Duration::from_secs(10);
+const STATE_DEFAULT: &str = "/var/lib/addax-connect";
+const SERVICE: &str = "addax-connect.service";
+
+#[derive(Debug, clap::Args)]
+pub struct ConnectArgs {
+    /// Name of the volume.
+    #[arg(required_unless_present = "follow")]
+    volume: Option<String>,
+    /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
+    #[arg(long)]
+    node: Option<String>,
+    /// Keep all connected volumes connected, until interrupted. The service addax-connect runs this.
+    #[arg(long, conflicts_with_all = ["volume", "node"])]
+    pub follow: bool,
+    #[command(flatten)]
+    state: State,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct State {
+    /// Directory for this host's identity and for the keys of its volumes.
+    #[arg(long, value_name = "DIR", default_value = STATE_DEFAULT)]
+    state_dir: PathBuf,
+    /// Maximum time to wait, in seconds.
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    timeout: u64,
+}
+
+/// A connected volume.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    kubeconfig: PathBuf,
+    endpoint: Endpoint,
+    /// The entries of the host's Secret.
+    keys: BTreeMap<String, String>,
+}
+
+impl State {
+    fn record_file(&self, volume: &str) -> PathBuf {
+        self.state_dir.join(format!("{volume}.json"))
+    }
+
+    fn load(&self, volume: &str) -> Result<Option<Record>> {
+        let path = self.record_file(volume);
+        let record = match fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            text => serde_json::from_slice(&text?),
+        };
+        record.with_context(|| format!("{} is damaged; run `addax connect {volume}` again", path.display()))
+    }
+
+    fn save(&self, volume: &str, record: &Record) -> Result<()> {
+        write_durable(&self.record_file(volume), &serde_json::to_vec(record)?, 0o600)
+    }
+
+    /// Returns the NQN of this host, which is chosen at the first call.
+    fn nqn(&self) -> Result<String> {
+        let path = self.state_dir.join("hostnqn");
+        fs::create_dir_all(&self.state_dir).with_context(|| format!("cannot create {}", self.state_dir.display()))?;
+        let directory = File::open(&self.state_dir)?;
+        directory.lock()?;
+        if !path.exists() {
+            write_durable(
+                &path,
+                format!("nqn.2014-08.org.nvmexpress:uuid:{}", uuid::Uuid::new_v4()).as_bytes(),
+                0o600,
+            )?;
+        }
+        Ok(fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?.trim().to_owned())
+    }
+
+    /// Runs `work` on a blocking thread while it holds the volume's lock.
+    async fn locked<T: Send + 'static>(
+        &self,
+        volume: &str,
+        work: impl FnOnce(&Self, &str, PlainHost) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (state, volume) = (self.clone(), volume.to_owned());
+        let task = tokio::task::spawn_blocking(move || {
+            let host = PlainHost::new(state.nqn()?, &state.state_dir);
+            let lock = File::create(state.state_dir.join(format!("{volume}.lock")))?;
+            lock.lock()?;
+            work(&state, &volume, host)
+        });
+        let late = "the kernel or another `addax connect` does not respond; see the kernel log";
+        timeout(Duration::from_secs(self.timeout), task).await.context(late)??
+    }
+
+    /// Stores a `newer` record of the same volume, and takes one step towards its connection. Returns the device once it
+    /// serves I/O.
+    async fn converge(&self, volume: &str, newer: Option<Record>) -> Result<Option<PathBuf>> {
+        self.locked(volume, |state, volume, host| {
+            let Some(mut record) = state.load(volume)? else { return Ok(None) };
+            if let Some(newer) = newer.filter(|newer| newer.endpoint.uuid == record.endpoint.uuid && *newer != record) {
+                record = newer;
+                // A full file system must not prevent a failover.
+                if let Err(error) = state.save(volume, &record) {
+                    tracing::warn!(volume, "{error:#}");
+                }
+            }
+            let key = |entry| record.keys.get(entry).map(|text| Key::new(text.trim()));
+            let keys = HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR) };
+            Ok(host.converge(volume, &record.endpoint, &keys)?)
+        })
+        .await
+    }
+}
+
+async fn client(kubeconfig: &Path) -> Result<Client> {
+    let config = kube::config::Kubeconfig::read_from(kubeconfig);
+    crate::cluster::client_from(config.with_context(|| format!("cannot read {}", kubeconfig.display()))?).await
+}
+
+/// Returns the record of an attached volume, or `None` while it has no endpoint.
+async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -> Result<Option<Record>> {
+    let Some(endpoint) = volume.status.as_ref().and_then(|status| status.endpoint.clone()) else { return Ok(None) };
+    let name = volume.name_any();
+    let mut hosts = tickets::allowed(&volume.spec, &tickets::get(client, &name).await?, &volume.spec.node_id);
+    let Some(secret) = hosts.remove(nqn) else { return Ok(None) };
+    let mut keys = BTreeMap::new();
+    if let Some(secret) = secret {
+        for (entry, key) in host_secret::find(client, &secret).await?.data.unwrap_or_default() {
+            ensure!(entry != ENTRY_PSK, "Secret {secret} requires TLS, which `addax connect` does not support");
+            keys.insert(entry, String::from_utf8(key.0)?);
+        }
+    }
+    Ok(Some(Record { kubeconfig: kubeconfig.to_owned(), endpoint, keys }))
+}
+
+/// Returns a ready node, preferably one with a replica of the volume.
+async fn choose_node(client: &Client, volume: &str) -> Result<String> {
+    let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let candidates = nodes.iter().filter_map(|node| {
+        let status = node.status.as_ref().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
+        let mut replicas = status.disk_status.values().flat_map(|disk| disk.scheduled_replicas.keys());
+        Some((!replicas.any(|replica| volume_of_replica(replica) == Some(volume)), node.name_any()))
+    });
+    candidates.min().map(|(_, node)| node).context("no node is ready; see `addax node ls`")
+}
+
+/// Returns the hosts that the tickets of a volume allow.
+async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
+    let tickets = tickets::get(client, volume).await?.spec.tickets;
+    Ok(tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts).collect())
+}
+
+/// Runs `addax connect`.
+pub async fn connect(
+    args: ConnectArgs,
+    layout: Result<Layout>,
+    kubeconfig: Option<PathBuf>,
+    format: Format,
+    quiet: bool,
+) -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "only root can connect NVMe devices; run this command with sudo");
+    let ConnectArgs { volume, node, state, .. } = args;
+    let Some(name) = volume else { return follow(state).await };
+    validate_volume_name(&name)?;
+    let kubeconfig = std::path::absolute(kubeconfig.map_or_else(|| layout.map(|found| found.kubeconfig()), Ok)?)?;
+    let (client, nqn) = (client(&kubeconfig).await?, state.nqn()?);
+    let bar = progress(quiet, format!("{name}: attaching"));
+    let hosts = hosts_of(&client, &name).await?;
+    if !hosts.contains(&nqn) {
+        // Two hosts that mount one file system destroy it.
+        if let Some(other) = hosts.first() {
+            bail!(
+                "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
+            );
+        }
+        let node = if let Some(node) = node { node } else { choose_node(&client, &name).await? };
+        let hosts = HostArgs { host_nqn: vec![nqn.clone()], failover: true, ..HostArgs::default() };
+        volume::request_attachment(&client, &name, &node, &hosts).await?;
+    }
+    let (limit, volumes) = (Duration::from_secs(state.timeout), api::<Volume>(&client));
+    let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
+    let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
+    let record = fetch(&client, &kubeconfig, &attached, &nqn).await?;
+    let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
+    state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
+
+    bar.set_message(format!("{name}: connecting"));
+    let deadline = Instant::now() + limit;
+    let device = loop {
+        match state.converge(&name, None).await {
+            Ok(Some(device)) => break device,
+            _ if Instant::now() < deadline => sleep(POLL_INTERVAL / 4).await,
+            result => bail!(
+                "volume {name} has no device: {:#}",
+                result.err().unwrap_or(anyhow::anyhow!("see the kernel log"))
+            ),
+        }
+    };
+    bar.finish_and_clear();
+    let enable = || Command::new("systemctl").args(["enable", "--now", "--quiet", SERVICE]).output();
+    if state.state_dir != Path::new(STATE_DEFAULT) || !enable().is_ok_and(|output| output.status.success()) {
+        eprintln!("warning: {SERVICE} was not started; run `addax connect --follow` now and at every boot");
+    }
+    output::print_value(format, "device", &device.to_string_lossy())
+}
+
+/// Keeps every recorded volume connected, each in its own task, so that none delays another.
+async fn follow(state: State) -> Result<()> {
+    let (signalled, mut tasks) = (crate::serve::on_signals()?, BTreeMap::<String, tokio::task::JoinHandle<()>>::new());
+    loop {
+        tasks.retain(|_, task| !task.is_finished());
+        for entry in fs::read_dir(&state.state_dir).into_iter().flatten().flatten() {
+            if let Some(volume) = entry.file_name().to_string_lossy().strip_suffix(".json") {
+                let start = || tokio::spawn(follow_volume(state.clone(), volume.to_owned()));
+                tasks.entry(volume.to_owned()).or_insert_with(start);
+            }
+        }
+        if signalled.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// Follows one volume until its record is deleted, and logs each change of its state.
+async fn follow_volume(state: State, name: String) {
+    let (mut cached, mut reported, mut is_serving) = (None::<Client>, String::new(), false);
+    while state.record_file(&name).exists() {
+        let refresh = async {
+            let record = state.load(&name)?.context("it was disconnected")?;
+            // A failed request drops the client, so that the next one reads a replaced kubeconfig.
+            let client = if let Some(client) = cached.take() { client } else { client(&record.kubeconfig).await? };
+            let volume = api::<Volume>(&client).get(&name).await.map_err(api_error)?;
+            let is_current =
+                volume.status.as_ref().and_then(|status| status.endpoint.as_ref()) == Some(&record.endpoint);
+            let newer = match is_serving && is_current {
+                true => None,
+                false => fetch(&client, &record.kubeconfig, &volume, &state.nqn()?).await?,
+            };
+            cached = Some(client);
+            anyhow::Ok(newer)
+        };
+        let (newer, problem) = match timeout(API_TIMEOUT, refresh).await.context("it does not respond").flatten() {
+            Ok(newer) => (newer, String::new()),
+            Err(error) => (None, format!("; the request to the API server failed: {error:#}")),
+        };
+        let result = state.converge(&name, newer).await;
+        is_serving = matches!(result, Ok(Some(_)));
+        let report = match result {
+            Ok(Some(device)) => format!("connected as {}{problem}", device.display()),
+            Ok(None) => format!("waiting for the engine{problem}"),
+            Err(error) => format!("not connected: {error:#}{problem}"),
+        };
+        if report != reported {
+            tracing::info!(volume = name, "{report}");
+            reported = report;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs `addax disconnect`: removes the device, and detaches the volume unless other hosts may use it.
+pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
+    validate_volume_name(name)?;
+    let _bar = progress(quiet, format!("{name}: disconnecting"));
+    let removed = state.locked(name, |state, volume, host| {
+        let record =
+            state.load(volume)?.with_context(|| format!("volume {volume} is not connected on this machine"))?;
+        host.disconnect(volume)?;
+        fs::remove_file(state.record_file(volume))?;
+        Ok(record)
+    });
+    let record = removed.await?;
+    let detach = async {
+        let client = client(&record.kubeconfig).await?;
+        if hosts_of(&client, name).await? == [state.nqn()?] {
+            volume::detach(&client, name, Duration::from_secs(state.timeout)).await?;
+        }
+        anyhow::Ok(())
+    };
+    detach.await.with_context(|| {
+        format!("the device is removed, but the volume is still attached; run `addax volume detach {name}`")
+    })
+}

@@ -1,0 +1,87 @@
+//! The connections of a host without Kubernetes, for `addax connect`. They follow the same rules as those of the node
+//! plugin. All functions block, and need root.
+
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use addax_api::nqn::volume_nqn;
+use addax_api::volume::Endpoint;
+
+use super::fabrics::{self, Fabrics};
+use super::{attribute, find_namespace};
+use crate::node::host::{Connection, HostKeys};
+use crate::node::paths;
+
+/// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The NVMe-oF controllers of one host NQN.
+#[derive(Debug)]
+pub struct PlainHost(Fabrics);
+
+impl PlainHost {
+    /// The host with this NQN. Its host ID is stored in the directory `state`.
+    pub fn new(nqn: String, state: &Path) -> Self {
+        Self(Fabrics::new(nqn, state))
+    }
+
+    fn connections(&self, volume: &str) -> io::Result<Vec<Connection>> {
+        let nqn = volume_nqn(volume);
+        Ok(self.0.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
+    }
+
+    /// Takes one step towards a single connection to `endpoint`. Returns the block device once that connection serves I/O.
+    ///
+    /// # Errors
+    /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails.
+    pub fn converge(&self, volume: &str, endpoint: &Endpoint, keys: &HostKeys) -> io::Result<Option<PathBuf>> {
+        let to = paths::address(volume, endpoint).map_err(|status| io::Error::other(status.message()))?;
+        if [&keys.own, &keys.controller].into_iter().flatten().any(|key| key.text().contains([',', '\n'])) {
+            return Err(io::Error::other("a key is not of the form DHHC-1:…; replace the host's Secret"));
+        }
+        let present = self.connections(volume)?;
+        let has_multipath = attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y");
+        let (obsolete, is_missing) = paths::decide(&present, &to, has_multipath);
+        for name in obsolete.into_iter().map(|one| one.name.clone()) {
+            // Deleting the controller of a lost node can take a minute, which must not delay the next failover.
+            std::thread::Builder::new().spawn(move || fabrics::write_attribute(&name, "delete_controller", "1"))?;
+        }
+        if is_missing {
+            // The module may be built in or already loaded, and the check reports its absence.
+            let _ = std::process::Command::new("modprobe").arg(format!("nvme-{}", to.transport.as_str())).output();
+            fabrics::check(keys.own.is_some()).map_err(io::Error::other)?;
+            if to.transport == addax_api::access::Transport::Tcp {
+                let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);
+                TcpStream::connect_timeout(&address, PROBE_TIMEOUT)
+                    .map_err(|error| io::Error::new(error.kind(), format!("cannot reach {address}: {error}")))?;
+            }
+            self.0.connect(&to, keys)?;
+        }
+        let Some(current) = self.connections(volume)?.into_iter().find(|one| one.to == to) else { return Ok(None) };
+        fabrics::hide_keys(&current.name)?;
+        if !current.serves && current.keys != *keys {
+            fabrics::rekey(&current.name, keys)?;
+        }
+        let device = find_namespace(&to.nqn)?.filter(|(_, uuid)| current.serves && *uuid == endpoint.uuid);
+        Ok(device.map(|(device, _)| device.path))
+    }
+
+    /// Deletes the connections of a volume.
+    ///
+    /// # Errors
+    /// The device is mounted or otherwise held, or a controller cannot be deleted.
+    pub fn disconnect(&self, volume: &str) -> io::Result<()> {
+        if let Some((device, _)) = find_namespace(&volume_nqn(volume))? {
+            let opened = std::fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(&device.path);
+            if opened.is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
+                return Err(io::Error::other(format!("{} is in use; unmount it first", device.path.display())));
+            }
+        }
+        self.connections(volume)?
+            .iter()
+            .try_for_each(|one| fabrics::write_attribute(&one.name, "delete_controller", "1"))
+    }
+}

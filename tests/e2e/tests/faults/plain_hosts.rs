@@ -1,0 +1,86 @@
+//! Joins, restarts and removals in a cluster of plain hosts, as `docs/guide/plain-hosts.md` describes them.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use e2e::cluster::HOST;
+use e2e::netns::HOST_PLACE;
+use e2e::objects::wait;
+use e2e::plain_hosts::{Hosts, IPV4, IPV6};
+use e2e::verify::Target;
+
+fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
+    let mut hosts = Hosts::new().unwrap();
+    // The storage addresses are those of the other family, so that any confusion of the two fails.
+    let options = |node| format!("--address {prefix}{node} --storage-address {storage}{node} --disk-size 1GiB");
+    hosts.run(1, &format!("up {}", options(1))).unwrap();
+    let join = |token: &str, node| format!("join {token} {}", options(node));
+    let expired = hosts.run(1, "join-token node-3 --lifetime 1").unwrap();
+    let token = hosts.run(1, "join-token node-2").unwrap();
+    hosts.run(2, &join(&token, 2)).unwrap();
+    std::thread::sleep(Duration::from_secs(1));
+    for invalid in [&token, &expired] {
+        hosts.fails(3, &join(invalid, 3), "has expired or was already used");
+    }
+    hosts.fails(3, &join(&token[..40], 3), "incomplete");
+    hosts.fails(1, "join-token node-2", "already exists");
+    hosts.fails(2, "join-token node-3", "only the API host");
+    hosts.run(3, &join(&hosts.run(1, "join-token node-3").unwrap(), 3)).unwrap();
+
+    hosts.run(1, "volume create data --size 16MiB --replicas 3 --timeout 120").unwrap();
+    hosts.run(2, &format!("volume attach data --node node-2 --host-nqn {HOST} --timeout 120")).unwrap();
+    hosts.wait_healthy(3);
+    let target = Target {
+        address: SocketAddr::new(format!("{storage}2").parse().unwrap(), 4420).to_string(),
+        nqn: "nqn.2026-11.io.addax:volume:data".to_owned(),
+        volume: "data".to_owned(),
+        namespace: Some(hosts.net.file(HOST_PLACE)),
+        cluster_dir: Some(hosts.dir(2)),
+    };
+    let log = hosts.dir(0).with_file_name("writes");
+    let load = target.keep_busy(&log).unwrap();
+
+    // A node obtains a new certificate without presenting its old one, as it must after a long outage.
+    hosts.kill(3);
+    std::fs::remove_file(hosts.dir(3).join("pki/node-3.crt")).unwrap();
+    hosts.run(3, "up").unwrap();
+    hosts.wait_healthy(3);
+
+    // The supervisor of the API host restarts all its processes.
+    let socket = hosts.dir(0).with_file_name("notify");
+    let notifications = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+    notifications.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    hosts.supervisor = Some(hosts.command(1, "up --supervise").unwrap().env("NOTIFY_SOCKET", &socket).spawn().unwrap());
+    notifications.recv(&mut [0; 16]).unwrap();
+    hosts.kill(1);
+    hosts.wait_healthy(3);
+    load.end().unwrap();
+    target.check(&log, &[]).unwrap();
+
+    // The volume is attached again after all nodes have crashed.
+    let epoch = hosts.epoch();
+    [2, 3, 1].into_iter().for_each(|node| hosts.kill(node));
+    [2, 3].into_iter().for_each(|node| drop(hosts.run(node, "up").unwrap()));
+    wait(|| hosts.epoch(), |current| *current > epoch);
+    hosts.wait_healthy(3);
+
+    hosts.fails(2, "leave", "volume data is attached");
+    hosts.fails(3, "leave --timeout 1", "replicas left: 1");
+    hosts.run(1, "volume set data --replicas 2").unwrap();
+    hosts.run(3, "leave --timeout 120").unwrap();
+    assert!(!hosts.run(1, "node ls").unwrap().contains("node-3"));
+    hosts.fails(3, "up", "has left");
+    assert_eq!(hosts.run(3, "down --delete").unwrap(), "");
+    hosts.wait_healthy(2);
+    target.check(&log, &[]).unwrap();
+}
+
+#[test]
+fn with_control_over_ipv4_and_data_over_ipv6() {
+    nodes_join_survive_restarts_and_leave(IPV4, IPV6);
+}
+
+#[test]
+fn with_control_over_ipv6_and_data_over_ipv4() {
+    nodes_join_survive_restarts_and_leave(IPV6, IPV4);
+}

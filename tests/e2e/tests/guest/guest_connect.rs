@@ -1,0 +1,113 @@
+//! A Linux client that uses `addax connect` with a cluster of three plain hosts, as `docs/guide/plain-hosts.md` describes.
+//! The guest has no systemd, so the test starts the command of the service itself.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use e2e::guest::fio::Fio;
+use e2e::guest::{Guest, GuestConfig, image};
+use e2e::netns::{HOST_PLACE, HUB};
+use e2e::objects::wait;
+use e2e::plain_hosts::{Hosts, IPV4, IPV6};
+use nix::sched::{CloneFlags, setns};
+
+const TIMEOUT: Duration = Duration::from_secs(300);
+const FOLLOW: &str = "setsid addax connect --follow >/follow.log 2>&1 &";
+
+struct Client(Guest);
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{:?}", self.0.run("cat /follow.log; dmesg | tail -n 30", TIMEOUT));
+        }
+    }
+}
+
+impl Client {
+    /// Boots a guest whose user-mode network leads to the hosts' namespace.
+    fn boot(hosts: &Hosts, archive: &Path) -> Self {
+        let extra_tools = vec!["fio".to_owned()];
+        image::build(&extra_tools).unwrap();
+        let config = GuestConfig { memory_mib: 2048, cpus: 1, use_tsc: true, extra_tools, ..GuestConfig::default() };
+        let boot = || {
+            setns(File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+            Guest::boot(config.drive(archive)).unwrap()
+        };
+        let client = Self(std::thread::scope(|scope| scope.spawn(boot).join()).unwrap());
+        // Under emulation, the kernel's self-test before its first key exchange exceeds the connection timeout.
+        client.run(
+            "tar -C / -xf /dev/vda; echo 1 >/sys/module/cryptomgr/parameters/notests; modprobe -a crc32c_generic ext4
+            ip -6 address add fec0::15/64 dev eth0; ip -6 route replace default via fec0::2",
+        );
+        client
+    }
+
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        self.0.check(&format!("set -e; {script}"), TIMEOUT).unwrap().trim().to_owned()
+    }
+}
+
+fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
+    let (hosts, directory) = (Hosts::new().unwrap(), tempfile::tempdir().unwrap());
+    hosts.run(1, &format!("up --address {prefix}1 --disk-size 1GiB")).unwrap();
+    for node in [2, 3] {
+        let token = hosts.run(1, &format!("join-token node-{node}")).unwrap();
+        hosts.run(node, &format!("join {token} --address {prefix}{node} --disk-size 1GiB")).unwrap();
+    }
+    hosts.run(1, "volume create data --size 32MiB --replicas 3").unwrap();
+    let pack = "mkdir sbin; strip -o sbin/addax $0; cp $1/kubeconfig .; tar -cf root.tar sbin kubeconfig";
+    let files = [e2e::programs::program("addax").unwrap(), hosts.dir(1)];
+    assert!(Command::new("sh").args(["-ec", pack]).args(files).current_dir(&directory).status().unwrap().success());
+    let archive = directory.path().join("root.tar");
+
+    let client = Client::boot(&hosts, &archive);
+    let device = client.run("addax connect data --kubeconfig /kubeconfig --node node-2");
+    client.run(&format!("{FOLLOW} mkfs.ext4 -q {device}; mount -t ext4 {device} /mnt; cp /sbin/nvme /mnt/kept; sync"));
+    assert_eq!(client.run("stat -c %a /sys/class/nvme/*/dhchap_secret"), "600");
+    let other = client.run("! addax connect data --kubeconfig /kubeconfig --state-dir /other 2>&1");
+    assert!(other.contains("is attached for host"), "{other}");
+    let fio = Fio::start(&client.0, "/mnt/load").unwrap();
+
+    // The second port of the bridge belongs to node-2, which runs the engine.
+    let partitioned = Instant::now();
+    hosts.ip(HUB, "link set port1 nomaster").unwrap();
+    wait(|| hosts.status(), |status| status["state"] == "attached" && status["currentNodeID"] != "node-2");
+    let moved = partitioned.elapsed();
+    fio.wait_for_round().unwrap();
+    println!("the volume failed over after {moved:.0?}, and fio completed a round after {:.0?}", partitioned.elapsed());
+    hosts.ip(HUB, "link set port1 master br0").unwrap();
+    for node in [3, 1] {
+        hosts.wait_healthy(3);
+        hosts.kill(node);
+        hosts.run(node, "up").unwrap();
+        fio.wait_for_round().unwrap();
+    }
+    hosts.wait_healthy(3);
+    fio.finish().unwrap();
+
+    // The guest's root is in memory, so the test carries the state over the reboot. The volume moves in between.
+    let state = client.run("tar -c /var/lib/addax-connect | base64");
+    drop(client);
+    hosts.run(1, "volume move data --node node-2").unwrap();
+    let client = Client::boot(&hosts, &archive);
+    client.run(&format!("echo '{state}' | base64 -d | tar -C / -x; {FOLLOW}"));
+    client
+        .run("until [ -b /dev/nvme0n1 ]; do sleep 1; done; mount -t ext4 /dev/nvme0n1 /mnt; cmp /sbin/nvme /mnt/kept");
+    assert!(client.run("! addax disconnect data 2>&1").contains("is in use"));
+    assert_eq!(client.run("umount /mnt; addax disconnect data; ls /sys/class/nvme"), "");
+    assert_eq!(hosts.status()["state"], "detached");
+}
+
+#[test]
+fn over_ipv4() {
+    a_client_survives_the_loss_of_each_node_and_its_own_reboot(IPV4);
+}
+
+#[test]
+fn over_ipv6() {
+    a_client_survives_the_loss_of_each_node_and_its_own_reboot(IPV6);
+}
