@@ -3,7 +3,8 @@
 //!
 //! *What it is.* [`ApiProxy`] listens on the API server's address in a node's network namespace and forwards each
 //! connection on its own threads. The traffic is encrypted, so a write is recognized by its length: only writes carry a
-//! whole object. The small patches that record checkpoints are therefore never intercepted.
+//! whole object. The small patches that record checkpoints are therefore never intercepted. Likewise, only the response
+//! to a write that was applied carries the object, so the response to a conflict is forwarded.
 //!
 //! *Invariants.* No data is lost. Held data is forwarded on release even if the client has disconnected, and the server
 //! then gets some time to process it.
@@ -22,8 +23,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sched::{CloneFlags, setns};
 
-/// Maximum size of a request without an object.
-const SMALL_REQUEST: u64 = 1024;
+/// Maximum size of a request or response without an object.
+const SMALL_MESSAGE: u64 = 1024;
 /// Interval at which a waiting thread checks whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that the server gets to process a request whose client has disconnected.
@@ -180,8 +181,15 @@ fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io
 struct Pair {
     /// Bytes that the server has sent.
     answered: AtomicU64,
-    hold_response: AtomicBool,
+    /// If the current request is a write whose response is to be intercepted, the value of `answered` at its start.
+    intercept_from: Mutex<Option<u64>>,
     server_ended: AtomicBool,
+}
+
+impl Pair {
+    fn intercept_from(&self) -> MutexGuard<'_, Option<u64>> {
+        self.intercept_from.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// Waits for data and returns its length, or `None` when the connection or the proxy ends.
@@ -209,17 +217,15 @@ fn pump_requests(pair: &Pair, mut client: TcpStream, mut server: &TcpStream, sha
         }
         since_answer += count as u64;
         // The first two exchanges are the handshake, which carries certificates.
-        let is_write = exchange >= 2 && since_answer > SMALL_REQUEST;
+        let is_write = exchange >= 2 && since_answer > SMALL_MESSAGE;
         let mut state = shared.wait_while(shared.lock(), |state| state.shut);
         if is_write && state.armed == Some(Catch::Request) {
             state.armed = None;
             state.caught += 1;
             let releases = state.releases;
             state = shared.wait_while(state, |state| state.releases == releases);
-        } else if is_write && state.armed == Some(Catch::Answer) {
-            state.armed = None;
-            pair.hold_response.store(true, Ordering::Release);
         }
+        *pair.intercept_from() = (is_write && state.armed == Some(Catch::Answer)).then_some(answered);
         drop(state);
         if server.write_all(&buffer[..count]).is_err() {
             break;
@@ -236,7 +242,10 @@ fn pump_responses(pair: &Pair, mut server: TcpStream, mut client: &TcpStream, sh
     let mut buffer = vec![0; 64 << 10];
     while let Some(count) = read(&mut server, &mut buffer, shared) {
         let mut state = shared.wait_while(shared.lock(), |state| state.shut);
-        if pair.hold_response.swap(false, Ordering::AcqRel) {
+        let end = pair.answered.load(Ordering::Acquire) + count as u64;
+        let is_applied = pair.intercept_from().is_some_and(|start| end - start > SMALL_MESSAGE);
+        if is_applied && state.armed == Some(Catch::Answer) {
+            state.armed = None;
             state.caught += 1;
             let releases = state.releases;
             state = shared.wait_while(state, |state| state.releases == releases);

@@ -203,6 +203,8 @@ fn else_rule_10_a_rebuild_target_that_was_added_unheard_has_everything() {
     scene.stop_manager("node-1");
     door.catch(Catch::Answer);
     door.wait_caught(WAIT_TIMEOUT).unwrap();
+    // The agent must not learn the outcome from a retry either.
+    door.shut();
     let added = scene.wait("added unheard", |found| in_sync(found) == 2);
     let unheard = scene.mirror();
     assert_eq!(unheard["config"]["in_sync"].as_array().map(Vec::len), Some(1), "{unheard:#}");
@@ -211,6 +213,7 @@ fn else_rule_10_a_rebuild_target_that_was_added_unheard_has_everything() {
     scene.kill_engine("node-1");
     scene.kill_node("node-2");
     door.release();
+    door.unlock();
     scene.wait_writes(200);
     let alone = scene.record();
     assert_eq!(in_sync(&alone), 1, "{alone:#}");
