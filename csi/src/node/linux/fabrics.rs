@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use addax_api::access::Transport;
 use uuid::Uuid;
@@ -22,6 +23,8 @@ const CONTROLLERS: &str = "/sys/class/nvme";
 /// obsolete. Each queue runs its own authentication before keep-alives start, so the queue count is low and the
 /// keep-alive timeout is one minute.
 const CONNECT_OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
+/// Maximum time to wait for the start of a controller reset.
+const RESET_TIMEOUT: Duration = Duration::from_secs(2);
 const OWN_KEY: &str = "dhchap_secret";
 const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
 
@@ -67,15 +70,6 @@ pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
     named(keys).try_for_each(|(name, key)| write_attribute(controller, name, key.text()))
 }
 
-/// Makes a controller's keys private. Linux shows them in sysfs to all users.
-pub fn hide_keys(controller: &str) -> io::Result<()> {
-    let files = [OWN_KEY, CONTROLLER_KEY].map(|file| Path::new(CONTROLLERS).join(controller).join(file));
-    files
-        .iter()
-        .filter(|file| file.exists())
-        .try_for_each(|file| fs::set_permissions(file, fs::Permissions::from_mode(0o600)))
-}
-
 impl Fabrics {
     pub fn new(host: String, state: &Path) -> Self {
         Self { host, id_file: Mutex::new(state.join("hostid")) }
@@ -109,8 +103,39 @@ impl Fabrics {
                 io::ErrorKind::ConnectionRefused,
                 format!("cannot connect to {traddr}:{trsvcid} over {transport}: {error}"),
             )),
-            _ => Ok(()),
+            _ => self.hide_keys(),
         }
+    }
+
+    /// Deletes a controller, which takes about a minute if its node is lost.
+    pub fn disconnect(&self, controller: &str) -> io::Result<()> {
+        let serving: Vec<_> = self.connections()?.into_iter().filter(|one| one.serves).collect();
+        let own = serving.iter().find(|one| one.name == controller);
+        if own.is_some_and(|own| serving.iter().any(|other| other.name != own.name && other.to.nqn == own.to.nqn)) {
+            // A deletion waits until outstanding commands time out. A reset moves them to the other path at once, but
+            // then blocks on its own commands. It fails when the deletion interrupts it.
+            let name = controller.to_owned();
+            std::thread::Builder::new().spawn(move || write_attribute(&name, "reset_controller", "1"))?;
+            let (state, began) = (Path::new(CONTROLLERS).join(controller).join("state"), Instant::now());
+            while attribute(&state).is_some_and(|state| state == "live") && began.elapsed() < RESET_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        }
+        write_attribute(controller, "delete_controller", "1")
+    }
+
+    /// Makes the keys of this host's controllers private. Linux shows them in sysfs to all users and containers.
+    pub fn hide_keys(&self) -> io::Result<()> {
+        for connection in self.connections()? {
+            for file in [OWN_KEY, CONTROLLER_KEY] {
+                let path = Path::new(CONTROLLERS).join(&connection.name).join(file);
+                match fs::set_permissions(&path, fs::Permissions::from_mode(0o600)) {
+                    Err(error) if path.exists() => return Err(super::about(&path)(error)),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
     }
 
     pub fn connections(&self) -> io::Result<Vec<Connection>> {

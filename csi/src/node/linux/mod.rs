@@ -117,6 +117,10 @@ impl Linux {
     /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP must support
     /// authentication only if `keys` is set. This call blocks.
     pub fn abilities(&self, allowed: &[Frontend], keys: bool) -> Abilities {
+        // An earlier plugin may have left the keys of its connections readable.
+        if let Err(error) = self.fabrics.hide_keys() {
+            tracing::warn!(%error, "cannot restrict access to the host keys in sysfs");
+        }
         let works = |frontend: &Frontend| {
             let found = match frontend {
                 Frontend::Nvmf => {
@@ -225,7 +229,7 @@ impl Host for Linux {
             Change::Connect { to, keys } => self.connect(to, keys),
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
             Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
-            Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
+            Change::Disconnect { connection } => self.fabrics.disconnect(connection),
             Change::AttachNbd { volume, socket, sector_size } => self.attach_nbd(volume, socket, sector_size),
             Change::DetachNbd { device } => self.detach_nbd(device),
             Change::Protect { device, read_only } => {

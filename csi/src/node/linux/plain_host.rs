@@ -5,6 +5,7 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::nqn::volume_nqn;
@@ -20,12 +21,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The NVMe-oF controllers of one host NQN.
 #[derive(Debug)]
-pub struct PlainHost(Fabrics);
+pub struct PlainHost(Arc<Fabrics>);
 
 impl PlainHost {
     /// The host with this NQN. Its host ID is stored in the directory `state`.
     pub fn new(nqn: String, state: &Path) -> Self {
-        Self(Fabrics::new(nqn, state))
+        Self(Arc::new(Fabrics::new(nqn, state)))
     }
 
     fn connections(&self, volume: &str) -> io::Result<Vec<Connection>> {
@@ -47,7 +48,8 @@ impl PlainHost {
         let (obsolete, is_missing) = paths::decide(&present, &to, has_multipath);
         for name in obsolete.into_iter().map(|one| one.name.clone()) {
             // Deleting the controller of a lost node can take a minute, which must not delay the next failover.
-            std::thread::Builder::new().spawn(move || fabrics::write_attribute(&name, "delete_controller", "1"))?;
+            let fabrics = self.0.clone();
+            std::thread::Builder::new().spawn(move || fabrics.disconnect(&name))?;
         }
         if is_missing {
             // The module may be built in or already loaded, and the check reports its absence.
@@ -61,12 +63,21 @@ impl PlainHost {
             self.0.connect(&to, keys)?;
         }
         let Some(current) = self.connections(volume)?.into_iter().find(|one| one.to == to) else { return Ok(None) };
-        fabrics::hide_keys(&current.name)?;
+        // A process that was killed while it connected may have left the keys readable.
+        self.0.hide_keys()?;
         if !current.serves && current.keys != *keys {
             fabrics::rekey(&current.name, keys)?;
         }
         let device = find_namespace(&to.nqn)?.filter(|(_, uuid)| current.serves && *uuid == endpoint.uuid);
         Ok(device.map(|(device, _)| device.path))
+    }
+
+    /// Whether the kernel has a block device for the volume.
+    ///
+    /// # Errors
+    /// sysfs cannot be read.
+    pub fn has_device(&self, volume: &str) -> io::Result<bool> {
+        Ok(find_namespace(&volume_nqn(volume))?.is_some())
     }
 
     /// Deletes the connections of a volume.
@@ -80,6 +91,14 @@ impl PlainHost {
                 return Err(io::Error::other(format!("{} is in use; unmount it first", device.path.display())));
             }
         }
+        self.remove_device(volume)
+    }
+
+    /// Deletes the connections of a volume even if its device is in use. All I/O to that device then fails.
+    ///
+    /// # Errors
+    /// A controller cannot be deleted.
+    pub fn remove_device(&self, volume: &str) -> io::Result<()> {
         self.connections(volume)?
             .iter()
             .try_for_each(|one| fabrics::write_attribute(&one.name, "delete_controller", "1"))

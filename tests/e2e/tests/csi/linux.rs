@@ -314,6 +314,7 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     let writer = format!("while [ ! -e /stop ]; do date | dd of={at}/file conv=fsync || exit 1; sleep 0.2; done");
     let writing = linux.guest.spawn(&[e2e::guest::NO_SIGPIPE, &writer].concat()).unwrap();
     let writes = || linux.run(&format!("date | timeout 120 dd of={at}/other conv=fsync"));
+    assert_eq!(linux.run("stat -c %a /sys/class/nvme/*/dhchap*secret | sort -u").trim(), "600");
     let keys = || linux.run("cat /sys/class/nvme/*/dhchap_secret");
     let old = keys();
     assert!(old.starts_with("DHHC-1:"));
