@@ -2,7 +2,8 @@
 # The guest's part of tests/e2e/tests/guest/guest_share.rs. Usage: guest.sh FUNCTION ARGUMENTS
 #
 # Each machine is a network namespace on one bridge: node-1 and node-2 (10.0.2.21 and 22) can serve the share at
-# 10.0.2.50, the clients a and b (31 and 32) mount it, and the client c (33) is denied.
+# 10.0.2.50, the clients a and b (31 and 32) mount it, and the client c (33) is denied. The machines have the same numbers
+# in fd00::/64.
 # Tools are named by their paths where BusyBox has an applet of the same name.
 set -eu
 cd /share
@@ -52,6 +53,7 @@ start_nodes() {
 		/sbin/ip link add "to-$name" type veth peer name lan netns "$name"
 		/sbin/ip link set "to-$name" master br0 up
 		on "$name" sh -ec "ip link set lo up; ip address add 10.0.2.${machine#*:}/24 dev lan; ip link set lan up"
+		on "$name" /sbin/ip address add "fd00::${machine#*:}/64" dev lan nodad
 	done
 	for relay; do
 		address=${relay%:*}
@@ -71,14 +73,17 @@ start_nodes() {
 # mount_nfs CLIENT SERVER DIRECTORY: the host name gives each client its own NFS client ID.
 mount_nfs() {
 	mkdir -p "$3"
-	on "$1" unshare -u sh -ec "hostname client-$1; /sbin/mount -n -i -t nfs4 -o $(cat options),addr=$2 $2:/data $3"
+	case $2 in *:*) source="[$2]" ;; *) source=$2 ;; esac
+	on "$1" unshare -u sh -ec "hostname client-$1; /sbin/mount -n -i -t nfs4 -o $(cat options),addr=$2 '$source:/data' $3"
 }
 
+# mount_clients ADDRESS OPTIONS
 mount_clients() {
-	echo "$1" >options
-	mount_nfs a 10.0.2.50 /mnt/a
-	mount_nfs b 10.0.2.50 /mnt/b
-	if mount_nfs c 10.0.2.50 /mnt/c; then fail "a removed client mounted the share"; fi
+	echo "$1" >address
+	echo "$2" >options
+	mount_nfs a "$1" /mnt/a
+	mount_nfs b "$1" /mnt/b
+	if mount_nfs c "$1" /mnt/c; then fail "a removed client mounted the share"; fi
 	[ -z "$(ls /mnt/a/.addax-nfs)" ] || fail "clients can see the recovery state"
 }
 
@@ -157,7 +162,7 @@ check_writes() {
 		eventually /sbin/umount -n /mnt/$client
 	done
 	# A new mount has no cached data.
-	mount_nfs a 10.0.2.50 /mnt/a
+	mount_nfs a "$(cat address)" /mnt/a
 	cut -d' ' -f1,2 ./*.acknowledged | sort >expected
 	sort /mnt/a/records | diff expected -
 	for client in a b; do cut -d' ' -f2 $client.acknowledged | diff - /mnt/a/held-$client; done
@@ -165,7 +170,7 @@ check_writes() {
 	# The kernel's "lost locks" message also counts lock requests that are still waiting. The trace has the result of each
 	# reclaim, because only the state manager threads reclaim locks.
 	dmesg | grep 'NFS.*lost' || true
-	grep '10.0.2.50-man' /sys/kernel/tracing/trace >reclaims || true
+	grep "$(cat address)-man" /sys/kernel/tracing/trace >reclaims || true
 	if grep -v ' error=0 ' reclaims; then fail "the server denied the reclaim of a lock"; fi
 	[ "$(wc -l <reclaims)" -ge 4 ] || fail "two clients did not each reclaim a lock twice: $(tail -n 40 /sys/kernel/tracing/trace)"
 	echo "all $(wc -l <reclaims) locks were reclaimed"

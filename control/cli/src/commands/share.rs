@@ -3,7 +3,7 @@
 //! *Invariants.* These commands change only the clients that they added, never those of the CSI driver.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use addax_api::share_manager::{NFS_PORT, ShareClient, is_client_address};
@@ -23,9 +23,9 @@ const PREFIX: &str = "cli:";
 pub struct ShareArgs {
     /// Name of the volume.
     name: String,
-    /// Unused IPv4 address in the nodes' subnet, which moves with the server. Required for a new share.
+    /// Unused IP address in the nodes' subnet, which moves with the server. Required for a new share.
     #[arg(long, value_name = "IP")]
-    address: Option<Ipv4Addr>,
+    address: Option<IpAddr>,
     /// Address or CIDR network that may read and write. Can be repeated. The given clients replace the previous ones.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_client)]
     client: Vec<String>,

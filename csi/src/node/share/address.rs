@@ -1,12 +1,14 @@
-//! The floating IPv4 address of a share, for clusters without Services.
+//! The floating address of a share, for clusters without Services.
 //!
 //! *Invariants.* The address expires unless it is renewed, so a node whose server is stuck or was killed stops responding
 //! to it. An address that the node already had is never changed or removed.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn6, sockopt};
 use tokio::runtime::Handle;
 
 use crate::node::host::FileChange;
@@ -22,7 +24,7 @@ pub struct FloatingAddress<'a> {
 
 impl FloatingAddress<'_> {
     fn ip(&self, command: &str) -> Program<'_> {
-        Program::new(self.runtime, "ip").args(["-o", "-4", "address", command])
+        Program::new(self.runtime, "ip").args(["-o", "address", command])
     }
 
     /// Adds or renews the address, and announces it to the subnet.
@@ -33,11 +35,18 @@ impl FloatingAddress<'_> {
             FileChange::Write(&self.record, &chosen).apply()?;
         }
         let chosen = fs::read_to_string(&self.record)?;
-        let lifetime = ["valid_lft", LIFETIME_SECONDS, "preferred_lft", LIFETIME_SECONDS];
-        self.ip("replace").args(chosen.split(' ')).args(lifetime).run()?;
-        let announce = Program::new(self.runtime, "arping").args(["-q", "-U", "-c", "1", "-I"]);
+        let interface = chosen.rsplit(' ').next().unwrap_or_default();
+        let replace = self.ip("replace").args(chosen.split(' ')).args(["valid_lft", LIFETIME_SECONDS, "preferred_lft"]);
+        if let IpAddr::V6(address) = address {
+            // A deprecated address is not the source of connections to other machines. Duplicate address detection would
+            // fail while a stuck server still has the address.
+            replace.args(["0", "nodad", "noprefixroute"]).run()?;
+            return advertise(address, interface);
+        }
+        replace.arg(LIFETIME_SECONDS).run()?;
+        let announce = Program::new(self.runtime, "arping").args(["-q", "-U", "-c", "1", "-I", interface]);
         // An announcement has no response, which some implementations report with exit code 1.
-        announce.args(chosen.rsplit(' ').next()).arg(address.to_string()).ends(|code, _| code == 1).map(drop)
+        announce.arg(address.to_string()).ends(|code, _| code == 1).map(drop)
     }
 
     pub fn release(&self) -> io::Result<()> {
@@ -48,19 +57,44 @@ impl FloatingAddress<'_> {
     }
 }
 
-/// Selects the interface from the output of `ip address show`. With the subnet's prefix, the address is a secondary one,
-/// so a client on the serving node still connects from the node's own address.
+/// Sends an unsolicited Neighbor Advertisement (RFC 4861, section 7.2.6), which replaces the neighbors' cache entries.
+fn advertise(address: Ipv6Addr, interface: &str) -> io::Result<()> {
+    const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+    // Type, code, the checksum that the kernel computes, and the Override flag.
+    const HEADER: [u8; 8] = [136, 0, 0, 0, 0x20, 0, 0, 0];
+    // Type and length of the option with the target's link-layer address.
+    const OPTION: [u8; 2] = [2, 1];
+    let entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == interface);
+    let link = entries.filter_map(|entry| entry.address?.as_link_addr().and_then(|link| link.addr())).next();
+    let link = link.ok_or_else(|| io::Error::other(format!("interface {interface} has no link-layer address")))?;
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let sender = socket::socket(AddressFamily::Inet6, SockType::Raw, flags, SockProtocol::IcmpV6)?;
+    socket::setsockopt(&sender, sockopt::Ipv6MulticastHops, &255)?;
+    let to = SockaddrIn6::from(SocketAddrV6::new(ALL_NODES, 0, 0, nix::net::if_::if_nametoindex(interface)?));
+    let message = [&HEADER[..], &address.octets(), &OPTION, &link].concat();
+    socket::sendto(sender.as_raw_fd(), &message, &to, MsgFlags::empty())?;
+    Ok(())
+}
+
+/// Selects the interface from the output of `ip address show`. With the subnet's prefix, an IPv4 address is a secondary
+/// one, so a client on the serving node still connects from the node's own address.
 fn choose(listing: &str, address: IpAddr) -> Result<String, &'static str> {
-    let IpAddr::V4(address) = address else { return Err("only IPv4 is supported") };
     let mut chosen = Err("no interface of the node is in its subnet");
     for line in listing.lines() {
         let [_, interface, _, network, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
         let (own, prefix) = network.split_once('/').unwrap_or((network, "32"));
-        let (Ok(own), Ok(prefix)) = (own.parse::<Ipv4Addr>(), prefix.parse::<u32>()) else { continue };
+        let (Ok(own), Ok(prefix)) = (own.parse::<IpAddr>(), prefix.parse::<u32>()) else { continue };
         if own == address {
             return Err("the node already uses it");
         }
-        if (own.to_bits() ^ address.to_bits()).leading_zeros() >= prefix {
+        let common_bits = match (own, address) {
+            (IpAddr::V4(own), IpAddr::V4(address)) => (own.to_bits() ^ address.to_bits()).leading_zeros(),
+            (IpAddr::V6(own), IpAddr::V6(address)) if !own.is_unicast_link_local() => {
+                (own.to_bits() ^ address.to_bits()).leading_zeros()
+            }
+            _ => continue,
+        };
+        if common_bits >= prefix {
             chosen = chosen.or(Ok(format!("{address}/{prefix} dev {interface}")));
         }
     }
@@ -74,9 +108,11 @@ mod tests {
     #[test]
     fn the_address_must_be_unused_and_in_a_local_subnet() {
         let listing =
-            "1: lo    inet 127.0.0.1/8 scope host lo\n2: eth0    inet 192.0.2.5/25 brd 192.0.2.127 scope global";
+            "1: lo    inet 127.0.0.1/8 scope host lo\n2: eth0    inet 192.0.2.5/25 brd 192.0.2.127 scope global
+            3: eth1    inet6 fd00::5/64 scope global\n3: eth1    inet6 fe80::5/64 scope link";
+        assert_eq!(choose(listing, "fd00::9".parse().unwrap()).unwrap(), "fd00::9/64 dev eth1");
         assert_eq!(choose(listing, "192.0.2.9".parse().unwrap()).unwrap(), "192.0.2.9/25 dev eth0");
-        for address in ["192.0.2.5", "192.0.2.200", "2001:db8::1"] {
+        for address in ["192.0.2.5", "192.0.2.200", "2001:db8::1", "fd00::5", "fe80::9"] {
             assert!(choose(listing, address.parse().unwrap()).is_err(), "{address}");
         }
     }

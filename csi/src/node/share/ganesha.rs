@@ -31,17 +31,20 @@ pub struct Export<'a> {
     pub recovery: PathBuf,
     pub listen: SocketAddr,
     pub clients: BTreeMap<String, ShareClient>,
+    /// The name of this node, and further addresses from which it connects if it is a client.
+    pub own: (&'a str, Vec<String>),
 }
 
 impl Export<'_> {
     fn configuration(&self) -> String {
-        let mut clients = Vec::from_iter(self.clients.values());
+        let mut clients = Vec::from_iter(&self.clients);
         // The first matching entry applies, so an address in overlapping entries is read-only.
-        clients.sort_by_key(|client| !client.read_only);
+        clients.sort_by_key(|(_, client)| !client.read_only);
         let mut entries = String::new();
-        for client in clients {
+        for (name, client) in clients {
             let access = if client.read_only { "RO" } else { "RW" };
-            for address in client.addresses.iter().filter(|address| is_client_address(address)) {
+            let own = self.own.1.iter().filter(|_| name == self.own.0);
+            for address in client.addresses.iter().chain(own).filter(|address| is_client_address(address)) {
                 entries += &format!("    CLIENT {{ Clients = {address}; Protocols = 4; Access_Type = {access}; }}\n");
             }
         }
@@ -160,8 +163,12 @@ mod tests {
         let addresses = ["192.0.2.0/24", "*", "0.0.0.0", "192.0.2.1/0", "192.0.2.1; } CLIENT {"].map(str::to_owned);
         let clients = [("a".to_owned(), ShareClient { addresses: addresses.into(), read_only: true })].into();
         let listen = "0.0.0.0:2049".parse().unwrap();
-        let text = Export { volume: "v", root: "/a".into(), recovery: "/b".into(), listen, clients }.configuration();
+        let own = ("b", vec!["198.51.100.1".to_owned()]);
+        let mut export = Export { volume: "v", root: "/a".into(), recovery: "/b".into(), listen, clients, own };
+        let text = export.configuration();
         let entries: Vec<_> = text.lines().filter(|line| line.contains("CLIENT")).map(str::trim).collect();
         assert_eq!(entries, ["CLIENT { Clients = 192.0.2.0/24; Protocols = 4; Access_Type = RO; }"]);
+        export.own.0 = "a";
+        assert!(export.configuration().contains("Clients = 198.51.100.1; Protocols = 4; Access_Type = RO;"));
     }
 }

@@ -201,7 +201,9 @@ impl Worker {
     /// Runs one NFS server process until it fails, and returns that failure. An `Err` is one that a restart cannot fix.
     fn export(&self, listen: SocketAddr, is_floating: bool, size: &mut i64) -> Result<io::Error> {
         let clients = lock(&self.state).clients.clone();
-        let mut export = Export { volume: &self.volume, root: self.root(), recovery: self.recovery(), listen, clients };
+        let own = (self.context.node.as_str(), masquerade_addresses()?);
+        let mut export =
+            Export { volume: &self.volume, root: self.root(), recovery: self.recovery(), listen, clients, own };
         let process = Arc::new(Ganesha::spawn(&self.directory, &export)?);
         lock(&self.state).process = Arc::downgrade(&process);
         process.wait_until_ready()?;
@@ -375,6 +377,20 @@ fn remove_special_files(top: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns the first IPv4 address of each interface. When kube-proxy masquerades a connection of this node to itself, Linux
+/// uses one of these as its source, which need not be the node's address in Kubernetes. No other machine can use them.
+fn masquerade_addresses() -> io::Result<Vec<String>> {
+    let mut first = BTreeMap::new();
+    for entry in nix::ifaddrs::getifaddrs()? {
+        if let Some(address) = entry.address.and_then(|address| Some(address.as_sockaddr_in()?.ip()))
+            && !address.is_loopback()
+        {
+            first.entry(entry.interface_name).or_insert(address.to_string());
+        }
+    }
+    Ok(first.into_values().collect())
 }
 
 /// Writes a block through to the replicas. A full file system is healthy, because clients need the server to free space.

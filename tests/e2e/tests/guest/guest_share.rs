@@ -5,12 +5,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use addax_api::ShareManager;
 use e2e::cluster::LocalCluster;
 use e2e::guest::forward::Forwarder;
 use e2e::guest::{Guest, GuestConfig, image};
 use e2e::helm::ROOT;
 use serde_json::Value;
 
+const IPV4: &str = "10.0.2.";
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
 struct Scene {
@@ -35,7 +37,8 @@ fn host(arguments: &[&Path]) -> anyhow::Result<()> {
 }
 
 impl Scene {
-    fn start() -> Self {
+    /// The address of each machine is `prefix` followed by its number.
+    fn start(prefix: &str) -> Self {
         let tools = image::cached("fs-tests", |path| host(&["install_tools".as_ref(), path])).unwrap();
         let (cluster, directory) = (LocalCluster::up(3).unwrap(), tempfile::tempdir().unwrap());
         cluster.create("data", 128).unwrap();
@@ -57,17 +60,21 @@ impl Scene {
         let scene = Self { guest, cluster, _relays: relays };
         scene.step(&step);
         // The second command changes the clients of a running server.
-        scene.share("--address 10.0.2.50 --client 10.0.2.31 --client 10.0.2.33");
-        scene.share("--client 10.0.2.31 --client 10.0.2.32");
-        scene.step(&format!("mount_clients {}", addax_api::share_manager::MOUNT_OPTIONS));
+        scene.share(&format!("--address {prefix}50 --client {prefix}31 --client {prefix}33"));
+        let share = scene.share(&format!("--client {prefix}31 --client {prefix}32"));
+        scene.step(&format!("mount_clients {prefix}50 {}", share.mount_options()));
         scene
     }
 
-    /// Runs `addax volume share`, and returns the serving node.
-    fn share(&self, options: &str) -> String {
+    /// Runs `addax volume share`, and returns the share.
+    fn share(&self, options: &str) -> ShareManager {
         let command = format!("volume share data --timeout 240 {options}");
         let shares = self.cluster.json(&Vec::from_iter(command.split_whitespace())).unwrap();
-        shares[0]["status"]["ownerID"].as_str().unwrap().to_owned()
+        serde_json::from_value(shares[0].clone()).unwrap()
+    }
+
+    fn serving_node(&self) -> String {
+        self.share("").status.unwrap().node_id
     }
 
     #[track_caller]
@@ -78,18 +85,27 @@ impl Scene {
 
 #[test]
 fn clients_keep_their_locks_and_writes_when_the_server_and_its_node_are_killed() {
-    let scene = Scene::start();
+    kill_the_server_and_its_node(IPV4);
+}
+
+#[test]
+fn clients_keep_their_locks_and_writes_over_ipv6() {
+    kill_the_server_and_its_node("fd00::");
+}
+
+fn kill_the_server_and_its_node(prefix: &str) {
+    let scene = Scene::start(prefix);
     scene.cluster.cli(&["volume", "expand", "data", "192MiB"]).unwrap();
     scene.step("check_expansion");
     scene.step("start_workload");
     scene.step("kill_server");
     scene.step("check_recovery");
 
-    let (node, epoch) = (scene.share(""), scene.cluster.epoch("data").unwrap());
+    let (node, epoch) = (scene.serving_node(), scene.cluster.epoch("data").unwrap());
     scene.step(&format!("kill_node {node}"));
     scene.cluster.kill_node(&node).unwrap();
     scene.step("check_recovery");
-    assert_ne!(scene.share(""), node);
+    assert_ne!(scene.serving_node(), node);
     assert!(scene.cluster.epoch("data").unwrap() > epoch);
     scene.step("check_writes");
 
@@ -99,7 +115,7 @@ fn clients_keep_their_locks_and_writes_when_the_server_and_its_node_are_killed()
 
 #[test]
 fn fsx_passes_and_pjdfstest_fails_only_where_a_plain_export_does() {
-    let scene = Scene::start();
+    let scene = Scene::start(IPV4);
     scene.step("run_fsx");
     scene.step("run_pjdfstest");
 }
