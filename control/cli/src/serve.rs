@@ -289,8 +289,9 @@ pub async fn manager(
     }
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);
+    addax_listener::tls::acceptor_from(metrics_tls_dir.as_deref())
+        .map_err(|error| anyhow!("--metrics-tls-dir: {error}"))?;
     let metrics = listen.map(|listen| MetricsConfig { listen, tls_dir: metrics_tls_dir });
-    metrics.as_ref().map(MetricsConfig::acceptor).transpose().map_err(|error| anyhow!("--metrics-tls-dir: {error}"))?;
     let disk = |size| addax_api::node::DiskSpec::file(&layout.disk_file(&args.node).to_string_lossy(), size);
     let config = addax_manager::ManagerConfig {
         node: args.node.clone(),

@@ -1,6 +1,6 @@
 //! Server-side TLS, with optional client certificates.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use rustls::{
     RootCertStore, ServerConfig,
@@ -83,6 +83,20 @@ impl TlsConfig {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Arc::new(config).into())
     }
+}
+
+/// Reads `tls.crt` and `tls.key` from a directory, and returns an acceptor that does not authenticate clients. Without a
+/// directory, it returns `None`, which stands for plain HTTP.
+///
+/// # Errors
+/// The certificate cannot be read or used.
+pub fn acceptor_from(directory: Option<&Path>) -> Result<Option<TlsAcceptor>, crate::Error> {
+    let Some(directory) = directory else { return Ok(None) };
+    let read = |name| {
+        let path = directory.join(name);
+        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    };
+    Ok(Some(TlsConfig::anonymous(read("tls.crt")?, read("tls.key")?).acceptor()?))
 }
 
 fn certificates(field: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {

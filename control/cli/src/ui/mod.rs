@@ -14,7 +14,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use addax_manager::metrics::MetricsConfig;
+use addax_listener::tls::acceptor_from;
 use anyhow::{Context, Result, anyhow, ensure};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use tokio::net::TcpListener;
@@ -80,10 +80,10 @@ pub async fn run(args: UiArgs, layout: Result<Layout>, kubeconfig: Option<&Path>
         listen.ip().is_loopback() || tls_dir.is_some(),
         "--listen {listen}: tokens would cross the network unencrypted; pass --tls-dir, or use a loopback address"
     );
-    let (files, tls) = (files()?, MetricsConfig { listen, tls_dir });
-    tls.acceptor().map_err(|error| anyhow!("--tls-dir: {error}"))?;
+    let (files, tls) = (files()?, || acceptor_from(tls_dir.as_deref()));
+    tls().map_err(|error| anyhow!("--tls-dir: {error}"))?;
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let url = format!("{}://{}", if tls.tls_dir.is_some() { "https" } else { "http" }, listener.local_addr()?);
+    let url = format!("{}://{}", if tls_dir.is_some() { "https" } else { "http" }, listener.local_addr()?);
     let (login, local) = if token_login {
         let config = match kubeconfig {
             Some(path) => {
@@ -101,7 +101,7 @@ pub async fn run(args: UiArgs, layout: Result<Layout>, kubeconfig: Option<&Path>
     };
     tracing::info!(url, "serving the web UI");
     let router = Server::new(Sessions::new(login), files, local, metrics_ca).into_router();
-    let serving = addax_listener::http::serve_anonymous(listener, router, || tls.acceptor());
+    let serving = addax_listener::http::serve_anonymous(listener, router, tls);
     crate::serve::on_signals()?.run_until_cancelled(serving).await;
     Ok(())
 }

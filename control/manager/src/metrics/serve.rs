@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_listener::http::serve_anonymous;
-use addax_listener::tls::TlsConfig;
+use addax_listener::tls::acceptor_from;
 use addax_proto::engine_v1 as pb;
 use axum::extract::State;
 use axum::http::{StatusCode, header::CONTENT_TYPE};
@@ -16,7 +16,6 @@ use axum::{Json, Router};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 
 use super::PREFIX;
 use super::cluster::Cluster;
@@ -47,21 +46,6 @@ pub struct MetricsConfig {
     pub tls_dir: Option<PathBuf>,
 }
 
-impl MetricsConfig {
-    /// The acceptor for a new connection, or `None` for plain HTTP.
-    ///
-    /// # Errors
-    /// When the certificate cannot be read or used.
-    pub fn acceptor(&self) -> Result<Option<TlsAcceptor>, addax_listener::Error> {
-        let Some(directory) = &self.tls_dir else { return Ok(None) };
-        let read = |name| {
-            let path = directory.join(name);
-            std::fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-        };
-        Ok(Some(TlsConfig::anonymous(read("tls.crt")?, read("tls.key")?).acceptor()?))
-    }
-}
-
 /// Serves metrics until the future is dropped.
 pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, config: MetricsConfig) {
     let router = Router::new().route("/metrics", get(text)).route("/io", get(io)).with_state((store, agents));
@@ -70,7 +54,7 @@ pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, config: Me
         match TcpListener::bind(address).await {
             Ok(listener) => {
                 tracing::info!(%address, "serving metrics");
-                return serve_anonymous(listener, router, || config.acceptor()).await;
+                return serve_anonymous(listener, router, || acceptor_from(config.tls_dir.as_deref())).await;
             }
             Err(error) => tracing::warn!(%address, %error, "cannot listen for metrics requests; retrying"),
         }
