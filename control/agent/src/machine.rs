@@ -27,6 +27,8 @@ const TEXT_BYTES_MAX: usize = 64;
 pub struct Machine {
     identity: Option<String>,
     boot: Option<String>,
+    /// The boot ID from before a clean stop.
+    kept_boot: Option<String>,
 }
 
 impl Machine {
@@ -45,7 +47,7 @@ impl Machine {
     /// Creates a machine with explicit IDs, for systems that do not provide them.
     #[must_use]
     pub fn named(identity: &str, boot: &str) -> Self {
-        Self { identity: known(identity), boot: known(boot) }
+        Self { identity: known(identity), boot: known(boot), kept_boot: None }
     }
 
     fn read(identity: &Path, boot: &Path) -> Self {
@@ -57,6 +59,16 @@ impl Machine {
     #[must_use]
     pub fn boot(&self) -> &str {
         self.boot.as_deref().unwrap_or_default()
+    }
+
+    /// Sets the boot ID that local disks report.
+    pub(crate) fn with_kept_boot(self, boot: &str) -> Self {
+        Self { kept_boot: known(boot), ..self }
+    }
+
+    /// Returns an ID that changes whenever the machine may have lost unflushed writes.
+    pub(crate) fn boot_of_local_disks(&self) -> &str {
+        self.kept_boot.as_deref().unwrap_or(self.boot())
     }
 
     /// Returns the machine ID, or an empty string if it is unknown.

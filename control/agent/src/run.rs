@@ -19,7 +19,7 @@ use tonic::service::Routes;
 
 use crate::backup::Backups;
 use crate::diagnose::DataPlaneLocation;
-use crate::disk::{DiskContext, Disks};
+use crate::disk::{DiskContext, Disks, clean_stop};
 use crate::engine::{EngineContext, Engines, Peers};
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
@@ -171,8 +171,13 @@ impl Agent {
     ) -> Result<Self, RunError> {
         let runtime_dir = config.runtime_dir.clone();
         let unusable = |source| RunError::RuntimeDir { path: config.runtime_dir.clone(), source };
-        let made = runtime_dir.clone();
-        blocking(move || std::fs::create_dir_all(&made).map(|()| reserve::create(&made))).await?.map_err(unusable)?;
+        let (made, boot) = (runtime_dir.clone(), machine.boot().to_owned());
+        let prepare = move || {
+            std::fs::create_dir_all(&made)?;
+            reserve::create(&made);
+            clean_stop::resume(&made, &boot)
+        };
+        let machine = machine.with_kept_boot(&blocking(prepare).await?.map_err(unusable)?);
         let open = move || (DiskStore::open(&runtime_dir), EngineStore::open(&runtime_dir));
         let (disk_store, store) = blocking(open).await?;
         let listen = |source| RunError::Listen { address: config.listen, source };

@@ -9,7 +9,8 @@
 //! `addax connect --follow` keeps one connection to the current endpoint of every recorded volume.
 //!
 //! *Invariants.* A record follows only the volume with its UUID, never a later volume of the same name. Only
-//! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached.
+//! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached. A host that an
+//! engine has denied after a power loss (rule 1) asks for access again only when its old device is gone.
 //!
 //! *Failures.* Without the API server, the last endpoint and keys are used. I/O waits while no engine is reachable.
 
@@ -19,11 +20,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use addax_agent::engine::HOSTS_DENIED;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
-use addax_api::name::{validate_volume_name, volume_of_replica};
+use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Endpoint;
-use addax_api::{Node, Volume, condition};
+use addax_api::{Engine, Node, Volume, condition};
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
 use anyhow::{Context, Result, bail, ensure};
@@ -186,6 +188,66 @@ async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
     Ok(tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts).collect())
 }
 
+/// Limits the time of requests to the API server.
+async fn within<T>(limit: Duration, requests: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, requests).await.with_context(|| format!("the API server did not respond within {limit:?}"))?
+}
+
+/// Requests an attachment with failover for the host `nqn`, unless that host is already allowed.
+async fn attach(client: &Client, name: &str, node: Option<String>, nqn: &str) -> Result<()> {
+    let hosts = hosts_of(client, name).await?;
+    if hosts.iter().any(|host| host == nqn) {
+        return Ok(());
+    }
+    // Two hosts that mount one file system destroy it.
+    if let Some(other) = hosts.first() {
+        bail!(
+            "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
+        );
+    }
+    let node = if let Some(node) = node { node } else { choose_node(client, name).await? };
+    let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], failover: true, ..HostArgs::default() };
+    volume::request_attachment(client, name, &node, &hosts).await
+}
+
+fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
+    let hosts = engine.and_then(|engine| engine.status.as_ref()?.message.strip_prefix(HOSTS_DENIED));
+    hosts.is_some_and(|hosts| hosts.split(", ").any(|host| host == nqn))
+}
+
+/// If the engine denies this host because all replicas lost power, removes the host's device, and attaches the host
+/// again. The old device can never work again, because its users may have seen writes that were lost.
+async fn reattach_if_denied(client: &Client, state: &State, name: &str) -> Result<()> {
+    let (engines, engine, nqn) = (api::<Engine>(client), engine_name(name), state.nqn()?);
+    let found = within(API_TIMEOUT, async { engines.get_opt(&engine).await.map_err(api_error) }).await?;
+    if !is_denied(found.as_ref(), &nqn) {
+        return Ok(());
+    }
+    tracing::warn!(volume = name, "all replicas lost power, and unflushed writes may be lost; replacing the device");
+    let remove = state.locked(name, |_, volume, host| {
+        host.remove_device(volume)?;
+        ensure!(!host.has_device(volume)?, "the old device still exists; see the kernel log");
+        Ok(())
+    });
+    remove.await?;
+    let allow = async |host_nqn| {
+        let volume = api::<Volume>(client).get(name).await.map_err(api_error)?;
+        ensure!(!volume.spec.node_id.is_empty(), "volume {name} was detached");
+        let hosts = HostArgs { host_nqn, failover: true, ..HostArgs::default() };
+        tickets::put(client, &volume, &volume.spec.node_id, &hosts).await
+    };
+    let limit = Duration::from_secs(state.timeout);
+    let reattach = async {
+        ensure!(hosts_of(client, name).await? == [nqn.as_str()], "it is also attached for other hosts");
+        allow(Vec::new()).await?;
+        let is_settled = |found: Option<&Engine>| (!is_denied(found, &nqn)).then_some(());
+        let settled = wait_until(&engines, &engine, limit, "updated", is_settled).await;
+        allow(vec![nqn.clone()]).await.and(settled)
+    };
+    let remedy = || format!("cannot attach volume {name} again; run `addax volume detach` and `addax connect`");
+    within(limit * 2, reattach).await.with_context(remedy)
+}
+
 /// Runs `addax connect`.
 pub async fn connect(
     args: ConnectArgs,
@@ -201,24 +263,15 @@ pub async fn connect(
     let kubeconfig = std::path::absolute(kubeconfig.map_or_else(|| layout.map(|found| found.kubeconfig()), Ok)?)?;
     let (client, nqn) = (client(&kubeconfig).await?, state.nqn()?);
     let bar = progress(quiet, format!("{name}: attaching"));
-    let hosts = hosts_of(&client, &name).await?;
-    if !hosts.contains(&nqn) {
-        // Two hosts that mount one file system destroy it.
-        if let Some(other) = hosts.first() {
-            bail!(
-                "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
-            );
-        }
-        let node = if let Some(node) = node { node } else { choose_node(&client, &name).await? };
-        let hosts = HostArgs { host_nqn: vec![nqn.clone()], failover: true, ..HostArgs::default() };
-        volume::request_attachment(&client, &name, &node, &hosts).await?;
-    }
     let (limit, volumes) = (Duration::from_secs(state.timeout), api::<Volume>(&client));
+    within(limit, attach(&client, &name, node, &nqn)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
-    let record = fetch(&client, &kubeconfig, &attached, &nqn).await?;
+    let record = within(limit, fetch(&client, &kubeconfig, &attached, &nqn)).await?;
     let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
     state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
+
+    reattach_if_denied(&client, &state, &name).await?;
 
     bar.set_message(format!("{name}: connecting"));
     let deadline = Instant::now() + limit;
@@ -272,12 +325,22 @@ async fn follow_volume(state: State, name: String) {
                 true => None,
                 false => fetch(&client, &record.kubeconfig, &volume, &state.nqn()?).await?,
             };
-            cached = Some(client);
-            anyhow::Ok(newer)
+            let uuid = volume.status.and_then(|status| status.endpoint).map(|endpoint| endpoint.uuid);
+            anyhow::Ok((client, newer, uuid == Some(record.endpoint.uuid)))
         };
-        let (newer, problem) = match timeout(API_TIMEOUT, refresh).await.context("it does not respond").flatten() {
-            Ok(newer) => (newer, String::new()),
-            Err(error) => (None, format!("; the request to the API server failed: {error:#}")),
+        let refreshed = async {
+            let (client, newer, is_same_volume) = within(API_TIMEOUT, refresh).await?;
+            if is_same_volume && !is_serving {
+                reattach_if_denied(&client, &state, &name).await?;
+            }
+            anyhow::Ok((client, newer))
+        };
+        let (newer, problem) = match refreshed.await {
+            Ok((client, newer)) => {
+                cached = Some(client);
+                (newer, String::new())
+            }
+            Err(error) => (None, format!("; cannot check the volume's endpoint: {error:#}")),
         };
         let result = state.converge(&name, newer).await;
         is_serving = matches!(result, Ok(Some(_)));
@@ -299,21 +362,22 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
     validate_volume_name(name)?;
     let _bar = progress(quiet, format!("{name}: disconnecting"));
     let removed = state.locked(name, |state, volume, host| {
-        let record =
-            state.load(volume)?.with_context(|| format!("volume {volume} is not connected on this machine"))?;
+        let record = state.load(volume).transpose();
+        let record = record.with_context(|| format!("volume {volume} is not connected on this machine"))?;
+        // A damaged record must not prevent the removal of the device.
         host.disconnect(volume)?;
         fs::remove_file(state.record_file(volume))?;
         Ok(record)
     });
-    let record = removed.await?;
+    let (record, limit) = (removed.await?, Duration::from_secs(state.timeout));
     let detach = async {
-        let client = client(&record.kubeconfig).await?;
+        let client = client(&record.ok().context("its record was damaged")?.kubeconfig).await?;
         if hosts_of(&client, name).await? == [state.nqn()?] {
-            volume::detach(&client, name, Duration::from_secs(state.timeout)).await?;
+            volume::detach(&client, name, limit).await?;
         }
         anyhow::Ok(())
     };
-    detach.await.with_context(|| {
+    within(limit + API_TIMEOUT, detach).await.with_context(|| {
         format!("the device is removed, but the volume is still attached; run `addax volume detach {name}`")
     })
 }

@@ -354,7 +354,10 @@ async fn run(cli: Cli) -> Result<()> {
             }
             let cluster = cluster::up(&layout, &options).await?;
             if !cli.quiet {
-                println!("{} nodes are ready", cluster.nodes.len());
+                match cluster.nodes.len() {
+                    1 => println!("1 node is ready"),
+                    count => println!("{count} nodes are ready"),
+                }
                 println!("  export KUBECONFIG={}", layout.kubeconfig().display());
                 if let Ok(url) = ui::local_url(&layout) {
                     println!("The web UI is at {url}. To log in, run `addax ui link`.");

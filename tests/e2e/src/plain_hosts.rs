@@ -22,6 +22,8 @@ pub struct Hosts {
     pub net: Net,
     /// A running `addax up --supervise`, which [`Self::kill`] spares.
     pub supervisor: Option<Child>,
+    /// The kubeconfig of an external API server, which the commands then use.
+    pub kubeconfig: Option<PathBuf>,
     root: tempfile::TempDir,
 }
 
@@ -32,7 +34,11 @@ impl Drop for Hosts {
             if std::thread::panicking() {
                 let _ = Command::new("sh").args(["-c", "tail -n 20 log/*"]).current_dir(self.dir(node)).status();
             }
-            let _ = self.run(node, "down");
+            if self.kubeconfig.is_some() {
+                self.kill(node);
+            } else {
+                let _ = self.run(node, "down");
+            }
         }
     }
 }
@@ -43,7 +49,7 @@ impl Hosts {
     /// # Errors
     /// The namespaces cannot be created, for example without root.
     pub fn new() -> Result<Self> {
-        let hosts = Self { net: Net::new(3)?, supervisor: None, root: tempfile::tempdir()? };
+        let hosts = Self { net: Net::new(3)?, supervisor: None, kubeconfig: None, root: tempfile::tempdir()? };
         for (place, number) in [("node-1", 1), ("node-2", 2), ("node-3", 3), (HOST_PLACE, 100)] {
             hosts.ip(place, &format!("address add {IPV6}{number}/64 dev eth0 nodad"))?;
         }
@@ -65,13 +71,34 @@ impl Hosts {
         self.root.path().join(node.to_string())
     }
 
+    fn boot_id_file(&self, node: u32) -> PathBuf {
+        self.dir(node).with_extension("boot-id")
+    }
+
+    /// Gives a stopped machine a new boot ID, and runs `addax up` on it.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub fn boot(&self, node: u32) -> Result<()> {
+        std::fs::write(self.boot_id_file(node), std::fs::read("/proc/sys/kernel/random/uuid")?)?;
+        self.run(node, "up").map(drop)
+    }
+
     /// Prepares an `addax` command on a machine.
     ///
     /// # Errors
     /// The binary is not built.
     pub fn command(&self, node: u32, line: &str) -> Result<Command> {
-        let mut command = command_in(Some(&self.net.file(&format!("node-{node}"))), &program("addax")?);
-        command.arg("--dir").arg(self.dir(node)).args(line.split_whitespace()).env_remove("ADDAX_KUBECONFIG");
+        let mut command = command_in(Some(&self.net.file(&format!("node-{node}"))), "unshare".as_ref());
+        let script = r#"[ ! -e "$0" ] || mount --bind "$0" /proc/sys/kernel/random/boot_id; exec "$@""#;
+        command.args(["--mount", "--propagation", "slave", "sh", "-ec", script]).arg(self.boot_id_file(node));
+        command
+            .arg(program("addax")?)
+            .arg("--dir")
+            .arg(self.dir(node))
+            .args(line.split_whitespace())
+            .env_remove("ADDAX_KUBECONFIG");
+        command.envs(self.kubeconfig.iter().map(|path| ("ADDAX_KUBECONFIG", path)));
         Ok(command)
     }
 

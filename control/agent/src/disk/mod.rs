@@ -25,6 +25,7 @@
 //! managers move its data. It stays [`DiskState::Ready`] for its replicas, which are the sources of those rebuilds.
 
 mod attach;
+pub mod clean_stop;
 mod health;
 mod ledger;
 mod owner;
@@ -100,12 +101,13 @@ impl ReadyDisk {
     /// For a local disk, the machine's boot ID is enough, because a crashed data plane has already passed its writes to
     /// the kernel. A power failure of a remote disk shows only as a lost connection, so every reopening counts as a
     /// loss. A PCIe drive keeps its cache through the reset that follows a crash, but not when it is reinserted.
+    /// A reboot after a [clean stop](clean_stop) does not change the ID of a local disk.
     pub fn instance(&self, machine: &Machine) -> String {
         match machine.boot() {
             "" => String::new(),
             _ if !self.volatile => String::new(),
             boot if let Some(cycle) = &self.power_cycle => format!("{boot}/{cycle}"),
-            boot => boot.to_owned(),
+            _ => machine.boot_of_local_disks().to_owned(),
         }
     }
 }

@@ -57,6 +57,9 @@ use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
 
+/// The start of an engine's status message while it denies hosts (rule 1). Their NQNs follow, separated by `, `.
+pub const HOSTS_DENIED: &str = "all replicas lost power with acknowledged writes that were not flushed; hosts that were \
+    attached then may have cached them, and are denied until they have been detached: ";
 /// Maximum number of queued calls per engine.
 const QUEUE_MAX: usize = 16;
 /// Deadline of a call. Closing drains and flushes first; see `owner::CLOSE_DEADLINE`.

@@ -99,7 +99,8 @@ pub async fn create_token(layout: &Layout, node: &str, lifetime_seconds: u64) ->
     let cluster = layout.require()?;
     ensure!(!cluster.is_joined, "only the API host can create join tokens; run this command there");
     let api = cluster.api_host.context(
-        "other machines cannot reach this cluster's API server; create the cluster with `addax up --address IP`",
+        "this cluster listens only on loopback; delete it and all its volumes with `addax down --delete`, and create \
+         another one with `addax up --address IP`",
     )?;
     super::require_running(layout)?;
     check_new(&super::client(layout).await?, &cluster, node).await?;
@@ -178,7 +179,12 @@ async fn call(api: ApiHost, ca: Option<&str>, path: &str, body: Option<Vec<u8>>)
     let request = http::Request::builder().method(if body.is_some() { "POST" } else { "GET" }).uri(path);
     let request = request.header(http::header::CONTENT_TYPE, "application/json").body(body.unwrap_or_default())?;
     let response = timeout(REQUEST_TIMEOUT, Client::try_from(config)?.request_text(request)).await;
-    let response = response.map_err(|_| anyhow!("it does not respond")).and_then(|text| text.map_err(api_error));
+    let response = response.map_err(|_| anyhow!("it does not respond")).and_then(|text| {
+        text.map_err(|error| match error {
+            kube::Error::Api(_) => api_error(error),
+            other => anyhow!("{}", anyhow::Error::new(other).root_cause()),
+        })
+    });
     response.with_context(|| format!("the request to the API host at {address} failed"))
 }
 
@@ -190,6 +196,15 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
     check_name(&node)?;
     let dir = layout.dir().display();
     let is_new_directory = !layout.dir().exists();
+    let is_unused = || {
+        ensure!(
+            layout.load()?.is_none() && !layout.pki().exists(),
+            "{dir} already has a cluster or certificates; start it with `addax up`, delete it and all its volumes with \
+             `addax down --delete`, or choose another --dir"
+        );
+        Ok(())
+    };
+    is_unused()?;
     let mut cluster = super::plan(layout, options)?;
     (cluster.nodes[0].name, cluster.api_host, cluster.api_port, cluster.is_joined) =
         (node.clone(), Some(api), api_port, true);
@@ -198,10 +213,7 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
     {
         let _lock =
             directory::lock(layout.dir(), options.quiet).await?.with_context(|| format!("{dir} was deleted"))?;
-        ensure!(
-            layout.load()?.is_none() && !layout.pki().exists(),
-            "{dir} already has a cluster or certificates; start it with `addax up`, or choose another --dir"
-        );
+        is_unused()?;
         directory::make_private(layout.dir())?;
         cluster.preexisting = directory::preexisting(layout.dir(), &cluster)?;
         cluster.preexisting.extend((!is_new_directory).then(|| ".".into()));

@@ -125,6 +125,9 @@ impl Cluster {
                 reactor_mode: None,
             })
             .collect();
+        if !is_own(first) {
+            bail!("--address {first}: this machine does not have that address");
+        }
         for NodeLayout { name, address, .. } in &nodes {
             if !is_own(*address) {
                 bail!(
@@ -203,6 +206,9 @@ fn free_port(nodes: &[NodeLayout], wanted: u16) -> Result<u16> {
         .find(|port| is_free(nodes, *port))
         .with_context(|| format!("no free port between {wanted} and {last}"))
 }
+
+/// The directory that `addax.service` uses.
+const SERVICE_DIR: &str = "/var/lib/addax";
 
 /// Paths in the directory of a local cluster.
 #[derive(Debug, Clone)]
@@ -287,7 +293,10 @@ impl Layout {
     /// Loads the cluster configuration, and fails if there is none.
     pub fn require(&self) -> Result<Cluster> {
         let dir = self.dir.display();
-        self.load()?.with_context(|| format!("there is no cluster in {dir}; create one with `addax up --dir {dir}`"))
+        self.load()?.with_context(|| match Path::new(SERVICE_DIR).join(CLUSTER_FILE).exists() {
+            true => format!("there is no cluster in {dir}; to use that of the service, set ADDAX_DIR={SERVICE_DIR}"),
+            false => format!("there is no cluster in {dir}; create one with `addax up --dir {dir}`"),
+        })
     }
 
     /// Checks that the directory's path is short enough for the cluster's sockets.

@@ -2,7 +2,7 @@
 //!
 //! *Flow of `up`.* Lock the directory ─▶ create the layout (once) ─▶ issue certificates ─▶ start the API server and
 //! wait for it ─▶ start all agents and managers ─▶ wait until every node is ready. `up` is idempotent: it starts only
-//! the processes that are not running. `down` stops all processes and keeps the data; `--delete` also deletes the files
+//! the processes that are not running. `down` stops all processes and flushes the disks; `--delete` also deletes the files
 //! that the cluster created.
 //!
 //! A machine that has [joined](join) another one's cluster has the same layout and flow, without the CA and the API server.
@@ -25,6 +25,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use addax_agent::Machine;
+use addax_agent::disk::clean_stop;
 use addax_api::node::CONDITION_READY;
 use addax_api::setting::STORAGE_MINIMAL_AVAILABLE_PERCENTAGE;
 use addax_api::{Node, Setting, SettingSpec, condition};
@@ -101,7 +103,8 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
             if let Some((wanted, first)) = options.address.zip(cluster.nodes.first().map(|node| node.address)) {
                 ensure!(
                     wanted == first,
-                    "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster"
+                    "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster; \
+                     `addax down --delete` deletes it and all its volumes"
                 );
             }
             if let Some((wanted, node)) = options.storage_address.zip(cluster.nodes.first()) {
@@ -135,7 +138,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     } else if ensure_certificates(layout, &cluster)? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
         // Data planes do not use the certificates, and keep serving volumes.
-        process::stop(layout, STOP_TIMEOUT, |role| *role != Role::DataPlane).await?;
+        process::stop(layout, STOP_TIMEOUT, |role| !matches!(role, Role::DataPlane | Role::Supervisor)).await?;
     }
     let api = (!cluster.is_joined).then(|| Daemon::api_server(layout));
     if api.as_ref().is_some_and(|api| api.find().is_none()) {
@@ -260,6 +263,13 @@ async fn lower_free_space_threshold(client: &Client) -> Result<()> {
 
 /// Stops all processes of the cluster. With `delete`, also deletes its files, and returns the paths that were kept.
 pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<PathBuf>> {
+    // A supervisor would restart the processes. It stops them itself, for which it needs the lock.
+    process::stop(layout, STOP_TIMEOUT * 4, |role| *role == Role::Supervisor).await?;
+    stop_and_delete(layout, delete, quiet).await
+}
+
+/// As [`down`], but leaves a supervisor running.
+async fn stop_and_delete(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<PathBuf>> {
     let Some(_lock) = directory::lock(layout.dir(), quiet).await? else { return Ok(Vec::new()) };
     let cluster = layout.load()?;
     // Without either, the directory may belong to a node of another cluster, whose processes are not ours to stop.
@@ -267,9 +277,17 @@ pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<Path
         // An agent would restart its data plane, and everything else uses the API server until it exits.
         process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
         process::stop(layout, STOP_TIMEOUT, |role| *role == Role::DataPlane).await?;
-        process::stop(layout, STOP_TIMEOUT, |_| true).await?;
+        process::stop(layout, STOP_TIMEOUT, |role| *role != Role::Supervisor).await?;
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
+    for name in nodes.clone().map(|node| &node.name).filter(|_| !delete) {
+        let state = layout.node_dir(name).join("agent");
+        if state.exists()
+            && let Err(error) = clean_stop::record(&state, Machine::this().boot()).await
+        {
+            eprintln!("warning: a reboot of {name} will count as a power loss: {error}");
+        }
+    }
     let daemons = nodes.flat_map(|node| Daemon::of(layout, &node.name));
     daemons.chain(cluster.iter().map(|_| Daemon::api_server(layout))).for_each(|daemon| daemon.remove_pid_file());
     match cluster {

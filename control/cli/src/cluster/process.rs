@@ -28,6 +28,7 @@ pub enum Role {
     Agent(String),
     DataPlane,
     ApiServer,
+    Supervisor,
 }
 
 impl std::fmt::Display for Role {
@@ -37,6 +38,7 @@ impl std::fmt::Display for Role {
             Self::Agent(node) => write!(f, "agent of {node}"),
             Self::DataPlane => f.write_str("data plane"),
             Self::ApiServer => f.write_str("API server"),
+            Self::Supervisor => f.write_str("supervisor"),
         }
     }
 }
@@ -52,6 +54,7 @@ fn role_of<'a>(args: &[&'a OsStr]) -> Option<(Role, &'a Path)> {
     // The subcommand comes first, or directly after the directory.
     let role = match args.get(if *args.get(1)? == "--dir" { 3 } else { 1 })?.to_str()? {
         "apiserver" => Role::ApiServer,
+        "up" if args.contains(&OsStr::new("--supervise")) => Role::Supervisor,
         "agent" => Role::Agent(node()?),
         "manager" => Role::Manager(node()?),
         _ => return None,
@@ -78,14 +81,21 @@ pub fn all_pids() -> impl Iterator<Item = i32> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// The running processes of the cluster.
+/// The running processes of the cluster, other than this one.
 fn running(layout: &Layout) -> Vec<(Role, ProcessId)> {
-    all_pids().filter_map(|pid| Some((role_in(layout.dir(), pid)?, ProcessId::of(pid)?))).collect()
+    let others = all_pids().filter(|pid| pid.cast_unsigned() != std::process::id());
+    others.filter_map(|pid| Some((role_in(layout.dir(), pid)?, ProcessId::of(pid)?))).collect()
 }
 
 /// Whether an agent or a data plane of the cluster is running.
 pub fn is_serving(layout: &Layout) -> bool {
     running(layout).iter().any(|(role, _)| matches!(role, Role::Agent(_) | Role::DataPlane))
+}
+
+/// Whether a process of the cluster is in other control groups than this process.
+pub fn runs_in_other_cgroup(layout: &Layout) -> bool {
+    let own = fs::read("/proc/self/cgroup").unwrap_or_default();
+    running(layout).iter().any(|(_, found)| fs::read(format!("/proc/{}/cgroup", found.pid)).is_ok_and(|its| its != own))
 }
 
 /// Stops the processes whose role matches, concurrently: with SIGTERM, and with SIGKILL after `grace`.
@@ -187,7 +197,7 @@ impl Daemon {
         }
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file());
         let log = log.with_context(|| format!("cannot open {}", self.log_file().display()))?;
-        let mut command = Command::new(std::env::current_exe().context("cannot locate the addax binary")?);
+        let mut command = Command::new(installed_binary()?);
         command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
         command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Use a separate process group, so that a signal to the shell's group does not stop the data plane.
@@ -211,6 +221,13 @@ impl Daemon {
     }
 }
 
+/// Returns the path of this binary, which an upgrade may have replaced since this process started.
+fn installed_binary() -> Result<PathBuf> {
+    let path = std::env::current_exe().context("cannot locate the addax binary")?;
+    let original = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    Ok(original.map_or(path.as_os_str(), OsStr::from_bytes).into())
+}
+
 /// Reaps exited children, so that they do not remain as zombies.
 pub fn reap() {
     use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -232,6 +249,8 @@ mod tests {
             ("addax --dir /c agent --node n", Some(Role::Agent("n".into()))),
             ("addax manager --dir /c --node n", Some(Role::Manager("n".into()))),
             ("spdk_tgt -r /c/run/4421-n.sock -m 0x1", Some(Role::DataPlane)),
+            ("addax --dir /c up --supervise", Some(Role::Supervisor)),
+            ("addax --dir /c up", None),
             ("addax --dir /c down", None),
             ("addax --dir /c volume attach agent --node n", None),
             ("rm -r /c/run/n.sock", None),

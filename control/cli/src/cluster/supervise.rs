@@ -1,7 +1,8 @@
 //! `addax up --supervise`: keeps the processes of a cluster's directory running, as the main process of a service.
 //!
 //! *Invariants.* A restart needs no API server. SIGTERM and SIGINT stop all processes in the order of `addax down`. If the
-//! supervisor itself is killed, the processes keep running, and the next supervisor adopts them.
+//! supervisor itself is killed, the processes keep running, and the next supervisor adopts them. Under
+//! systemd, processes that were started outside the service are restarted in it.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
@@ -18,8 +19,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn run(layout: &Layout, options: &UpOptions) -> Result<()> {
     let signalled = crate::serve::on_signals()?;
     let supervise = async {
+        let socket = std::env::var_os("NOTIFY_SOCKET");
+        // Processes of a login session lack the limits of the service, and systemd kills them early in a shutdown.
+        if socket.is_some() && process::runs_in_other_cgroup(layout) {
+            super::stop_and_delete(layout, false, true).await?;
+        }
         let cluster = super::up(layout, options).await?;
-        if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
+        if let Some(socket) = socket {
             UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
         }
         let nodes = cluster.nodes.iter().flat_map(|node| Daemon::of(layout, &node.name));
@@ -43,6 +49,6 @@ pub async fn run(layout: &Layout, options: &UpOptions) -> Result<()> {
     let result: Option<Result<()>> = signalled.run_until_cancelled(supervise).await;
     match result {
         Some(failed) => failed,
-        None => super::down(layout, false, true).await.map(drop),
+        None => super::stop_and_delete(layout, false, true).await.map(drop),
     }
 }

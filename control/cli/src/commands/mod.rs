@@ -45,6 +45,11 @@ use serde_json::{Map, Value, json};
 pub fn api_error(error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
+        // The messages of the layers in between repeat each other.
+        error @ kube::Error::Service(_) => anyhow::anyhow!(
+            "cannot reach the API server: {}; check that it is running, and its address in the kubeconfig",
+            anyhow::Error::new(error).root_cause()
+        ),
         other => other.into(),
     }
 }

@@ -59,6 +59,9 @@ impl Removal {
 
     /// Prints the effect on each volume.
     pub(super) fn print(&self, format: Format) -> Result<()> {
+        if self.losses.is_empty() && format == Format::Table {
+            return Ok(());
+        }
         output::print(format, &["volume", "replicas", "data", "lost snapshots"], &self.losses, |loss| {
             let data = match (loss.remaining.len(), loss.healthy) {
                 _ if !self.has_data(loss) => "not created yet".to_owned(),

@@ -869,7 +869,10 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         println!("{}", output::printable(&line));
     }
     let engine = api::<Engine>(client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
-    let modes = engine.and_then(|e| e.status).map(|s| s.replica_modes).unwrap_or_default();
+    let (modes, message) = engine.and_then(|e| e.status).map(|s| (s.replica_modes, s.message)).unwrap_or_default();
+    if !message.is_empty() {
+        println!("engine: {}", output::printable(&message));
+    }
     let of_volume = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
     let replicas = api::<Replica>(client).list(&of_volume).await.map_err(api_error)?;
     println!();

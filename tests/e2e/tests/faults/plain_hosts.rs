@@ -23,6 +23,8 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
         hosts.fails(3, &join(invalid, 3), "has expired or was already used");
     }
     hosts.fails(3, &join(&token[..40], 3), "incomplete");
+    hosts.fails(3, &join(&token, 2), "this machine does not have that address");
+    hosts.fails(1, &join(&token, 1), "already has a cluster");
     hosts.fails(1, "join-token node-2", "already exists");
     hosts.fails(2, "join-token node-3", "only the API host");
     hosts.run(3, &join(&hosts.run(1, "join-token node-3").unwrap(), 3)).unwrap();
@@ -43,7 +45,14 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     // A node obtains a new certificate without presenting its old one, as it must after a long outage.
     hosts.kill(3);
     std::fs::remove_file(hosts.dir(3).join("pki/node-3.crt")).unwrap();
-    hosts.run(3, "up").unwrap();
+    hosts.boot(3).unwrap();
+    hosts.wait_healthy(3);
+
+    // A clean reboot of all nodes loses no write, so the host continues.
+    let epoch = hosts.epoch();
+    [1, 3, 2].into_iter().for_each(|node| drop(hosts.run(node, "down").unwrap()));
+    [1, 2, 3].into_iter().for_each(|node| hosts.boot(node).unwrap());
+    wait(|| hosts.epoch(), |current| *current > epoch);
     hosts.wait_healthy(3);
 
     // The supervisor of the API host restarts all its processes.
@@ -73,6 +82,11 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     assert_eq!(hosts.run(3, "down --delete").unwrap(), "");
     hosts.wait_healthy(2);
     target.check(&log, &[]).unwrap();
+
+    // The supervisor exits without an error, so systemd does not restart it.
+    hosts.run(1, "down").unwrap();
+    assert!(hosts.supervisor.take().unwrap().wait().unwrap().success());
+    hosts.fails(2, "volume ls", "cannot reach the API server");
 }
 
 #[test]

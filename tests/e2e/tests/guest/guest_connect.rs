@@ -2,13 +2,15 @@
 //! The guest has no systemd, so the test starts the command of the service itself.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use e2e::guest::fio::Fio;
 use e2e::guest::{Guest, GuestConfig, image};
-use e2e::netns::{HOST_PLACE, HUB};
+use e2e::helm::{ROOT, helm};
+use e2e::kube::RealApi;
+use e2e::netns::{HOST_PLACE, HUB, command_in};
 use e2e::objects::wait;
 use e2e::plain_hosts::{Hosts, IPV4, IPV6};
 use nix::sched::{CloneFlags, setns};
@@ -51,6 +53,15 @@ impl Client {
     }
 }
 
+/// Creates an archive with the client's files in `directory`.
+fn pack(directory: &Path, kubeconfig: &Path) -> PathBuf {
+    let script = "mkdir sbin; strip -o sbin/addax $0; kubectl --kubeconfig $1 config view --flatten >kubeconfig
+        tar -cf root.tar sbin kubeconfig";
+    let files = [&e2e::programs::program("addax").unwrap(), kubeconfig];
+    assert!(Command::new("sh").args(["-ec", script]).args(files).current_dir(directory).status().unwrap().success());
+    directory.join("root.tar")
+}
+
 fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     let (hosts, directory) = (Hosts::new().unwrap(), tempfile::tempdir().unwrap());
     hosts.run(1, &format!("up --address {prefix}1 --disk-size 1GiB")).unwrap();
@@ -59,10 +70,7 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
         hosts.run(node, &format!("join {token} --address {prefix}{node} --disk-size 1GiB")).unwrap();
     }
     hosts.run(1, "volume create data --size 32MiB --replicas 3").unwrap();
-    let pack = "mkdir sbin; strip -o sbin/addax $0; cp $1/kubeconfig .; tar -cf root.tar sbin kubeconfig";
-    let files = [e2e::programs::program("addax").unwrap(), hosts.dir(1)];
-    assert!(Command::new("sh").args(["-ec", pack]).args(files).current_dir(&directory).status().unwrap().success());
-    let archive = directory.path().join("root.tar");
+    let archive = pack(directory.path(), &hosts.dir(1).join("kubeconfig"));
 
     let client = Client::boot(&hosts, &archive);
     let device = client.run("addax connect data --kubeconfig /kubeconfig --node node-2");
@@ -83,7 +91,7 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     for node in [3, 1] {
         hosts.wait_healthy(3);
         hosts.kill(node);
-        hosts.run(node, "up").unwrap();
+        hosts.boot(node).unwrap();
         fio.wait_for_round().unwrap();
     }
     hosts.wait_healthy(3);
@@ -93,10 +101,14 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     let state = client.run("tar -c /var/lib/addax-connect | base64");
     drop(client);
     hosts.run(1, "volume move data --node node-2").unwrap();
+    // All nodes also lose power, after which the engine denies the client until it has detached (rule 1).
+    [1, 2, 3].into_iter().for_each(|node| hosts.kill(node));
+    [1, 2, 3].into_iter().for_each(|node| hosts.boot(node).unwrap());
     let client = Client::boot(&hosts, &archive);
     client.run(&format!("echo '{state}' | base64 -d | tar -C / -x; {FOLLOW}"));
     client
         .run("until [ -b /dev/nvme0n1 ]; do sleep 1; done; mount -t ext4 /dev/nvme0n1 /mnt; cmp /sbin/nvme /mnt/kept");
+    assert!(client.run("cat /follow.log").contains("all replicas lost power"));
     assert!(client.run("! addax disconnect data 2>&1").contains("is in use"));
     assert_eq!(client.run("umount /mnt; addax disconnect data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
@@ -110,4 +122,64 @@ fn over_ipv4() {
 #[test]
 fn over_ipv6() {
     a_client_survives_the_loss_of_each_node_and_its_own_reboot(IPV6);
+}
+
+/// Creates a machine's credentials as `docs/guide/install.md` describes, and starts the commands of its systemd units. The
+/// arguments are the machine's directory and name, the binary, the API server's kubeconfig, and `NODE_ARGS`.
+const START_UNITS: &str = r#"
+    mkdir -p $0/log && cd $0
+    export KUBECONFIG=$3 NODE_ARGS=$4 MANAGER_ARGS='--disk-size 1GiB'
+    kubectl -n addax-system create token addax-host-$1 >api-token
+    kubectl -n addax-system create token addax-host-$1 --audience addax.io >token
+    kubectl config view --flatten | sed "s|token: .*|tokenFile: $0/api-token|" >kubeconfig
+    for role in agent manager; do
+        line=$(sed -n "s|/usr/bin/addax|$2|; s|/var/lib|$0|g; s|/etc/addax|$0|g; s/^ExecStart=//p" $UNITS/addax-$role.service)
+        setsid sh -c "exec $line" >>log/$role.log 2>&1 &
+    done"#;
+
+/// With a Kubernetes API server, no node is a single point of failure.
+#[test]
+fn on_a_kubernetes_api_server() {
+    let (mut hosts, directory) = (Hosts::new().unwrap(), tempfile::tempdir().unwrap());
+    let (addax, address) = (e2e::programs::program("addax").unwrap(), format!("{IPV4}100"));
+    e2e::kube::programs().unwrap();
+    image::build(&["fio".to_owned()]).unwrap();
+    // This applies to the current thread and everything that it starts.
+    setns(File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+    let api = RealApi::start_strict(Some(format!("{address}:6443").parse().unwrap()));
+    let mut api = tokio::runtime::Runtime::new().unwrap().block_on(api).unwrap();
+    let kubeconfig = hosts.kubeconfig.insert(api.kubeconfig()).clone();
+    let values = "hosts={node-1,node-2,node-3},settings.storage-minimal-available-percentage=0";
+    helm(Some(&kubeconfig), &format!("install addax ./deploy --create-namespace --set {values}")).unwrap();
+    let controller = ["cluster-controller", &format!("--listen={address}:7452"), &format!("--webhook={address}:9443")];
+    api.start_helper("addax", &addax.with_file_name(""), &controller).unwrap();
+    let start = |node: u32| {
+        let name = format!("node-{node}");
+        let arguments = format!("--node {name} --address {IPV4}{node}:7450 --controller-address {address}:7452");
+        let mut command = command_in(Some(&hosts.net.file(&name)), "sh".as_ref());
+        command.args(["-ec", START_UNITS]).arg(hosts.dir(node)).arg(name).args([&addax, &kubeconfig]).arg(arguments);
+        assert!(command.env("UNITS", format!("{ROOT}/deploy/systemd")).status().unwrap().success());
+    };
+    (1..=3).for_each(start);
+    wait(|| hosts.run(1, "volume create data --size 32MiB --replicas 3"), Result::is_ok).unwrap();
+
+    let client = Client::boot(&hosts, &pack(directory.path(), &kubeconfig));
+    let device = client.run("addax connect data --kubeconfig /kubeconfig --node node-1");
+    client.run(&format!("{FOLLOW} mkfs.ext4 -q {device}; mount -t ext4 {device} /mnt"));
+    let fio = Fio::start(&client.0, "/mnt/load").unwrap();
+    for _ in 0..2 {
+        hosts.wait_healthy(3);
+        let lost = hosts.status()["currentNodeID"].take();
+        let node = lost.as_str().unwrap().trim_start_matches("node-").parse().unwrap();
+        hosts.kill(node);
+        wait(|| hosts.status(), |status| status["state"] == "attached" && status["currentNodeID"] != lost);
+        fio.wait_for_round().unwrap();
+        start(node);
+    }
+    hosts.wait_healthy(3);
+    fio.finish().unwrap();
+    assert_eq!(api.refusals().unwrap(), Vec::<String>::new());
+
+    let output = client.run("umount /mnt; echo >/var/lib/addax-connect/data.json; ! addax disconnect data 2>&1");
+    assert!(output.contains("the device is removed") && client.run("ls /sys/class/nvme").is_empty(), "{output}");
 }

@@ -14,6 +14,7 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
+use crate::engine::HOSTS_DENIED;
 use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
@@ -131,11 +132,7 @@ impl Owner {
 /// Returns the message that lists the denied hosts and the reason (acknowledgement, rule 1).
 fn must_detach(desired: &DesiredEngine) -> String {
     let hosts: Vec<&str> = desired.must_detach.iter().map(String::as_str).collect();
-    format!(
-        "all replicas lost power with acknowledged writes that were not flushed; hosts that were attached \
-         then may have cached them, and are denied until they have been detached: {}",
-        hosts.join(", ")
-    )
+    format!("{HOSTS_DENIED}{}", hosts.join(", "))
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
