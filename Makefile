@@ -74,7 +74,7 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
 	$(if $(filter all guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
-	$(if $(filter all browser,$(TIER)),$(MAKE) ui)
+	$(if $(filter all browser kubelet,$(TIER)),$(MAKE) ui)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 
 test-all: setup ## Run every tier except the manual one

@@ -5,10 +5,12 @@ export ADDAX_KUBECONFIG=$KUBECONFIG
 
 step() { echo "=== $SECONDS s: $*"; }
 
-# Runs a shell command on the node.
+nodes=${ADDAX_KUBELET_NODES:-1}
+
+# on_node COMMAND [NODE]: runs a shell command on a node, by default on node-1.
 on_node() {
-	local said
-	said=$(echo "( $1 ) 2>&1; echo \" \$?\"; exit" | socat -t 900 - TCP:192.0.2.2:23)
+	local said node=${2:-node-1}
+	said=$(echo "( $1 ) 2>&1; echo \" \$?\"; exit" | socat -t 900 - "TCP:192.0.2.1${node#node-}:23")
 	echo -n "${said% *}"
 	return "${said##* }"
 }
@@ -28,14 +30,32 @@ follow() {
 	"$root/tests/follow.sh" "$root/$1" "${@:2}"
 }
 
-# Installs the chart with settings for a single, slow node.
+# Installs the chart with settings for slow nodes, and a replica on each of them.
 install() {
 	step install
-	kubectl wait --for=condition=Ready --timeout=10m node/node-1
+	kubectl wait --for=condition=Ready --timeout=10m nodes --all
 	kubectl apply -f deploy/namespace.yaml
 	helm install addax ./deploy -n addax-system --wait --timeout 20m --set csi.controllerReplicas=1 \
-		--set settings.default-replica-count=1,settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30 "$@"
-	for what in create condition=Schedulable; do kubectl -n addax-system wait --for=$what --timeout=10m nodes.addax.io/node-1; done
+		--set "settings.default-replica-count=$nodes",settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30 "$@"
+	for number in $(seq "$nodes"); do
+		for what in create condition=Schedulable; do kubectl -n addax-system wait --for=$what --timeout=10m "nodes.addax.io/node-$number"; done
+	done
+}
+
+apply() { { echo --- && tr -d '\t'; } | kubectl apply -f -; }
+await() { kubectl wait --timeout=15m --for="$1" "${@:2}"; }
+inside() { kubectl exec "$1" -- sh -ec "$2"; }
+ours() { kubectl -n addax-system get volumes.addax.io,volumeattachments.addax.io,snapshots.addax.io "$@"; }
+none() { [ -z "$("$@" -o name)" ]; }
+
+all_is_gone() {
+	eventually none kubectl get pvc,pv,volumeattachments.storage.k8s.io,volumesnapshots,volumesnapshotcontents
+	eventually none ours
+	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io,orphans.addax.io
+	# shellcheck disable=SC2016  # for the node's shell
+	for number in $(seq "$nodes"); do
+		on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]' "node-$number"
+	done
 }
 
 report() {

@@ -1,13 +1,13 @@
 #!/bin/bash
-# Builds $WORK/disk, the root file system of the guest node: the usual guest system plus containerd, a kubelet and all
-# images, because there is no registry. The Addax images are built by the last stages of the Containerfile from the
+# Builds $WORK/disk, the root file system of a guest node: the usual guest system plus containerd, a kubelet, kube-proxy and
+# all images, because there is no registry. The Addax images are built by the last stages of the Containerfile from the
 # binaries under test.
 set -euo pipefail
 # The image builder leaks mounts, so use a separate mount namespace. Downloads need the host's network (tests/apart.sh).
 [ -n "${IS_APART:-}" ] || IS_APART=1 exec nsenter --net="${ADDAX_HOST_NETNS:-/proc/self/ns/net}" unshare --mount "$0"
 root=$WORK/root
 
-for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils; do
+for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils nft:nftables; do
 	command -v "${need%:*}" >/dev/null || apt-get install -y -qq --no-install-recommends "${need#*:}" >/dev/null
 done
 [ -x "$CACHE/kubernetes/bin/kubelet" ] ||
@@ -33,8 +33,8 @@ cp -a "$CACHE"/kernel-*/lib/modules/"$release" "$root/lib/modules"
 depmod -b "$root" "$release"
 mkdir -p "$root"/{etc/cni/net.d,etc/containerd,opt/cni/bin,var/log}
 cp "$WORK"/debian/usr/lib/cni/{ptp,host-local,loopback} "$root/opt/cni/bin"
-for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2} "$CACHE/kubernetes/bin/kubelet" \
-	$(command -v crun mount umount losetup blockdev); do
+for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2} "$CACHE"/kubernetes/bin/{kubelet,kube-proxy} \
+	$(command -v crun mount umount losetup blockdev nft); do
 	cp "$program" "$root/sbin"
 	for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
 done

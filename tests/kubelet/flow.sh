@@ -16,14 +16,9 @@ pod() {
 		containers: [{name: main, image: 'docker.io/library/busybox:1.37', command: [sleep, '1000000'],
 		${2:-volumeMounts: [{name: data, mountPath: /data\}]}}]}}" | apply
 }
-apply() { { echo --- && tr -d '\t'; } | kubectl apply -f -; }
-await() { kubectl wait --timeout=15m --for="$1" "${@:2}"; }
-inside() { kubectl exec "$1" -- sh -ec "$2"; }
-ours() { kubectl -n addax-system get volumes.addax.io,volumeattachments.addax.io,snapshots.addax.io "$@"; }
 versions() { ours -o 'jsonpath={.items[*].metadata.resourceVersion}'; }
 differs() { [ "$(versions)" != "$1" ]; }
 is_quiet() { before=$(versions) && sleep 3 && ! differs "$before"; }
-none() { [ -z "$("$@" -o name)" ]; }
 
 # Prints the PID of an addax subcommand on the node.
 process() { on_node "ps -o pid,args | awk '\$2 == \"/usr/bin/addax\" && /addax $1 / { print \$1 }'"; }
@@ -45,14 +40,6 @@ kill_when() {
 	killer=$!
 }
 was_killed() { wait "$killer"; }
-
-all_is_gone() {
-	eventually none kubectl get pvc,pv,volumeattachments.storage.k8s.io,volumesnapshots,volumesnapshotcontents
-	eventually none ours
-	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io,orphans.addax.io
-	# shellcheck disable=SC2016  # for the node's shell
-	on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]'
-}
 
 # Installs the previous build and upgrades it while a pod writes. This part takes the place of `install`.
 upgrade() {
@@ -193,19 +180,13 @@ classes() {
 	all_is_gone
 }
 
-# This cluster has no service proxy. The only node accepts the dynamically allocated Service addresses itself.
-route_services() {
-	for range in 16/28 32/27 64/26 128/25; do on_node "ip route replace local 10.0.0.$range dev lo src 192.0.2.2 table 255"; done
-}
-
 shared() {
 	step "two pods share a ReadWriteMany file system"
-	route_services
 	kubectl apply -f deploy/examples/shared.yaml
 	await condition=Ready pod/shared-{a,b}
 	local service
 	service=share-$(kubectl get pvc shared -o 'jsonpath={.spec.volumeName}')
-	await 'jsonpath={.endpoints[0].addresses[0]}=192.0.2.2' -n addax-system "endpointslice/$service"
+	await 'jsonpath={.endpoints[0].addresses[0]}' -n addax-system "endpointslice/$service"
 	inside shared-a 'grep " /data nfs4 " /proc/mounts; umask 002; echo a >/data/log'
 	inside shared-b 'echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
 
@@ -230,7 +211,6 @@ shared() {
 
 shared_encrypted() {
 	step "an encrypted, shared XFS file system, its snapshot, and a restart of the node plugin"
-	route_services
 	kubectl create secret generic shared --from-literal passphrase=correct-horse
 	echo "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: shared}, provisioner: csi.addax.io,
 		parameters: {encrypted: 'true', csi.storage.k8s.io/fstype: xfs,
@@ -252,7 +232,7 @@ shared_encrypted() {
 	kubectl delete secret,storageclass shared
 }
 
-# Upgrades the chart to add the required certificate. This cluster has no DNS or service proxy, so use a forwarded port.
+# Upgrades the chart to add the required certificate. This cluster has no DNS, so use a forwarded port.
 metadata() {
 	step "changed blocks, as a backup asks for them"
 	openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=metadata -addext subjectAltName=IP:127.0.0.1 \
@@ -285,6 +265,24 @@ blocks() {
 	"$SIDECARS/snapshot-metadata-lister" -kubeconfig "$KUBECONFIG" -n default -service-account default \
 		-service-account-namespace default "$@" | awk 'NR > 2 { printf "%d %d ", $(NF - 1) / 2^20, $NF / 2^20 }'
 }
+
+web_ui() {
+	step "the web UI in a pod, with the token of a viewer"
+	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=true
+	kubectl create serviceaccount alice
+	kubectl -n addax-system create rolebinding alice --role addax-viewer --serviceaccount default:alice
+	kubectl -n addax-system port-forward deployment/addax-ui 7480 &
+	local nodes_path=apis/addax.io/v1alpha1/namespaces/addax-system/nodes login
+	login="Authorization: Bearer $(kubectl create token alice)"
+	eventually responds 200 ''
+	responds 401 $nodes_path
+	responds 200 $nodes_path -H "$login"
+	responds 403 $nodes_path/node-1 -H "$login" -X DELETE
+	kill $!
+	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=false
+}
+# responds CODE PATH [CURL OPTIONS]
+responds() { [ "$(curl -s --noproxy '*' -o /dev/null -w '%{http_code}' "http://127.0.0.1:7480/$2" "${@:3}")" = "$1" ]; }
 
 deaths() {
 	interrupted claim first addax
@@ -337,9 +335,9 @@ removal() {
 	addax uninstall --delete-all-data
 	helm uninstall addax -n addax-system --wait --timeout 10m
 	kubectl delete -f deploy/namespace.yaml
-	eventually on_node '! pidof addax addax-engine'
+	for number in $(seq "$nodes"); do eventually on_node '! pidof addax addax-engine' "node-$number"; done
 }
 
-[ $# != 0 ] || set -- install guides care migration classes shared shared_encrypted benchmark metadata deaths
+[ $# != 0 ] || set -- install guides care migration classes shared shared_encrypted benchmark metadata web_ui deaths
 for part; do $part; done
 step passed

@@ -1,11 +1,12 @@
 #!/bin/bash
-# Runs the Kubernetes external-storage tests that work on a single node.
+# Runs the Kubernetes external-storage tests that work on the nodes of this cluster.
 # FOCUS selects tests. Arguments are passed to the suite (-ginkgo.dry-run lists the selected tests).
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# These tests need a second node, SSH access to the node, volume populator images, or a fast node.
-CANNOT='different node|Disruptive|any volume data source|-performance'
+# These tests need SSH access to the node, volume populator images, or a fast node.
+CANNOT='Disruptive|any volume data source|-performance'
+((nodes > 1)) || CANNOT+='|different node'
 
 helm status addax -n addax-system >/dev/null 2>&1 || install --set csi.leaseSeconds=180
 kubectl apply -f deploy/examples/attributes-class.yaml

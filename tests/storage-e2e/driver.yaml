@@ -14,6 +14,7 @@ DriverInfo:
     volumeMountGroup: true
     exec: true
     multipods: true
+    RWX: true
     snapshotDataSource: true
     pvcDataSource: true
     controllerExpansion: true

@@ -364,7 +364,11 @@ fn spawn_apiserver(
         .args([
             "--service-account-issuer=https://kubernetes.default.svc",
             "--endpoint-reconciler-type=none",
-            "--service-cluster-ip-range=10.0.0.0/24",
+            if address.is_ipv6() {
+                "--service-cluster-ip-range=fd00:10::/120"
+            } else {
+                "--service-cluster-ip-range=10.0.0.0/24"
+            },
             // Do not throttle the Addax controllers.
             "--enable-priority-and-fairness=false",
         ]);

@@ -1,10 +1,13 @@
-//! A cluster with one real node. The API server, controllers, scheduler and snapshot controller run on this machine;
-//! the kubelet, containerd and all pods of the chart run in the guest. The test runs the script `$ADDAX_KUBELET_RUN`
-//! against that cluster and then uninstalls Addax.
+//! A cluster with real nodes. The API server, controllers, scheduler and snapshot controller run on this machine; the
+//! kubelet, kube-proxy, containerd and all pods of the chart run in one guest per node. The test runs the script
+//! `$ADDAX_KUBELET_RUN` against that cluster and then uninstalls Addax.
 //!
-//! Everything runs in an isolated network with a tap device to the guest, so its services need no authentication. The
+//! Everything runs in an isolated network with a tap device to each guest, so its services need no authentication. The
 //! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/sidecars`), the binaries in its `$PATH`, and a shell on
-//! the node at port 23.
+//! each node at port 23. A node has no power while the file `$WORK/NODE.off` exists.
+//!
+//! `$ADDAX_KUBELET_NODES` is the number of nodes (default 1). `$ADDAX_KUBELET_FAMILY` is the family of the cluster's
+//! addresses, `ipv4` (default) or `ipv6`. Every node has an address in both 192.0.2.0/24 and fd00:1::/64.
 //!
 //! `$CSI_PROGRAMS` must name a directory with the files that are not available as Go modules: the binaries
 //! `csi-attacher`, `csi-snapshot-metadata` and `snapshot-metadata-lister`, and
@@ -13,6 +16,7 @@
 //! `$ADDAX_KUBELET_PREVIOUS` can name a directory with `addax` and `addax-engine` of an older build, from which the
 //! script upgrades. It defaults to the binaries under test.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -21,54 +25,38 @@ use e2e::guest::{Guest, GuestConfig, image};
 use e2e::helm::ROOT;
 use e2e::kube::{self, RealApi};
 use nix::sched::{CloneFlags, unshare};
+use serde_json::json;
 
-/// The API server's address for pods: the first address of the service range.
-const API: &str = "10.0.0.1:443";
-const NETWORK: &str = "ip link set lo up; ip address add 10.0.0.1 dev lo
-    ip tuntap add tap0 mode tap; ip address add 192.0.2.1/24 dev tap0; ip link set tap0 up; ip route add 10.88.0.0/24 via 192.0.2.2";
+/// The bridge to the nodes. This machine routes between their pods.
+const NETWORK: &str = "ip link set lo up
+    sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv6.conf.default.accept_dad=0
+    ip link add br0 up address 02:00:00:00:00:01 type bridge; ip address add 192.0.2.1/24 dev br0; ip address add fd00:1::1/64 dev br0 nodad
+    for node in $(seq ${ADDAX_KUBELET_NODES:-1}); do
+        ip tuntap add tap$node mode tap; ip link set tap$node up master br0
+        ip route add 10.88.$node.0/24 via 192.0.2.1$node; ip route add fd00:88:$node::/64 via fd00:1::1$node
+        qemu-img create -q -f qcow2 -F raw -b disk $WORK/node-$node.qcow2
+    done";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-fn shell(script: &str, variables: &[(&str, &Path)]) -> bool {
+fn shell(script: &str, variables: &[(&str, &Path)]) -> Command {
     let mut command = Command::new("bash");
     command.args(["-ec", &format!("PATH=$PROGRAMS:$PATH:/usr/sbin:/sbin; {script}")]).current_dir(ROOT);
     command.env("PROGRAMS", e2e::programs::program("addax").unwrap().with_file_name(""));
-    command.envs(variables.iter().copied()).status().unwrap().success()
+    command.envs(variables.iter().copied());
+    command
 }
 
-#[test]
-#[ignore = "needs CSI_PROGRAMS"]
-fn the_chart_serves_pods_on_a_real_kubelet() {
-    assert!(
-        std::env::var_os("CSI_PROGRAMS").is_some(),
-        "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
-    );
-    let (cache, directory) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
-    let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
-    let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", directory.path())];
-    assert!(shell("tests/kubelet/disk.sh", &places));
-    kube::programs().unwrap();
+#[track_caller]
+fn run(script: &str, variables: &[(&str, &Path)]) {
+    assert!(shell(script, variables).status().unwrap().success(), "{script}");
+}
 
-    // This applies to the current thread and everything that it starts.
-    unshare(CloneFlags::CLONE_NEWNET).unwrap();
-    assert!(shell(NETWORK, &[]));
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let mut api = runtime.block_on(RealApi::start_strict(Some(API.parse().unwrap()))).unwrap();
-    let kubeconfig = api.kubeconfig();
-    let variables = [("KUBECONFIG", kubeconfig.as_path()), ("SIDECARS", &sidecars), ("WORK", directory.path())];
-    assert!(shell(
-        "kubectl apply --server-side -k $SIDECARS/crd; kubectl config view --flatten >$WORK/kubeconfig",
-        &variables
-    ));
-    // A node under emulation is slow, not lost.
-    api.start_these_controllers("*,-taint-eviction-controller").unwrap();
-    api.start_helper("kube-scheduler", &cache.join("kubernetes/bin"), &["--leader-elect=false", "--secure-port=0"])
-        .unwrap();
-    api.start_helper("snapshot-controller", &sidecars, &[]).unwrap();
-
+/// Boots a node from its disk in `directory`, and starts its kubelet.
+fn boot(directory: &Path, number: usize, family: &str) -> Guest {
     let options = format!(
-        "-drive file={}/disk,format=raw,if=virtio,cache=unsafe -netdev tap,id=tap,ifname=tap0,script=no,downscript=no \
-         -device virtio-net-pci,netdev=tap",
-        directory.path().display()
+        "-drive file={}/node-{number}.qcow2,if=virtio,cache=unsafe -netdev tap,id=tap,ifname=tap{number},script=no,downscript=no \
+         -device virtio-net-pci,netdev=tap,mac=02:00:00:00:00:1{number}",
+        directory.display()
     );
     // These options follow the default ones and override them. Go binaries read the clock constantly, which is cheap
     // only with the TSC, and the TSC is reliable only with one CPU. Wide vector instructions are slow to emulate, and a
@@ -83,14 +71,68 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     let qemu_options = options.split(' ').chain(faster).map(str::to_owned).collect();
     let config = GuestConfig { memory_mib: 4096, qemu_options, cpus: 1, ..GuestConfig::default() };
     let guest = Guest::boot(config).unwrap();
-    let text = std::fs::read_to_string(directory.path().join("kubeconfig")).unwrap();
-    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node"), WAIT_TIMEOUT).unwrap();
+    let text = std::fs::read_to_string(directory.join("kubeconfig")).unwrap();
+    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node {number} {family}"), WAIT_TIMEOUT).unwrap();
+    guest
+}
 
-    let passes = |script: &str| {
-        let passed = shell(script, &variables);
-        assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", WAIT_TIMEOUT).unwrap());
+#[test]
+#[ignore = "needs CSI_PROGRAMS"]
+fn the_chart_serves_pods_on_a_real_kubelet() {
+    assert!(
+        std::env::var_os("CSI_PROGRAMS").is_some(),
+        "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
+    );
+    let (cache, directory) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
+    let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
+    let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", directory.path())];
+    run("tests/kubelet/disk.sh", &places);
+    kube::programs().unwrap();
+
+    // This applies to the current thread and everything that it starts.
+    unshare(CloneFlags::CLONE_NEWNET).unwrap();
+    run(NETWORK, &places);
+    let family = std::env::var("ADDAX_KUBELET_FAMILY").unwrap_or_else(|_| "ipv4".to_owned());
+    let address: IpAddr = if family == "ipv6" { "fd00:1::1" } else { "192.0.2.1" }.parse().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut api = runtime.block_on(RealApi::start_strict(Some((address, 443).into()))).unwrap();
+    let kubeconfig = api.kubeconfig();
+    let variables = [("KUBECONFIG", kubeconfig.as_path()), ("SIDECARS", &sidecars), ("WORK", directory.path())];
+    run("kubectl apply --server-side -k $SIDECARS/crd; kubectl config view --flatten >$WORK/kubeconfig", &variables);
+    // kube-proxy rejects connections to a Service without endpoints, and this API server does not publish its own.
+    let endpoints = json!({
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
+        "metadata": {"name": "kubernetes", "labels": {"kubernetes.io/service-name": "kubernetes"}},
+        "addressType": family.replace("ip", "IP"), "endpoints": [{"addresses": [address]}], "ports": [{"name": "https", "port": 443}],
+    });
+    run(&format!("echo '{endpoints}' | kubectl create -f -"), &variables);
+    // A node under emulation is slow, not lost.
+    api.start_these_controllers("*,-taint-eviction-controller").unwrap();
+    api.start_helper("kube-scheduler", &cache.join("kubernetes/bin"), &["--leader-elect=false", "--secure-port=0"])
+        .unwrap();
+    api.start_helper("snapshot-controller", &sidecars, &[]).unwrap();
+
+    let count = std::env::var("ADDAX_KUBELET_NODES").map_or(1, |text| text.parse().unwrap());
+    let mut guests: Vec<_> = (1..=count).map(|number| Some(boot(directory.path(), number, &family))).collect();
+    let mut passes = |script: &str| {
+        let mut script = shell(script, &variables).spawn().unwrap();
+        while script.try_wait().unwrap().is_none() {
+            for (guest, number) in guests.iter_mut().zip(1..) {
+                if directory.path().join(format!("node-{number}.off")).exists() {
+                    // Stop the machine first, so that it cannot shut down.
+                    guest.take().inspect(|guest| drop(guest.qmp("stop", json!({}))));
+                } else {
+                    guest.get_or_insert_with(|| boot(directory.path(), number, &family));
+                }
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        let logs = |guest: &Guest| guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", WAIT_TIMEOUT).unwrap();
+        assert!(script.wait().unwrap().success(), "{}", guests.iter().flatten().map(logs).collect::<String>());
     };
-    passes("kubectl wait --for=create --timeout=10m node/node-1 && ${ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}");
+    passes(&format!(
+        "kubectl wait --for=create --timeout=10m node/node-{count} && ${{ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}}"
+    ));
     // Check before the uninstall, during which pods outlive their permissions.
     let refused = api.refusals().unwrap();
     assert_eq!(Vec::from_iter(refused.iter().filter(|what| what.contains("addax-system:"))), Vec::<&String>::new());

@@ -1,0 +1,175 @@
+#!/bin/bash
+# Runs a StatefulSet under write load on two nodes through an upgrade, a drain and the loss of a node, and then drains
+# the server of a shared file system. Arguments select the parts to run.
+# shellcheck source=tests/kubelet/common.sh
+. "$(dirname "$0")/common.sh"
+((nodes == 2)) || { echo "this script needs ADDAX_KUBELET_NODES=2" >&2 && exit 1; }
+
+field() { kubectl get pod "$1" --ignore-not-found -o "jsonpath={.$2}"; }
+written() { kubectl logs "$1" --tail 1; }
+has_written_since() { local now && now=$(written "$1" 2>/dev/null) && [[ $now =~ ^[0-9]+$ ]] && ((now > $2)); }
+runs_on() { [ "$(field "$1" spec.nodeName) $(field "$1" 'status.containerStatuses[0].ready')" = "$2 true" ]; }
+are_healthy() { [ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={.items[*].status.robustness}')" = "healthy healthy" ]; }
+
+# Waits until a pod has acknowledged another record. The pod must never have failed.
+is_writing() {
+	eventually has_written_since "$1" 0
+	eventually has_written_since "$1" "$(written "$1")"
+	[ "$(field "$1" 'status.containerStatuses[0].restartCount')" = 0 ]
+}
+
+# has_kept POD COUNT: the pod found at least COUNT records when it started.
+has_kept() {
+	is_writing "$1"
+	local found
+	found=$(kubectl logs "$1" | sed -n 's/^verified //p')
+	echo "$1 has verified $found records, of which at least $2 were acknowledged"
+	((found >= $2))
+}
+
+# Each pod verifies its records when it starts, and then appends one per second. It prints the number of a record once
+# that is durable, and fails on the first I/O error.
+workload() {
+	step "a StatefulSet with a pod on each node"
+	kubectl create configmap writer --from-file run=/dev/stdin <<-'END'
+		trap exit TERM
+		touch /data/log && sync /data /data/log
+		tr -d '\0' </data/log >/tmp/found
+		n=$(wc -l </tmp/found)
+		seq "$n" | cmp - /tmp/found
+		echo "verified $n"
+		while :; do
+			echo $((n + 1)) | dd of=/data/log bs=4k seek=$n conv=sync,notrunc,fsync status=none
+			echo $((n += 1))
+			sleep 1
+		done
+	END
+	echo "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {replicas: 2, podManagementPolicy: Parallel,
+		selector: {matchLabels: {app: db}}, template: {metadata: {labels: {app: db}}, spec: {terminationGracePeriodSeconds: 10,
+			topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: DoNotSchedule,
+				nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: db}}}],
+			volumes: [{name: writer, configMap: {name: writer}}],
+			containers: [{name: main, image: 'docker.io/library/busybox:1.37', command: [sh, -e, /writer/run],
+				volumeMounts: [{name: data, mountPath: /data}, {name: writer, mountPath: /writer}]}]}},
+		volumeClaimTemplates: [{metadata: {name: data},
+			spec: {storageClassName: addax, accessModes: [ReadWriteOnce], resources: {requests: {storage: 320Mi}}}}]}}" | apply
+	has_kept db-0 0
+	has_kept db-1 0
+	eventually are_healthy
+}
+
+previous() {
+	install --set image.tag=previous,clusterController.resources.requests.cpu=100m,settings.node-down-pod-deletion-policy=statefulset
+}
+
+upgrade() {
+	step "an upgrade to the build under test, and to a storage network in the other address family"
+	local pods
+	pods=$(field db-0 metadata.uid)$(field db-1 metadata.uid)
+	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=,agent.storageNetwork="$storage"
+	addax post-upgrade --timeout 1800
+	kubectl -n addax-system events --for daemonset/addax-agent
+	[[ $(kubectl -n addax-system get pods -o 'jsonpath={.items[*].spec.containers[*].image}') != *:previous* ]]
+	is_writing db-0
+	is_writing db-1
+	[ "$(field db-0 metadata.uid)$(field db-1 metadata.uid)" = "$pods" ]
+	eventually are_healthy
+	on_node "grep -F 'traddr=${storage%[0:]/*}' /sys/class/nvme/*/address"
+	# The previous build may have left the host keys readable by all pods.
+	[ "$(inside db-0 'stat -c %a /sys/class/nvme/*/dhchap*secret | sort -u')" = 600 ]
+}
+
+# Sets `node` to the node of db-0, and `other` to that of db-1.
+locate() {
+	node=$(field db-0 spec.nodeName) other=$(field db-1 spec.nodeName)
+	[ "$node" != "$other" ]
+}
+
+drain() {
+	locate
+	step "$node is drained"
+	local count began=$SECONDS
+	count=$(written db-0)
+	kubectl drain "$node" --ignore-daemonsets --delete-emptydir-data --timeout 15m
+	eventually runs_on db-0 "$other"
+	echo "db-0 runs on $other $((SECONDS - began)) s after the start of the drain"
+	has_kept db-0 "$count"
+	is_writing db-1
+	eventually on_node '! ls /sys/class/nvme | grep .' "$node"
+
+	step "the pod moves back"
+	kubectl uncordon "$node"
+	count=$(written db-0)
+	kubectl delete pod db-0
+	eventually runs_on db-0 "$node"
+	has_kept db-0 "$count"
+	eventually are_healthy
+}
+
+loss() {
+	locate
+	step "$node loses power"
+	# The time to recover is measured with the default lease. Emulated nodes keep it only while no pods start.
+	addax setting set node-lease-renew-seconds 4
+	addax setting set node-lease-duration-seconds 12
+	sleep 40
+	eventually are_healthy
+	local count began=$SECONDS
+	count=$(written db-0)
+	touch "$WORK/$node.off"
+	await condition=Ready=Unknown "node/$node"
+	echo "Kubernetes reports the loss after $((SECONDS - began)) s"
+	eventually runs_on db-0 "$other"
+	echo "db-0 runs on $other $((SECONDS - began)) s after the loss of $node"
+	has_kept db-0 "$count"
+	is_writing db-1
+
+	step "$node returns"
+	addax setting set node-lease-duration-seconds 600
+	rm "$WORK/$node.off"
+	await condition=Ready "node/$node"
+	eventually are_healthy
+}
+
+finish() {
+	step "both pods verify their volumes"
+	local first second
+	first=$(written db-0) second=$(written db-1)
+	kubectl delete pod db-0 db-1
+	has_kept db-0 "$first"
+	has_kept db-1 "$second"
+	kubectl delete statefulset/db configmap/writer pvc/data-db-{0,1}
+	all_is_gone
+}
+
+share_node() { kubectl -n addax-system get sharemanagers -o 'jsonpath={.items[*].status.ownerID}'; }
+is_shared_by() { [ "$(share_node)" = "$1" ]; }
+
+shared() {
+	step "pods on both nodes share a file system, and the node of its server is drained"
+	sed 's/^  terminationGrace/  nodeName: node-NUMBER\n&/' deploy/examples/shared.yaml |
+		sed '0,/NUMBER/s//1/; s/NUMBER/2/' | kubectl apply -f -
+	await condition=Ready pod/shared-{a,b}
+	inside shared-a 'umask 002; echo 1 >/data/log'
+	inside shared-b 'echo 2 >>/data/log'
+	local node pod other writer
+	node=$(share_node)
+	if [ "$node" = node-1 ]; then other=node-2 pod=shared-b; else other=node-1 pod=shared-a; fi
+	# shellcheck disable=SC2016  # for the pod's shell
+	inside $pod 'exec 3>>/data/log; n=2; until [ -e /tmp/stop ]; do echo $((n += 1)) >&3; sync /data/log; sleep 1; done
+		seq $n | cmp - /data/log; echo "verified $n records"' &
+	writer=$!
+	kubectl drain "$node" --ignore-daemonsets --delete-emptydir-data --force --timeout 15m
+	eventually is_shared_by $other
+	inside $pod 'touch /data/moved /tmp/stop'
+	wait $writer
+	kubectl uncordon "$node"
+	kubectl delete --ignore-not-found -f deploy/examples/shared.yaml
+	all_is_gone
+}
+
+storage=fd00:1::/64
+[ "${ADDAX_KUBELET_FAMILY:-}" != ipv6 ] || storage=192.0.2.0/24
+[ $# != 0 ] || set -- previous workload upgrade drain loss finish shared
+for part; do $part; done
+step passed
