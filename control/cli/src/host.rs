@@ -25,11 +25,11 @@ use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Endpoint;
-use addax_api::{Engine, Node, Volume, condition};
+use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
 use anyhow::{Context, Result, bail, ensure};
-use kube::api::ListParams;
+use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -42,6 +42,8 @@ use crate::output::{self, Format};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 const STATE_DEFAULT: &str = "/var/lib/addax-connect";
+/// The start of the NQN that stands in for a host during its [readmission](readmit). The host's own NQN follows.
+const PLACEHOLDER_PREFIX: &str = "nqn.2026-11.io.addax:detaching:";
 const SERVICE: &str = "addax-connect.service";
 
 #[derive(Debug, clap::Args)]
@@ -182,10 +184,11 @@ async fn choose_node(client: &Client, volume: &str) -> Result<String> {
     candidates.min().map(|(_, node)| node).context("no node is ready; see `addax node ls`")
 }
 
-/// Returns the hosts that the tickets of a volume allow.
+/// Returns the hosts that the tickets of a volume allow, including those that are being readmitted.
 async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
     let tickets = tickets::get(client, volume).await?.spec.tickets;
-    Ok(tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts).collect())
+    let hosts = tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts);
+    Ok(hosts.map(|host| host.trim_start_matches(PLACEHOLDER_PREFIX).to_owned()).collect())
 }
 
 /// Limits the time of requests to the API server.
@@ -215,37 +218,41 @@ fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
     hosts.is_some_and(|hosts| hosts.split(", ").any(|host| host == nqn))
 }
 
-/// If the engine denies this host because all replicas lost power, removes the host's device, and attaches the host
-/// again. The old device can never work again, because its users may have seen writes that were lost.
-async fn reattach_if_denied(client: &Client, state: &State, name: &str) -> Result<()> {
-    let (engines, engine, nqn) = (api::<Engine>(client), engine_name(name), state.nqn()?);
-    let found = within(API_TIMEOUT, async { engines.get_opt(&engine).await.map_err(api_error) }).await?;
-    if !is_denied(found.as_ref(), &nqn) {
-        return Ok(());
+/// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.
+///
+/// The old device can never work again, because its users may have seen writes that were lost. Once it is removed, a
+/// placeholder takes the host's place in its ticket, so the engine sees the host detach. The ticket thus records the
+/// progress, and keeps other hosts out meanwhile.
+async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
+    let (nqn, engines) = (state.nqn()?, api::<Engine>(client));
+    let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
+    let is_denied = is_denied(engine.as_ref(), &nqn);
+    if is_denied {
+        tracing::warn!(
+            volume = name,
+            "all replicas lost power, and unflushed writes may be lost; replacing the device"
+        );
+        let remove = state.locked(name, |_, volume, host| {
+            host.remove_device(volume)?;
+            ensure!(!host.has_device(volume)?, "the old device still exists; see the kernel log");
+            Ok(())
+        });
+        remove.await?;
     }
-    tracing::warn!(volume = name, "all replicas lost power, and unflushed writes may be lost; replacing the device");
-    let remove = state.locked(name, |_, volume, host| {
-        host.remove_device(volume)?;
-        ensure!(!host.has_device(volume)?, "the old device still exists; see the kernel log");
-        Ok(())
-    });
-    remove.await?;
-    let allow = async |host_nqn| {
-        let volume = api::<Volume>(client).get(name).await.map_err(api_error)?;
-        ensure!(!volume.spec.node_id.is_empty(), "volume {name} was detached");
-        let hosts = HostArgs { host_nqn, failover: true, ..HostArgs::default() };
-        tickets::put(client, &volume, &volume.spec.node_id, &hosts).await
+    let placeholder = format!("{PLACEHOLDER_PREFIX}{nqn}");
+    let (old, new) = if is_denied { (nqn, placeholder) } else { (placeholder, nqn) };
+    let replace = async {
+        let mut attachment = tickets::get(client, name).await?;
+        let mut hosts = attachment.spec.tickets.values_mut().flat_map(|ticket| &mut ticket.parameters.allowed_hosts);
+        let Some(host) = hosts.find(|host| **host == old) else { return Ok(is_denied) };
+        *host = new;
+        // The resource version protects concurrent changes, such as a detach.
+        match api::<VolumeAttachment>(client).replace(name, &PostParams::default(), &attachment).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => Ok(true),
+            result => result.map(|_| is_denied).map_err(api_error),
+        }
     };
-    let limit = Duration::from_secs(state.timeout);
-    let reattach = async {
-        ensure!(hosts_of(client, name).await? == [nqn.as_str()], "it is also attached for other hosts");
-        allow(Vec::new()).await?;
-        let is_settled = |found: Option<&Engine>| (!is_denied(found, &nqn)).then_some(());
-        let settled = wait_until(&engines, &engine, limit, "updated", is_settled).await;
-        allow(vec![nqn.clone()]).await.and(settled)
-    };
-    let remedy = || format!("cannot attach volume {name} again; run `addax volume detach` and `addax connect`");
-    within(limit * 2, reattach).await.with_context(remedy)
+    within(API_TIMEOUT, replace).await
 }
 
 /// Runs `addax connect`.
@@ -267,11 +274,14 @@ pub async fn connect(
     within(limit, attach(&client, &name, node, &nqn)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
+    let deadline = Instant::now() + limit;
+    while readmit(&client, &state, &name).await? {
+        ensure!(Instant::now() < deadline, "volume {name} still denies this host; see `addax volume show {name}`");
+        sleep(POLL_INTERVAL).await;
+    }
     let record = within(limit, fetch(&client, &kubeconfig, &attached, &nqn)).await?;
     let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
     state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
-
-    reattach_if_denied(&client, &state, &name).await?;
 
     bar.set_message(format!("{name}: connecting"));
     let deadline = Instant::now() + limit;
@@ -331,7 +341,7 @@ async fn follow_volume(state: State, name: String) {
         let refreshed = async {
             let (client, newer, is_same_volume) = within(API_TIMEOUT, refresh).await?;
             if is_same_volume && !is_serving {
-                reattach_if_denied(&client, &state, &name).await?;
+                readmit(&client, &state, &name).await?;
             }
             anyhow::Ok((client, newer))
         };

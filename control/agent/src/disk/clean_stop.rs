@@ -59,7 +59,15 @@ pub(crate) fn resume(directory: &Path, boot: &str) -> io::Result<String> {
     Ok(id)
 }
 
-fn flush_disks(directory: &Path) -> io::Result<()> {
+/// Gives the local disks a new boot ID. Linux reports a failed writeback only once, so a later flush would succeed.
+fn record_loss(directory: &Path, boot: &str) {
+    let _ = fs::remove_file(directory.join(MARKER));
+    if let Err(error) = fs::write(directory.join(KEPT), format!("{} {boot}", uuid::Uuid::new_v4())) {
+        tracing::error!(%error, "cannot record that a disk has lost writes");
+    }
+}
+
+fn flush_disks(directory: &Path, boot: &str) -> io::Result<()> {
     let store = DiskStore::open(directory);
     // A damaged table also looks empty.
     store.all().next().ok_or_else(|| io::Error::other("the node has no record of its disks"))?;
@@ -67,7 +75,7 @@ fn flush_disks(directory: &Path) -> io::Result<()> {
         let (Place::File { path, .. } | Place::Block { path }) = &disk.desired.place else { continue };
         let Some(identity) = &disk.identity else { continue };
         let flush = || match health::holds(path, identity.lvstore)? {
-            true => File::open(path)?.sync_all(),
+            true => File::open(path)?.sync_all().inspect_err(|_| record_loss(directory, boot)),
             false => Err(io::Error::other("it is another device")),
         };
         flush().map_err(|error| io::Error::other(format!("cannot flush {}: {error}", path.display())))?;
@@ -89,8 +97,8 @@ fn write_marker(directory: &Path, boot: &str) -> io::Result<()> {
 /// # Errors
 /// A disk cannot be flushed in time, or the marker cannot be written. The next reboot then counts as a power loss.
 pub async fn record(directory: &Path, boot: &str) -> io::Result<()> {
-    let flushed = directory.to_owned();
-    let flush = tokio::time::timeout(FLUSH_DEADLINE, blocking(move || flush_disks(&flushed)));
+    let owned = (directory.to_owned(), boot.to_owned());
+    let flush = tokio::time::timeout(FLUSH_DEADLINE, blocking(move || flush_disks(&owned.0, &owned.1)));
     flush.await?.map_err(io::Error::other)??;
     write_marker(directory, boot)
 }
@@ -115,6 +123,9 @@ mod tests {
         assert_eq!(start("b7"), "b6", "the power failed in b5");
         stop("b7");
         assert_eq!([start("b7"), start("b8")], ["b6", "b8"], "the node ran again before the power failed");
+        record_loss(directory.path(), "b8");
+        stop("b8");
+        assert_ne!(start("b9"), "b8", "a flush failed in b8");
     }
 
     #[test]
@@ -128,6 +139,6 @@ mod tests {
         assert_eq!(resume(directory.path(), "b3").unwrap(), "b3");
         fs::write(&marker, "b1 ").unwrap();
         assert_eq!(resume(directory.path(), "b4").unwrap(), "b4");
-        assert!(flush_disks(directory.path()).is_err());
+        assert!(flush_disks(directory.path(), "b4").is_err());
     }
 }

@@ -47,6 +47,8 @@ use crate::data_plane::ClusterOptions;
 const READY_DEADLINE: Duration = Duration::from_secs(60);
 /// Grace period between SIGTERM and SIGKILL. A data plane closes its volumes during this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time in which a supervisor can stop all other processes and flush the disks. systemd would restart a killed one.
+const SUPERVISOR_STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Percentage of the disk that new replicas leave free in a local cluster.
 const MINIMAL_AVAILABLE_PERCENTAGE: &str = "1";
@@ -264,7 +266,7 @@ async fn lower_free_space_threshold(client: &Client) -> Result<()> {
 /// Stops all processes of the cluster. With `delete`, also deletes its files, and returns the paths that were kept.
 pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<PathBuf>> {
     // A supervisor would restart the processes. It stops them itself, for which it needs the lock.
-    process::stop(layout, STOP_TIMEOUT * 4, |role| *role == Role::Supervisor).await?;
+    process::stop(layout, SUPERVISOR_STOP_TIMEOUT, |role| *role == Role::Supervisor).await?;
     stop_and_delete(layout, delete, quiet).await
 }
 

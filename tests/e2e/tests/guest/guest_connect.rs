@@ -109,6 +109,7 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     client
         .run("until [ -b /dev/nvme0n1 ]; do sleep 1; done; mount -t ext4 /dev/nvme0n1 /mnt; cmp /sbin/nvme /mnt/kept");
     assert!(client.run("cat /follow.log").contains("all replicas lost power"));
+    assert_eq!(client.run("addax connect data --kubeconfig /kubeconfig 2>/dev/null"), "/dev/nvme0n1");
     assert!(client.run("! addax disconnect data 2>&1").contains("is in use"));
     assert_eq!(client.run("umount /mnt; addax disconnect data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
