@@ -7,7 +7,8 @@ set -euo pipefail
 [ -n "${IS_APART:-}" ] || IS_APART=1 exec nsenter --net="${ADDAX_HOST_NETNS:-/proc/self/ns/net}" unshare --mount "$0"
 root=$WORK/root
 
-for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils nft:nftables; do
+for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils \
+	nft:nftables sysctl:procps curl:curl; do
 	command -v "${need%:*}" >/dev/null || apt-get install -y -qq --no-install-recommends "${need#*:}" >/dev/null
 done
 [ -x "$CACHE/kubernetes/bin/kubelet" ] ||

@@ -184,9 +184,10 @@ shared() {
 	step "two pods share a ReadWriteMany file system"
 	kubectl apply -f deploy/examples/shared.yaml
 	await condition=Ready pod/shared-{a,b}
-	local service
+	local service address
+	address=$(kubectl get node node-1 -o 'jsonpath={.status.addresses[?(@.type=="InternalIP")].address}')
 	service=share-$(kubectl get pvc shared -o 'jsonpath={.spec.volumeName}')
-	await 'jsonpath={.endpoints[0].addresses[0]}' -n addax-system "endpointslice/$service"
+	await "jsonpath={.endpoints[0].addresses[0]}=$address" -n addax-system "endpointslice/$service"
 	inside shared-a 'grep " /data nfs4 " /proc/mounts; umask 002; echo a >/data/log'
 	inside shared-b 'echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
 
