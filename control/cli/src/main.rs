@@ -104,7 +104,7 @@ enum Command {
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
-    /// Stop the local cluster. Its data is kept by default.
+    /// Stop the local cluster, and its service if it has one. Its data is kept by default.
     #[command(after_help = "Example: addax down --delete")]
     Down {
         /// Also delete the files that `addax up` created, including its disk files and the volumes on them. Other files,
