@@ -366,7 +366,7 @@ impl Store {
 
     /// Uploads the blocks, and returns the configuration without its name and origin.
     async fn upload_image(&self, source: &dyn Source, transfer: &Transfer) -> Result<ImageCfg> {
-        let (dir, size, created_time) = (&block_pool(), source.size(), format_time(Timestamp::now()));
+        let (dir, size, created_time) = (&block_pool(), source.size(), format_time(self.now()));
         let existing = &self.list_blocks(dir, &dir.blocks()).await?;
         let (meter, entries, seen) = (&Meter::new(transfer), &Mutex::new(Vec::new()), &Mutex::new(HashSet::new()));
         let copy = |offset: u64| async move {
@@ -395,7 +395,7 @@ impl Store {
             checksum,
             compression_method: Compression::Lz4.to_string(),
             created_time,
-            complete_time: format_time(Timestamp::now()),
+            complete_time: format_time(self.now()),
             blocks,
             ..ImageCfg::default()
         })

@@ -513,7 +513,7 @@ impl Backup<'_> {
         let mut volume = self.store.volume_cfg(&self.dir).await?.unwrap_or_else(|| VolumeCfg {
             name: self.request.volume.clone(),
             labels: self.request.labels.clone(),
-            created_time: format_time(Timestamp::now()),
+            created_time: format_time(self.store.now()),
             compression_method: compression.to_string(),
             storage_class_name: self.request.storage_class.clone(),
             backing_image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
@@ -537,7 +537,7 @@ impl Backup<'_> {
                 let block_size = cfg.block_size();
                 self.prepare_volume(block_size, cfg.compression()).await?;
                 store.update_bad_blocks(dir, |bad| bad.retain(|checksum| !blocks.uploaded.contains(checksum))).await?;
-                cfg.created_time = format_time(Timestamp::now());
+                cfg.created_time = format_time(self.store.now());
                 cfg.size = cfg.blocks.len() as u64 * block_size;
                 cfg.newly_uploaded_data_size = blocks.new_bytes;
                 cfg.re_uploaded_data_size = blocks.replaced_bytes;
@@ -558,7 +558,7 @@ impl Backup<'_> {
         let old = self.prepare_volume(cfg.block_size(), cfg.compression()).await?;
         let mut volume = old.clone();
         volume.block_count = total.unwrap_or(old.block_count + counted.map_or(0, |(_, added)| added));
-        if supersedes(&cfg, &old, counted.is_some(), Timestamp::now()) {
+        if supersedes(&cfg, &old, counted.is_some(), self.store.now()) {
             volume.last_backup_name = request.name.clone();
             volume.last_backup_at = cfg.snapshot_created_at.clone();
             volume.labels = cfg.labels.clone();

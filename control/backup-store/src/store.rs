@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 
 use crate::block::{self, Checksum};
 use crate::format::{BackupCfg, VolumeCfg, to_json};
@@ -50,6 +51,8 @@ pub struct Options {
     pub audit_blocks: u64,
     /// Whether every write and deletion is refused, including those of lock files. The default is false.
     pub read_only: bool,
+    /// The clock for the times that are recorded in the store. The default is the system clock.
+    pub clock: fn() -> Timestamp,
 }
 
 impl Default for Options {
@@ -66,6 +69,7 @@ impl Default for Options {
             memory: 96 << 20,
             audit_blocks: 16_384,
             read_only: false,
+            clock: Timestamp::now,
         }
     }
 }
@@ -99,6 +103,10 @@ impl Store {
     /// Returns the target.
     pub fn target(&self) -> &Arc<dyn Target> {
         &self.target
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        (self.options.clock)()
     }
 
     /// Returns how many blocks may be in flight. Each needs a buffer for its data and one for its file.
