@@ -55,7 +55,12 @@ impl Store {
 }
 
 /// The keys that depend on objects of a kind.
-trait Wakes: Watched {
+pub trait Wakes: Watched {
+    /// Returns the stored backup that the change completes or forgets (see [`Observed::changed`]).
+    fn changes(&self, _old: Option<&Self>, _new: Option<&Self>) -> Option<BackupReference> {
+        None
+    }
+
     /// Returns the keys to plan after `object` was added, changed or removed. `old` and `new` are its two states.
     fn wakes(observed: &mut Observed, object: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key>;
 }
@@ -118,13 +123,14 @@ impl Wakes for BackupVolume {
 }
 
 impl Wakes for Backup {
+    fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
+        let is_completed = |backup: &Self| backup.state() == BackupState::Completed;
+        new.is_none_or(|new| is_completed(new) && !old.is_some_and(is_completed)).then(|| self.location())
+    }
+
     fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
         let mut keys = vec![Key::Catalog(backup.spec.volume.clone()), Key::Backups(backup.spec.volume.clone())];
-        let (before, after) = (old.map(Backup::state), new.map(Backup::state));
-        if after.is_none() || (after == Some(BackupState::Completed) && before != after) {
-            observed.changed.insert(backup.location(), Timestamp::now());
-        }
-        if before != after || old.map(is_deleted) != new.map(is_deleted) {
+        if old.map(Backup::state) != new.map(Backup::state) || old.map(is_deleted) != new.map(is_deleted) {
             keys.extend(recurring::woken_by_backup(observed, backup));
             keys.extend(system::woken_by_backup(observed, backup));
         }
@@ -133,15 +139,18 @@ impl Wakes for Backup {
 }
 
 impl Wakes for SystemBackup {
-    fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
-        let state = |backup: &Self| backup.status.as_ref().map(|status| status.state);
+    fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
+        let is_completed = |backup: &Self| system::state(backup) == BackupState::Completed;
+        let stored = if self.spec.stored_name.is_empty() { name(self) } else { &self.spec.stored_name };
+        new.is_none_or(|new| is_completed(new) && !old.is_some_and(is_completed)).then(|| BackupReference {
+            backup_target: self.spec.backup_target.clone(),
+            backup: stored.to_owned(),
+            ..BackupReference::default()
+        })
+    }
+
+    fn wakes(observed: &mut Observed, backup: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
         let target = backup.spec.backup_target.clone();
-        if new.is_none() || (new.and_then(state) == Some(BackupState::Completed) && old.map(state) != new.map(state)) {
-            let stored = if backup.spec.stored_name.is_empty() { name(backup) } else { &backup.spec.stored_name };
-            let location =
-                BackupReference { backup_target: target.clone(), volume: String::new(), backup: stored.to_owned() };
-            observed.changed.insert(location, Timestamp::now());
-        }
         let mut keys =
             vec![Key::SystemBackup(name(backup).to_owned()), Key::SystemCatalog(target.clone()), Key::Target(target)];
         keys.extend(observed.recurring_jobs.iter().map(|job| Key::RecurringJob(name(job).to_owned())));
@@ -151,14 +160,15 @@ impl Wakes for SystemBackup {
 }
 
 impl Wakes for BackupBackingImage {
-    fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
-        let target = &backup.spec.backup_target;
+    fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
         let has_changed = new.is_none() || old.is_some_and(|old| old.stored_name().is_none());
-        if let Some(stored) = backup.stored_name().filter(|_| has_changed) {
-            observed.changed.insert(image_backups::location(target, stored), Timestamp::now());
-        }
+        let stored = self.stored_name().filter(|_| has_changed)?;
+        Some(image_backups::location(&self.spec.backup_target, stored))
+    }
+
+    fn wakes(observed: &mut Observed, backup: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
         let mut keys = system::unfinished(observed);
-        keys.push(Key::ImageBackups(target.clone()));
+        keys.push(Key::ImageBackups(backup.spec.backup_target.clone()));
         keys
     }
 }
@@ -313,16 +323,21 @@ fn apply<K: Wakes>(store: &Store, name: &str, object: Option<DynamicObject>) {
         Err(error) => return tracing::error!(kind = %K::kind(&()), name, %error, "the object cannot be read"),
     };
     let mut observed = store.lock();
-    let table = K::table(&mut observed);
+    store.wake(record(&mut observed, name, new, Timestamp::now()));
+    drop(observed);
+    store.changes.send_replace(());
+}
+
+/// Stores the new state of an object, or removes the object. Returns the keys to plan.
+pub fn record<K: Wakes>(observed: &mut Observed, name: &str, new: Option<K>, now: Timestamp) -> Vec<Key> {
+    let table = K::table(observed);
     let old = match &new {
         Some(new) => table.insert(new.clone()),
         None => table.remove(name),
     };
-    if let Some(object) = new.as_ref().or(old.as_ref()).filter(|_| old != new) {
-        store.wake(K::wakes(&mut observed, object, old.as_ref(), new.as_ref()));
-    }
-    drop(observed);
-    store.changes.send_replace(());
+    let Some(object) = new.as_ref().or(old.as_ref()).filter(|_| old != new) else { return Vec::new() };
+    observed.changed.extend(object.changes(old.as_ref(), new.as_ref()).map(|location| (location, now)));
+    K::wakes(observed, object, old.as_ref(), new.as_ref())
 }
 
 /// Whether the cluster has any object that concerns the backup controller.
