@@ -439,7 +439,7 @@ pub struct DiskStatus {
     #[serde(default)]
     pub storage_scheduled: i64,
 
-    /// Space that snapshots occupy. It counts against the same limit as the scheduled replicas.
+    /// Space that snapshots occupy, except the restore points of standby volumes. It counts against the same limit as the scheduled replicas.
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_snapshots: i64,
 

@@ -61,6 +61,11 @@ pub struct ReplicaSpec {
     #[x_kube(validation = Rule::new("self >= oldSelf").message("size cannot shrink"))]
     pub size: i64,
 
+    /// Whether the replica belongs to a standby volume. It then reserves twice its size on its disk, which includes the
+    /// space of its restore point.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub standby: bool,
+
     /// Snapshots that back a linked clone, nearest first: the source snapshot, held by another replica on the same
     /// disk, followed by the snapshots that back that replica. Empty if the replica is not a linked clone. Immutable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -129,6 +134,12 @@ pub struct ReplicaFailure {
     /// Whether the replica's disk ran out of space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub out_of_space: bool,
+}
+
+/// Bytes of data for which a replica of `size` bytes reserves space. A standby volume keeps its restore point while it
+/// applies the next backup, which may replace every block.
+pub fn scheduled_size(size: i64, standby: bool) -> i64 {
+    size.saturating_mul(if standby { 2 } else { 1 })
 }
 
 /// Bytes that a replica of `size` bytes reserves on a disk with clusters of `cluster` bytes: its data and an upper bound of its

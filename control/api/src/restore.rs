@@ -130,6 +130,12 @@ pub struct RestoreStatus {
 }
 
 impl Volume {
+    /// Whether the volume is a standby volume whose activation has not completed.
+    pub fn is_standby(&self) -> bool {
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        self.spec.standby.is_some() && !status.is_some_and(|status| status.initialized)
+    }
+
     /// Whether hosts must be denied, because the volume is a standby volume or a restore has not completed.
     pub fn is_restoring(&self) -> bool {
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());

@@ -105,8 +105,9 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         let version = |snapshot: &Snapshot| taken(snapshot).map(|status| status.tree_version);
         let current = plan.observed.snapshots.get(&status.snapshot).and_then(version);
         for snapshot in plan.observed.snapshots.of(volume) {
-            let is_own = snapshot.labels().get(LABEL_RESTORE_POINT).is_some_and(|label| label == POINT_STANDBY);
-            if is_own && (status.initialized || version(snapshot).is_some_and(|version| Some(version) < current)) {
+            if is_standby_point(snapshot)
+                && (status.initialized || version(snapshot).is_some_and(|version| Some(version) < current))
+            {
                 plan.delete(snapshot);
             }
         }
@@ -391,6 +392,14 @@ impl<'a> Pass<'_, 'a> {
         let is_applied = backup.name == self.status.restored_backup;
         if self.status.incomplete || !is_applied || time_of(backup.snapshot_created_unix_ms) != self.status.restored_at
         {
+            // The volume's reservation has space for one restore point in addition to the head.
+            let mut points =
+                self.plan.observed.snapshots.of(name(self.old)).filter(|snapshot| is_standby_point(snapshot));
+            if let Some(earlier) = points.find(|point| !self.status.incomplete && name(*point) != self.status.snapshot)
+            {
+                self.status.error = format!("waiting for the earlier restore point {} to be deleted", name(earlier));
+                return Err(Obstacle::Busy);
+            }
             self.status.phase = RestorePhase::Restoring;
             let base = Some(Contents::Base(self.status.restored_backup.clone())).filter(|_| !is_applied);
             let job = self.apply(source, backup, if has_data { base } else { Some(Contents::Empty(true)) })?;
@@ -636,6 +645,10 @@ impl<'a> Pass<'_, 'a> {
             format!("the volume has the contents of backup {}, and hosts can connect", self.status.restored_backup);
         self.events.push((Severity::Normal, "RestoreCompleted", message));
     }
+}
+
+fn is_standby_point(snapshot: &Snapshot) -> bool {
+    snapshot.labels().get(LABEL_RESTORE_POINT).is_some_and(|label| label == POINT_STANDBY)
 }
 
 fn no_target(source: &BackupReference) -> Obstacle {

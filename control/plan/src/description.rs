@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
 use addax_api::recovery::RecordSummary;
-use addax_api::restore::BackupReference;
+use addax_api::restore::{BackupReference, Standby};
 use addax_api::{
     InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
@@ -39,8 +39,12 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.former_lineages.extend(ended.map(|record| record.lineage.clone()));
     description.former_lineages.remove(&config.lineage);
     description.uuid = volume.uuid().to_owned();
-    description.spec =
-        Some(VolumeSpec { from_backup: unfinished_restore(volume), ..portable_spec(&volume.spec, config.size) });
+    description.spec = Some(VolumeSpec {
+        from_backup: unfinished_restore(volume),
+        // A request to activate the volume is not stored, because it could be carried out much later.
+        standby: volume.is_standby().then_some(Standby::Follow),
+        ..portable_spec(&volume.spec, config.size)
+    });
     description.labels = labels(volume);
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
@@ -62,8 +66,11 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
 }
 
 /// The backup that the volume is being restored from. A volume that is adopted with this backup in its description
-/// completes the restore before it admits hosts.
+/// completes the restore before it admits hosts, or continues as a standby volume.
 fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
+    if volume.is_standby() {
+        return volume.spec.from_backup.clone();
+    }
     let status = volume.status.as_ref().and_then(|status| status.restore.as_ref());
     let in_place = volume.spec.restore.as_ref().filter(|request| status.is_some_and(|status| status.id == request.id));
     let mut from = in_place.map(|request| &request.from).or(volume.spec.from_backup.as_ref())?.clone();

@@ -2,7 +2,8 @@
 //!
 //! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of
 //! one, a previous head) is charged the clusters that it has allocated. An operation that raises the sum of these
-//! reservations and charges is admitted only if the sum stays within the disk's limit.
+//! reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a standby volume
+//! reserves twice its size, and its other lvols are not charged.
 //!
 //! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] first lists the lvols. Then,
 //! under the lock, it adds the bytes of every [`Grant`] that was outstanding when the listing started or has been
@@ -16,13 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::node::reservation_limit;
-use addax_api::replica::{reserved_bytes, whole_clusters};
+use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_proto::engine_v1 as pb;
 
 use super::{ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::meta_lvol_name;
+use crate::state::{ReplicaRecord, lvol_prefixes, meta_lvol_name};
 
 /// Maximum number of admission attempts while other grants are outstanding. Their space may be counted twice (as a
 /// grant and in the lvol listing), so a rejected claim may fit on a retry.
@@ -44,11 +45,21 @@ struct State {
     is_measured: bool,
     /// Names of the unmanaged lvols. They are not charged, because their space was already subtracted from the limit.
     unmanaged: BTreeSet<String>,
-    /// Maps each replica's name to the name of its head lvol and the replica's size.
-    replicas: BTreeMap<String, (String, i64)>,
+    /// The reservations, by the name of the replica.
+    replicas: BTreeMap<String, Reservation>,
     /// Running totals of the bytes granted and the bytes released. Both counters wrap around.
     granted: i64,
     released: i64,
+}
+
+/// The space that one replica reserves.
+#[derive(Debug)]
+struct Reservation {
+    /// Name of the head lvol.
+    head: String,
+    /// Size of the replica in bytes.
+    size: i64,
+    standby: bool,
 }
 
 /// The space that an operation requests.
@@ -109,8 +120,10 @@ impl Ledger {
     }
 
     /// Records the reservation of an existing replica, even if it exceeds the limit.
-    pub fn record(&self, replica: &str, head: &str, size: u64) {
-        self.lock().replicas.insert(replica.to_owned(), (head.to_owned(), signed(size)));
+    pub fn record(&self, record: &ReplicaRecord) {
+        let head = record.data_name().to_owned();
+        let reservation = Reservation { head, size: signed(record.size), standby: record.is_standby() };
+        self.lock().replicas.insert(record.replica.clone(), reservation);
     }
 
     /// Ends the reservation of a replica.
@@ -153,20 +166,24 @@ impl State {
         }
         let allocated = |lvol: &Lvol| signed(lvol.num_allocated_clusters).saturating_mul(cluster);
         let covered: BTreeSet<String> =
-            self.replicas.iter().flat_map(|(name, (head, _))| [head.clone(), meta_lvol_name(name)]).collect();
+            self.replicas.iter().flat_map(|(name, has)| [has.head.clone(), meta_lvol_name(name)]).collect();
+        let standby: Vec<String> =
+            self.replicas.iter().filter(|(_, has)| has.standby).flat_map(|(name, _)| lvol_prefixes(name)).collect();
         let charged = lvols.iter().filter(|lvol| !covered.contains(&lvol.name) && !self.unmanaged.contains(&lvol.name));
+        let charged = charged.filter(|lvol| !standby.iter().any(|prefix| lvol.name.starts_with(prefix)));
         let snapshots = charged.map(allocated).fold(concurrent, i64::saturating_add);
-        let replicas =
-            self.replicas.values().map(|(_, size)| reserved_bytes(*size, cluster)).fold(0, i64::saturating_add);
+        let reserved = |size, standby| reserved_bytes(scheduled_size(size, standby), cluster);
+        let replicas = self.replicas.values().map(|has| reserved(has.size, has.standby)).fold(0, i64::saturating_add);
         let limit = self.limit.unwrap_or(i64::MAX);
         let free = limit.saturating_sub(replicas).saturating_sub(snapshots).max(0);
         let (what, need) = match claim {
             Claim::Size(replica, size) => {
-                let has = self.replicas.get(replica).map_or(0, |(_, has)| reserved_bytes(*has, cluster));
-                ("the replica", reserved_bytes(signed(size), cluster) - has)
+                let has = self.replicas.get(replica);
+                let standby = has.is_some_and(|has| has.standby);
+                ("the replica", reserved(signed(size), standby) - has.map_or(0, |has| reserved(has.size, standby)))
             }
             Claim::Snapshot(replica) => {
-                let head = self.replicas.get(replica).map(|(head, _)| head);
+                let head = self.replicas.get(replica).filter(|has| !has.standby).map(|has| &has.head);
                 ("the snapshot", lvols.iter().find(|lvol| Some(&lvol.name) == head).map_or(0, allocated))
             }
             Claim::Copy(most) => (
@@ -184,8 +201,9 @@ impl State {
             )));
         }
         if let Claim::Size(replica, size) = claim {
-            let (_, has) = self.replicas.entry(replica.to_owned()).or_insert_with(|| (replica.to_owned(), 0));
-            *has = signed(size).max(*has);
+            let created = || Reservation { head: replica.to_owned(), size: 0, standby: false };
+            let has = self.replicas.entry(replica.to_owned()).or_insert_with(created);
+            has.size = signed(size).max(has.size);
             return Ok(0);
         }
         self.granted = self.granted.wrapping_add(need);

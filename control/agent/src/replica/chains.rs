@@ -90,7 +90,7 @@ impl Owner {
         let request = CopyRequest { base: part.base, ..request };
         let (replica, address) = (self.name.clone(), self.data_address());
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
-        let ledger = (!is_data).then(|| self.ledger());
+        let ledger = (!is_data && !record.is_standby()).then(|| self.ledger());
         let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
         self.copying = Some(copy.start(copier));
         // Refresh the snapshot list, because there is now a partial copy that can be deleted.

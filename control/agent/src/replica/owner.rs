@@ -843,7 +843,7 @@ impl Owner {
 
     pub(super) fn tell(&self) {
         if let Some(record) = self.record.as_ref().filter(|record| !record.deleted) {
-            self.ledger().record(&self.name, record.data_name(), record.size);
+            self.ledger().record(record);
         }
         // Do not publish a replica that was requested but never created.
         if self.record.is_some() && !self.is_deleted() {

@@ -304,6 +304,13 @@ impl ReplicaRecord {
         self.lvol_name.as_deref().unwrap_or(&self.replica)
     }
 
+    /// Whether the replica belongs to a standby volume, according to its description.
+    pub fn is_standby(&self) -> bool {
+        addax_api::description::VolumeDescription::parse(&self.description)
+            .spec
+            .is_some_and(|spec| spec.standby.is_some())
+    }
+
     /// The JSON form.
     pub fn to_json(&self) -> String {
         // Structs of strings and numbers always serialize.

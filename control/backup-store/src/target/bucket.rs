@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use jiff::Timestamp;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
@@ -62,6 +62,8 @@ pub(super) fn s3(bucket: Bucket, credentials: &Credentials) -> Result<BucketTarg
         .with_endpoint(url.as_str().trim_end_matches('/'))
         .with_virtual_hosted_style_request(virtual_hosted)
         .with_disable_bulk_delete(true)
+        // A bucket with object lock rejects uploads without a checksum. The signature needs this digest in any case.
+        .with_checksum_algorithm(Checksum::SHA256)
         .with_retry(no_retries());
     let role = credential(credentials, "AWS_IAM_ROLE_ARN");
     let mut uses_tls = url.scheme() == "https";

@@ -170,7 +170,7 @@ enum Fault {
 struct Proxy {
     url: String,
     fault: Arc<Mutex<Fault>>,
-    /// The first line of the first request on each connection.
+    /// The headers of the first request on each connection.
     requests: Arc<Mutex<Vec<String>>>,
 }
 
@@ -199,7 +199,7 @@ impl Proxy {
         while !head.ends_with(b"\r\n\r\n") {
             head.push(client.read_u8().await?);
         }
-        log.lock().expect("not poisoned").extend(String::from_utf8_lossy(&head).lines().next().map(Into::into));
+        log.lock().expect("not poisoned").push(String::from_utf8_lossy(&head).into());
         let limit = match fault {
             Fault::None => u64::MAX,
             Fault::Truncate(limit) => limit,
@@ -298,7 +298,9 @@ async fn s3_failures_are_never_reported_as_absence() -> Outcome {
     let proxy = Proxy::start(minio.server.port()).await?;
     for status in [500, 503] {
         assert_all_fail(&*proxy.inject(Fault::Answer(status, ""), &minio), "Unavailable", &status.to_string()).await;
-        let methods: Vec<_> = proxy.take_requests().iter().map(|line| line[..3].to_owned()).collect();
+        let requests = proxy.take_requests();
+        assert!(requests[2].contains("x-amz-checksum-sha256: "), "object lock requires a checksum: {}", requests[2]);
+        let methods: Vec<_> = requests.iter().map(|line| line[..3].to_owned()).collect();
         assert_eq!(methods, ["GET", "HEA", "PUT", "DEL", "GET", "GET"], "each call makes one plain request");
     }
     assert_all_fail(&*proxy.inject(Fault::Answer(301, ""), &minio), "Unavailable", "region").await;

@@ -570,7 +570,7 @@ tabled!(Volume in volumes, node = |o| &o.spec.node_id);
 tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
 tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
 tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_clone_replica,
-    promised = |o| (&o.spec.disk_id, o.spec.size));
+    promised = |o| (&o.spec.disk_id, addax_api::replica::scheduled_size(o.spec.size, o.spec.standby)));
 tabled!(Node in nodes);
 tabled!(InstanceManager in instance_managers, node = |o| &o.spec.node_id);
 tabled!(Setting in settings);

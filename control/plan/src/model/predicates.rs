@@ -38,7 +38,7 @@ pub fn restore_obstacle(volume: &Volume) -> Option<String> {
     let (name, status) = (volume.name_any(), volume.status.as_ref().and_then(|status| status.restore.as_ref()));
     let error = status.filter(|status| !status.error.is_empty()).map(|status| format!(" ({})", status.error));
     let error = error.unwrap_or_default();
-    let is_standby = volume.spec.standby == Some(Standby::Follow) && !status.is_some_and(|status| status.initialized);
+    let is_standby = volume.is_standby() && volume.spec.standby == Some(Standby::Follow);
     Some(match status.map(|status| status.phase) {
         Some(RestorePhase::Failed) => {
             format!("the restore of the volume failed{error}; delete the volume, and restore another backup")

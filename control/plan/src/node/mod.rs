@@ -287,6 +287,12 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
             measure(status, seen, now);
             low_space(observed, (node, disk), seen, status, now);
             let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
+            // The restore points of standby volumes are part of the scheduled space.
+            let is_standby = |name: &str| observed.replicas.get(name).is_some_and(|replica| replica.spec.standby);
+            let standby = replicas.clone().filter(|(name, replica)| replica.disk == disk && is_standby(name));
+            let points: i64 =
+                standby.flat_map(|(_, replica)| replica.snapshots.iter().flatten()).map(|(_, bytes)| bytes).sum();
+            status.storage_snapshots = (seen.snapshot_bytes - points).max(0);
             let orphans =
                 replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
             status.storage_orphaned =
@@ -369,7 +375,6 @@ fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.storage_available = seen.available_bytes;
     status.storage_used = seen.used_bytes;
     status.file_system = seen.file_system;
-    status.storage_snapshots = seen.snapshot_bytes;
     status.storage_unmanaged = seen.unmanaged_bytes;
     status.unmanaged_count = seen.unmanaged_count;
     status.unmanaged = seen.unmanaged.clone();

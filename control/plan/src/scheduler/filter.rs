@@ -2,7 +2,7 @@
 
 use addax_api::condition;
 use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, reservation_limit};
-use addax_api::replica::reserved_bytes;
+use addax_api::replica::{reserved_bytes, scheduled_size};
 use addax_api::{Node, Replica};
 
 use super::flaws::zone;
@@ -71,7 +71,7 @@ pub(super) fn disk<'a>(
         return Err(Refusal::DiskHoldsReplica);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
-    let need = reserved_bytes(request.size, status.cluster_size).saturating_add(request.snapshot_bytes);
+    let need = request.reserved_bytes(status.cluster_size).saturating_add(request.snapshot_bytes);
     let image = crate::image::missing_bytes(scheduler.observed, request.image, node, name);
     capacity(scheduler, need.saturating_add(image), &candidate)?;
     if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
@@ -110,7 +110,8 @@ fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidat
 /// Returns the additional bytes that the replica reserves at the new size, if its disk has them.
 pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Result<i64, Refusal> {
     let (disk, cluster) = home(scheduler, copy)?;
-    let need = reserved_bytes(size, cluster) - reserved_bytes(copy.spec.size, cluster);
+    let reserved = |size| reserved_bytes(scheduled_size(size, copy.spec.standby), cluster);
+    let need = reserved(size) - reserved(copy.spec.size);
     if need > 0 {
         capacity(scheduler, need, &disk)?;
     }
@@ -122,6 +123,7 @@ pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Re
 pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(), Refusal> {
     match replica.status.as_ref().map_or(0, |status| status.allocated_bytes) {
         0 => Ok(()),
+        _ if replica.spec.standby => Ok(()),
         need => within_limit(scheduler, need, &home(scheduler, replica)?.0),
     }
 }

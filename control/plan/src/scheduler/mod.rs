@@ -19,7 +19,7 @@ mod refusal;
 
 use addax_api::node::DiskStatus;
 use addax_api::placement::AutoBalance;
-use addax_api::replica::{reserved_bytes, whole_clusters};
+use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_api::setting::Settings;
 use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
@@ -42,6 +42,8 @@ pub struct Request<'a> {
     pub volume: &'a str,
     /// Size in bytes.
     pub size: i64,
+    /// Whether the replica belongs to a standby volume, and also reserves space for a restore point.
+    pub standby: bool,
     /// Bytes of the snapshots that are copied to the replica after its rebuild.
     pub snapshot_bytes: i64,
     /// The backing image that the disk must also hold; empty if there is none.
@@ -84,6 +86,7 @@ impl<'a> Request<'a> {
         Self {
             volume,
             size: spec.size,
+            standby: spec.standby.is_some(),
             snapshot_bytes: 0,
             image: &spec.backing_image,
             backoffs: Vec::new(),
@@ -100,6 +103,11 @@ impl<'a> Request<'a> {
             pressure: relieves.then_some(settings.replica_auto_balance_disk_pressure_percentage),
             only: None,
         }
+    }
+
+    /// Bytes that the replica reserves on a disk with clusters of `cluster` bytes.
+    fn reserved_bytes(&self, cluster: i64) -> i64 {
+        reserved_bytes(scheduled_size(self.size, self.standby), cluster)
     }
 
     fn is_about(&self, is_meant: impl Fn(&Place) -> bool) -> bool {
@@ -178,11 +186,11 @@ impl<'a> Scheduler<'a> {
             }
         }
         let Some(place) = rank::best(self, request, &fit) else {
-            return Err(Unschedulable { size: request.size, refusals });
+            return Err(Unschedulable { size: request.size, standby: request.standby, refusals });
         };
         let disk =
             self.observed.nodes.get(&place.node).and_then(|node| node.status.as_ref()?.disk_status.get(&place.disk));
-        self.placed.push((place.clone(), reserved_bytes(request.size, disk.map_or(0, |disk| disk.cluster_size))));
+        self.placed.push((place.clone(), request.reserved_bytes(disk.map_or(0, |disk| disk.cluster_size))));
         Ok(place)
     }
 
@@ -265,11 +273,10 @@ pub fn scheduled_replicas<'a>(
     disk: &'a str,
     cluster: i64,
 ) -> impl Iterator<Item = (String, i64)> + use<'a> {
-    observed
-        .replicas
-        .on_node(node)
-        .filter(move |replica| replica.spec.disk_id == disk)
-        .map(move |replica| (replica.reference().name, whole_clusters(replica.spec.size, cluster)))
+    observed.replicas.on_node(node).filter(move |replica| replica.spec.disk_id == disk).map(move |replica| {
+        let size = scheduled_size(replica.spec.size, replica.spec.standby);
+        (replica.reference().name, whole_clusters(size, cluster))
+    })
 }
 
 #[cfg(test)]

@@ -145,6 +145,8 @@ impl fmt::Display for InsufficientSpace {
 pub struct Unschedulable {
     /// Size of the replica, in bytes.
     pub size: i64,
+    /// Whether the replica also needs space for the restore point of a standby volume.
+    pub standby: bool,
     /// The reason for each rejected node or disk.
     pub refusals: Vec<Refused>,
 }
@@ -154,7 +156,9 @@ const NAMED_PLACES_MAX: usize = 4;
 
 impl fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no eligible disk for a replica of {}: ", bytes(self.size))?;
+        let point =
+            if self.standby { " and a restore point of the same size, which a standby volume needs" } else { "" };
+        write!(f, "no eligible disk for a replica of {}{point}: ", bytes(self.size))?;
         if self.refusals.is_empty() {
             return write!(f, "there are no nodes");
         }

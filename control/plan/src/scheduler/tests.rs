@@ -18,6 +18,7 @@ fn request(size: i64) -> Request<'static> {
         local: None,
         only_local: false,
         pressure: None,
+        standby: false,
         snapshot_bytes: 0,
         image: "",
         backoffs: Vec::new(),
@@ -147,6 +148,19 @@ fn rule_27_snapshots_and_orphans_count_against_the_limit() {
     assert!(place(&used, &request(40 * GIB)).is_ok());
     assert!(place(&used, &request(40 * GIB + 1)).is_err());
     assert!(place(&used, &Request { snapshot_bytes: 1, ..request(40 * GIB) }).is_err());
+}
+
+#[test]
+fn a_standby_volume_reserves_space_for_its_restore_point() {
+    let empty = observed().with(node("n1").disk("d", 100 * GIB));
+    let standby = |size| Request { standby: true, ..request(size) };
+    assert!(place(&empty, &standby(40 * GIB)).is_ok());
+    assert!(place(&empty, &standby(51 * GIB)).unwrap_err().to_string().contains("restore point"));
+
+    let mut used = empty.with(replica("a", "w").on("n1", "d").size(30 * GIB));
+    used.edit::<Replica>("a", |replica| replica.spec.standby = true);
+    assert!(place(&used, &request(40 * GIB)).is_ok());
+    assert!(place(&used, &request(40 * GIB + 1)).is_err());
 }
 
 #[test]

@@ -254,8 +254,9 @@ impl<'a> Pass<'a> {
         if let Some(why) = awaited_restore(self.snapshot, volume) {
             return Err(wait(SnapshotReason::Restoring, why));
         }
-        let taken: Vec<&SnapshotStatus> =
-            self.siblings().map(|(_, status)| status).filter(|status| status.is_taken()).collect();
+        // The limits do not apply to a standby volume, which needs two restore points while it replaces one.
+        let is_counted = |status: &&SnapshotStatus| status.is_taken() && !volume.is_standby();
+        let taken: Vec<&SnapshotStatus> = self.siblings().map(|(_, status)| status).filter(is_counted).collect();
         let count_max = match volume.spec.snapshot_max_count {
             0 => self.observed.settings_in_force().snapshot_max_count,
             own => own,

@@ -136,6 +136,8 @@ impl<'a> Pass<'a> {
             self.attachment();
             self.status().kubernetes = self.observed.kubernetes.workload(self.old);
         }
+        let standby = self.old.is_standby();
+        self.replicas.values_mut().for_each(|replica| replica.spec.standby = standby);
         revert::answer(self);
         if self.old.is_adopting() {
             return adopt::step(self);

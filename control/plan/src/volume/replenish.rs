@@ -166,10 +166,14 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
     let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
     let snapshots = pass.observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
-    let snapshot_bytes = snapshots.map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
+    // The reservation of a standby volume includes its snapshots.
+    let standby = pass.old.is_standby();
+    let snapshot_bytes =
+        snapshots.filter(|_| !standby).map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
     let backoffs = rebuild_failures::backoffs(pass);
     Request {
         size,
+        standby,
         snapshot_bytes,
         beside,
         local,
@@ -213,6 +217,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
             node_id: place.node.clone(),
             disk_id: place.disk,
             size,
+            standby: pass.old.is_standby(),
             sources,
             full_clone_of,
             desire_state: DesiredState::Running,

@@ -1,6 +1,9 @@
 //! The agent admits replicas and snapshots only within the disk's limit (rule 27).
 
+use addax_api::VolumeSpec;
+use addax_api::description::VolumeDescription;
 use addax_api::replica::reserved_bytes;
+use addax_api::restore::Standby;
 use futures::future::join_all;
 
 use super::*;
@@ -75,6 +78,25 @@ async fn rule_27_a_snapshot_is_charged_what_its_head_has_allocated() {
     assert_eq!(admitted(&[ledger.admit(&disk, Claim::Copy(MIB)).await]), 0);
     node.replicas.delete_snapshot("v-r-2", request.snapshot).await.unwrap();
     start(&node, "v-r-3", 4).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_space_of_a_restore_point_is_kept_for_its_standby_volume() {
+    let node = limited(25).await;
+    start(&node, "v-r-1", 9).await.unwrap();
+    let spec = VolumeSpec { standby: Some(Standby::Follow), ..VolumeSpec::with_size(9 << 20) };
+    let description = VolumeDescription { spec: Some(spec), ..VolumeDescription::default() };
+    node.replicas.set_description("v-r-1", description.to_json()).await.unwrap();
+    node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
+    assert_eq!(admitted(&[start(&node, "v-r-2", 6).await]), 0);
+    start(&node, "v-r-3", 4).await.unwrap();
+
+    // The next restore point is taken before the previous one is deleted.
+    for _ in 0..2 {
+        node.with_store(|store| store.lvols.get_mut("v-r-1").unwrap().clusters = 9);
+        let request = SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
+        node.replicas.snapshot("v-r-1", request).await.unwrap();
+    }
 }
 
 #[test]
