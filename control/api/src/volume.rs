@@ -75,6 +75,12 @@ pub const CONDITION_ENGINE_CURRENT: &str = "EngineCurrent";
 pub const CONDITION_ACCESSIBLE: &str = "Accessible";
 /// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
+/// Reason of [`CONDITION_DELETION_BLOCKED`]: the volume was deleted while it was in use, and keeps operating until the deletion
+/// is confirmed.
+pub const REASON_DELETION_PENDING: &str = "DeletionPending";
+/// Annotation that confirms a pending deletion. Its value must be `UID/DELETION_TIMESTAMP` of the Volume, so that it cannot be
+/// written before the deletion and does not apply to any other.
+pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
 /// Condition: the membership record may be stale, so the volume is not opened. The message explains what to do. Absent
 /// otherwise.
 pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
@@ -104,6 +110,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     printcolumn(name = "Used", type_ = "string", json_path = ".status.display.used", description = "Space that one replica occupies, including snapshots"),
     printcolumn(name = "Replicas", type_ = "integer", json_path = ".spec.numberOfReplicas"),
     printcolumn(name = "Node", type_ = "string", json_path = ".status.currentNodeID", description = "node on which the engine runs"),
+    printcolumn(name = "Deletion", type_ = "string", json_path = ".status.conditions[?(@.type=='DeletionBlocked')].reason", description = "Reason why a requested deletion has not finished"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
@@ -400,6 +407,34 @@ impl Volume {
         adopted.filter(|uuid| !uuid.is_empty()).or(self.metadata.uid.as_deref()).unwrap_or_default()
     }
 
+    /// Whether the volume's deletion proceeds. Use this, and not the deletion timestamp, to stop work on a volume: a volume whose
+    /// [deletion is pending](Self::is_deletion_pending) operates normally (deletion, rule 32).
+    pub fn is_being_erased(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some() && !self.is_deletion_pending()
+    }
+
+    /// Whether the volume was deleted while it was in use, and waits for a confirmation or for its hosts to detach.
+    pub fn is_deletion_pending(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some() && self.status.as_ref().is_some_and(|status| status.in_use)
+    }
+
+    /// The value of [`ANNOTATION_CONFIRM_DELETION`] that confirms the volume's deletion; `None` if none was requested.
+    pub fn deletion_confirmation(&self) -> Option<String> {
+        Some(format!("{}/{:.0}", self.metadata.uid.as_ref()?, self.metadata.deletion_timestamp.as_ref()?.0))
+    }
+
+    /// Whether the deletion of the volume has been confirmed.
+    pub fn is_deletion_confirmed(&self) -> bool {
+        let given = self.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION_CONFIRM_DELETION));
+        given.is_some() && given == self.deletion_confirmation().as_ref()
+    }
+
+    /// The merge patch that confirms the volume's deletion; `None` if none was requested. It fails on another volume of this name.
+    pub fn confirm_deletion_patch(&self) -> Option<serde_json::Value> {
+        let annotations = serde_json::json!({ANNOTATION_CONFIRM_DELETION: self.deletion_confirmation()?});
+        Some(serde_json::json!({"metadata": {"uid": self.metadata.uid, "annotations": annotations}}))
+    }
+
     /// Whether the volume is being adopted and has no membership record yet. Until then none of its data is deleted.
     pub fn is_adopting(&self) -> bool {
         self.spec.adoption.is_some() && self.status.as_ref().is_none_or(|status| status.config.is_none())
@@ -442,6 +477,11 @@ pub struct VolumeStatus {
     /// can connect, and a request to attach the volume takes precedence.
     #[serde(default, skip_serializing_if = "is_default")]
     pub maintenance: bool,
+
+    /// Whether a host's attachment is requested or open. Once the volume has been deleted, the field stays set after a detachment,
+    /// and no data is erased until the deletion is confirmed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub in_use: bool,
 
     /// Health of the volume's replicas.
     #[serde(default)]
