@@ -105,10 +105,18 @@ fn with_connection<T>(
     work: impl AsyncFnOnce(&nbd::Client) -> Result<T>,
 ) -> Result<T> {
     let endpoints = cluster.json(&["volume", "attach", volume, "--node", "node-1"])?;
-    let socket = endpoints[0]["path"].as_str().and_then(|uri| uri.strip_prefix("nbd+unix:///?socket="));
-    let socket = Path::new(socket.with_context(|| format!("volume {volume} has no NBD socket: {endpoints}"))?);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(async { work(&nbd::Client::connect(socket, "").await?).await });
+    let outcome = with_endpoint(&endpoints, work);
     cluster.cli(&["volume", "detach", volume])?;
     outcome
+}
+
+/// Runs `work` on a connection to an attached volume. `endpoints` is the JSON output of `addax volume attach`.
+///
+/// # Errors
+/// The volume has no NBD socket, or the connection or `work` fails.
+pub fn with_endpoint<T>(endpoints: &serde_json::Value, work: impl AsyncFnOnce(&nbd::Client) -> Result<T>) -> Result<T> {
+    let socket = endpoints[0]["path"].as_str().and_then(|uri| uri.strip_prefix("nbd+unix:///?socket="));
+    let socket = Path::new(socket.with_context(|| format!("the volume has no NBD socket: {endpoints}"))?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async { work(&nbd::Client::connect(socket, "").await?).await })
 }

@@ -113,7 +113,18 @@ impl LocalCluster {
     /// # Errors
     /// When its lock or its directory cannot be created.
     pub fn plan(nodes: u32, more: &[&str]) -> Result<Self> {
-        let turn = turn()?;
+        Self::plan_in_turn(nodes, more, turn()?)
+    }
+
+    /// Plans another cluster with the same nodes and ports. It can run only while this one is stopped.
+    ///
+    /// # Errors
+    /// Its directory cannot be created.
+    pub fn sibling(&self) -> Result<Self> {
+        Self::plan_in_turn(self.nodes, &[], self._turn.try_clone()?)
+    }
+
+    fn plan_in_turn(nodes: u32, more: &[&str], turn: File) -> Result<Self> {
         // Below the ephemeral port range, and different for each test binary.
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
         let directory = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;

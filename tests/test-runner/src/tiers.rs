@@ -85,6 +85,7 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs SPDK_DIR with the fio plugins", Manual),
     ("needs root and changes the host's hugepage pool", Manual),
     ("needs Azurite", Manual),
+    ("needs 20 minutes", Manual),
     ("benchmark", Manual),
 ];
 

@@ -323,7 +323,9 @@ async fn s3_failures_are_never_reported_as_absence() -> Outcome {
     let hosted = with(with(proxied.clone(), "AWS_ENDPOINTS", "http://s3.test"), "VIRTUAL_HOSTED_STYLE", "true");
     assert_eq!(target(&minio.url(), &hosted).head("a/big").await?.size, MIB as u64);
     target(&minio.url(), &with(proxied, "NO_PROXY", "example.test,127.0.0.0/8")).head("a/big").await?;
-    assert_eq!(proxy.take_requests(), ["HEAD http://backups.s3.test/a/big HTTP/1.1"]);
+    let requests = proxy.take_requests();
+    let lines: Vec<_> = requests.iter().filter_map(|head| head.lines().next()).collect();
+    assert_eq!(lines, ["HEAD http://backups.s3.test/a/big HTTP/1.1"]);
     Ok(())
 }
 

@@ -23,6 +23,7 @@ mod kubectl_local;
 mod local;
 mod long_chain;
 mod operations;
+mod operators;
 mod placement;
 mod quick_start;
 mod recurring_jobs;
