@@ -46,6 +46,6 @@ impl std::fmt::Debug for engine_v1::Keys {
 
 impl std::fmt::Debug for backup_v1::Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Target").field("name", &self.name).field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("Target").field("name", &self.name).finish_non_exhaustive()
     }
 }

@@ -1,7 +1,9 @@
 //! BackingImage: read-only contents from which volumes are created as thin clones.
 //!
-//! *Writers.* The backup controller imports a file or a backup into a snapshot, and writes only `status.import`. The manager
-//! that owns the object copies the snapshot to disks, and writes the rest of the status.
+//! *Writers.* The backup controller imports a file or a backup into a snapshot, and writes `status.import`. The manager
+//! that owns the object copies the snapshot to disks, and writes the rest of the status. Either sets a missing
+//! `spec.sectorSize` from the source before the first copy exists. Unlike the status, the spec survives adoption and
+//! system restores.
 //!
 //! *Copies.* The copy on one disk is a Replica with `spec.imageCopy`. It belongs to no Volume, and holds the image as its only
 //! snapshot (ADR 49).
@@ -12,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup_target::default_name;
 use crate::types::is_default;
+use crate::volume::{DEFAULT_SECTOR_SIZE, valid_sector_size};
 
 /// Maximum length of the name of a backing image.
 pub const MAX_NAME: usize = 40;
@@ -51,6 +54,9 @@ pub fn image_of_copy(replica: &str) -> Option<&str> {
     printcolumn(name = "Copies", type_ = "integer", json_path = ".status.readyCopies"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
+#[x_kube(
+    validation = Rule::new("!has(oldSelf.sectorSize) || has(self.sectorSize)").message("sectorSize cannot be removed once it is set")
+)]
 #[serde(rename_all = "camelCase")]
 pub struct BackingImageSpec {
     /// Source of the image's contents. Immutable.
@@ -60,6 +66,14 @@ pub struct BackingImageSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 128), regex(pattern = "^([0-9a-f]{64}|[0-9a-f]{128})?$"))]
     pub checksum: String,
+
+    /// Logical sector size that the contents require, in bytes: 512 or 4096. If it is omitted, Addax sets it from the source
+    /// volume, the backup or a GUID partition table. If it remains unset, volumes default to 512 and may use either size.
+    /// Immutable once it is set.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("enum" = [512, 4096]))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("sectorSize cannot change once it is set"))]
+    pub sector_size: u32,
 
     /// Whether the URL and its redirects may lead to loopback, link-local and cloud metadata addresses.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -87,6 +101,7 @@ impl BackingImageSpec {
         Self {
             source,
             checksum: String::new(),
+            sector_size: 0,
             allow_local_addresses: false,
             min_number_of_copies: default_copies(),
             node_selector: Vec::new(),
@@ -250,9 +265,21 @@ impl BackingImage {
             && self.import_status().is_none_or(|import| !import.failed)
     }
 
-    /// Returns the default sector size of a ready image's volumes. Image files almost always have 512-byte sectors.
-    pub fn default_sector_size(&self) -> u32 {
-        if self.import_status().is_some() { 512 } else { crate::volume::DEFAULT_SECTOR_SIZE }
+    /// Returns the sector size of a volume that is created from the stored image, given the size that the volume requests.
+    ///
+    /// # Errors
+    /// Explains why the request contradicts the image.
+    pub fn sector_size_for(&self, requested: Option<u32>) -> Result<u32, String> {
+        match (valid_sector_size(self.spec.sector_size), requested) {
+            (Some(required), Some(requested)) if requested != required => Err(format!(
+                "backing image {} has {required}-byte sectors, so the volume's sector size must be {required}, not {requested}",
+                self.metadata.name.as_deref().unwrap_or_default()
+            )),
+            (Some(size), _) | (None, Some(size)) => Ok(size),
+            // Image files almost always have 512-byte sectors.
+            (None, None) if self.import_status().is_some() => Ok(512),
+            (None, None) => Ok(DEFAULT_SECTOR_SIZE),
+        }
     }
 
     /// Returns the name of the temporary volume into which the file is imported. It differs for a recreated image.

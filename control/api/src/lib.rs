@@ -60,6 +60,7 @@ pub mod quantity;
 pub mod reason;
 pub mod recovery;
 pub mod recurring_job;
+pub mod redact;
 pub mod replica;
 pub mod restore;
 pub mod revert;

@@ -39,6 +39,11 @@ pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
 /// The logical sector sizes that a volume can have, in bytes.
 pub const SECTOR_SIZES: [u32; 2] = [512, DEFAULT_SECTOR_SIZE];
 
+/// Returns `size` if a volume can have this sector size.
+pub fn valid_sector_size(size: u32) -> Option<u32> {
+    SECTOR_SIZES.contains(&size).then_some(size)
+}
+
 /// Condition: whether all requested replicas are scheduled.
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
 /// Condition: whether the replicas that an engine needs are running.
@@ -124,6 +129,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("has(self.backingImage) == has(oldSelf.backingImage) && (!has(self.backingImage) || self.backingImage == oldSelf.backingImage)").message("backingImage cannot be added, changed or removed"),
     validation = Rule::new("!has(self.backingImage) || !has(self.source)").message("backingImage and source cannot both be set; a clone already has the contents of its source's image"),
     validation = Rule::new("!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''").message("a volume with a backing image cannot be flattened, because its rebuilds and backups rely on the image; create an independent volume with `addax volume clone --full`"),
+    validation = Rule::new("!has(oldSelf.sectorSize) || has(self.sectorSize)").message("sectorSize cannot be removed once it is set"),
     validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
     validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
@@ -222,9 +228,11 @@ pub struct VolumeSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("writeThrough cannot change: hosts rely on it for the durability of earlier writes"))]
     pub write_through: bool,
 
-    /// Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. A clone needs
-    /// the sector size of its source. Defaults to 4096. Immutable.
-    #[serde(default = "default_sector_size")]
+    /// Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. If it is omitted,
+    /// Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, or else to 4096.
+    /// Immutable once it is set.
+    // 0 means that it is not set yet.
+    #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("enum" = [512, 4096]))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("sectorSize cannot change: partition tables and file systems depend on it"))]
     pub sector_size: u32,
@@ -361,10 +369,6 @@ fn no_shrink_rule() -> String {
 
 fn default_number_of_replicas() -> u32 {
     3
-}
-
-fn default_sector_size() -> u32 {
-    DEFAULT_SECTOR_SIZE
 }
 
 fn default_min_in_sync() -> u32 {

@@ -58,6 +58,8 @@ pub struct BackingImageInfo {
     pub raw: bool,
     /// The identity with which Addax stored the image, or an empty string.
     pub origin: String,
+    /// The logical sector size that the contents require, in bytes, or 0 if none was recorded.
+    pub sector_size: u32,
     /// The time at which the backup was completed.
     pub completed_at: Option<Timestamp>,
 }
@@ -85,6 +87,7 @@ struct ImageCfg {
     /// Empty while Longhorn's backup is in progress.
     complete_time: String,
     addax_origin: String,
+    addax_sector_size: u32,
     #[serde(deserialize_with = "nullable")]
     blocks: Vec<Entry>,
 }
@@ -209,6 +212,7 @@ impl Store {
             checksum: cfg.checksum,
             raw: !cfg.addax_origin.is_empty(),
             origin: cfg.addax_origin,
+            sector_size: cfg.addax_sector_size,
             completed_at: parse_time(&cfg.complete_time),
         };
         Ok(BackingImageFile { store: self.clone(), info, blocks: cfg.blocks, recent: Mutex::default() })
@@ -299,6 +303,7 @@ impl Store {
 
     /// Stores the raw contents of an image, unless the store has an image that [matches](BackingImageInfo::matches)
     /// `identity`. If a different image has the name, a suffix is added. Repeating the call resumes the upload.
+    /// `sector_size` is recorded with a new image, and is 0 if it is unknown.
     ///
     /// # Errors
     /// As for [`backup`](Self::backup).
@@ -306,6 +311,7 @@ impl Store {
         &self,
         name: &str,
         identity: &str,
+        sector_size: u32,
         source: &dyn Source,
         transfer: &Transfer,
     ) -> Result<BackingImageInfo> {
@@ -325,6 +331,7 @@ impl Store {
                 Slot::Free(name) => name,
             };
             cfg.addax_origin = identity.to_owned();
+            cfg.addax_sector_size = sector_size;
             self.put(&cfg_key(&cfg.name), to_json(&cfg)?).await?;
             match self.backing_image(&cfg.name).await?.info {
                 info if info.matches(identity) => Ok(info),

@@ -77,8 +77,9 @@ pub fn plan(plan: &mut Plan, volume: &str) {
 pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, now: Timestamp) {
     let volume = backup.spec.volume.clone();
     let status = backup.status.get_or_insert_default();
-    let separator = if target.spec.url.contains('?') { '&' } else { '?' };
-    status.url = format!("{}{separator}backup={}&volume={volume}", target.spec.url, info.name);
+    let url = addax_api::redact::url(&target.spec.url);
+    let separator = if url.contains('?') { '&' } else { '?' };
+    status.url = format!("{url}{separator}backup={}&volume={volume}", info.name);
     if !info.complete {
         status.state = BackupState::Unavailable;
         let (reason, message) = match info.error.as_str() {
@@ -200,7 +201,7 @@ impl Catalog<'_> {
                         condition::remove(&mut status.conditions, CONDITION_READY);
                     }
                     status.state = BackupState::Unavailable;
-                    let message = format!("the backup is not in {}", self.target.spec.url);
+                    let message = format!("the backup is not in {}", addax_api::redact::url(&self.target.spec.url));
                     condition::set(&mut status.conditions, CONDITION_READY, false, MISSING, &message, plan.now);
                 }
                 _ => {}

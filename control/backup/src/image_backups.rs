@@ -37,6 +37,7 @@ pub fn local_image(image: &BackingImage) -> Option<pb::LocalImage> {
         uuid: status.uuid.clone(),
         size_bytes: status.size.unsigned_abs(),
         identity: checksum.unwrap_or(&status.uuid).clone(),
+        sector_size: image.spec.sector_size,
     })
 }
 

@@ -9,7 +9,7 @@
 use addax_api::backing_image::{ImportStatus, LABEL_IMPORT};
 use addax_api::recurring_job::{LABEL_ENABLED, LABEL_GROUP_PREFIX};
 use addax_api::restore::TICKET;
-use addax_api::volume::{CONDITION_SCHEDULED, VolumeState};
+use addax_api::volume::{CONDITION_SCHEDULED, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{BackingImage, ConditionStatus, MIB, ResourceExt, Volume, VolumeSpec, condition};
 use addax_plan::model::action::Severity;
@@ -45,9 +45,19 @@ pub fn plan(plan: &mut Plan, image: &str) {
     }
     let Some(old) = importing else { return };
     let status = ImportStatus { error: String::new(), ..old.import_status().cloned().unwrap_or_default() };
-    let mut import = Import { plan, image: old, status };
+    let mut import = Import { plan, image: old, status, sector_size: None };
     import.step();
-    let (Import { plan, status, .. }, mut new) = (import, old.clone());
+    let Import { plan, status, sector_size, .. } = import;
+    let mut new = old.clone();
+    let requested = old.spec.sector_size;
+    if requested == 0 {
+        new.spec.sector_size = sector_size.unwrap_or(0);
+    } else if let Some(found) = sector_size.filter(|found| *found != requested) {
+        let message = format!(
+            "the source has {found}-byte sectors, but sectorSize is {requested}; hosts may be unable to use the data"
+        );
+        plan.event(old, Severity::Warning, "SectorSizeMismatch", message);
+    }
     new.status.get_or_insert_default().import = Some(status.clone());
     plan.update(old, &new);
     if status.failed {
@@ -60,6 +70,8 @@ struct Import<'p, 'a> {
     plan: &'p mut Plan<'a>,
     image: &'a BackingImage,
     status: ImportStatus,
+    /// The sector size of the source, if this plan has learned it.
+    sector_size: Option<u32>,
 }
 
 impl<'a> Import<'_, 'a> {
@@ -78,6 +90,7 @@ impl<'a> Import<'_, 'a> {
         self.keep_node(&id)?;
         if self.status.checksum.is_empty() {
             let imported = self.run(&id, false)?.update.imported.clone()?;
+            self.sector_size = valid_sector_size(imported.sector_size);
             (self.status.checksum, self.status.virtual_size) = (imported.checksum, signed(imported.size_bytes));
             return None;
         }

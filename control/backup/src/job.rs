@@ -97,7 +97,7 @@ impl Job {
         let backoff = BACKOFF_MAX_SECONDS.min(1 << self.failures.min(6));
         self.failures = self.failures.saturating_add(1);
         self.ended = now;
-        self.error = format!("node {}: {}", self.node, status.message());
+        self.error = format!("node {}: {}", self.node, addax_api::redact::text(status.message()));
         self.state = State::Failed(Failure { code: status.code(), retry_at: after(now, backoff) });
     }
 }

@@ -14,7 +14,7 @@ use addax_api::restore::{
     BackupReference, LABEL_RESTORE_POINT, RestorePhase, RestoreRequest, RestoreStatus, Standby, TICKET,
 };
 use addax_api::revert::{RevertPhase, RevertRequest};
-use addax_api::volume::{CONDITION_EXPANDED, VolumeState};
+use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
 use addax_plan::model::action::Severity;
@@ -557,6 +557,11 @@ impl<'a> Pass<'_, 'a> {
         }
         let size = signed(backup.volume_size_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
         self.new.spec.size = self.old.spec.size.max(size);
+        // A volume that omits its sector size is not created until this sets it.
+        let is_new = self.old.status.as_ref().is_none_or(|status| status.config.is_none());
+        if self.old.spec.sector_size == 0 && is_new {
+            self.new.spec.sector_size = valid_sector_size(backup.sector_size).unwrap_or(DEFAULT_SECTOR_SIZE);
+        }
         let backing_image = self.backing_image(source, backup)?;
         self.attach()?;
         let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;

@@ -53,7 +53,8 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<(&str, Time), &st
     let before = condition::get(&status.conditions, CONDITION_AVAILABLE).map(|available| available.status);
     status.observed_generation = old.metadata.generation.unwrap_or_default();
     status.last_sync = old.spec.sync.clone();
-    let message = outcome.as_ref().err().map(|error| format!("cannot list {}: {error}", old.spec.url));
+    let url = addax_api::redact::url(&old.spec.url);
+    let message = outcome.as_ref().err().map(|error| format!("cannot list {url}: {error}"));
     let reason = if outcome.is_ok() { "Listed" } else { "ListingFailed" };
     let text = message.as_deref().unwrap_or_default();
     condition::set(&mut status.conditions, CONDITION_AVAILABLE, outcome.is_ok(), reason, text, plan.now);

@@ -538,14 +538,38 @@ fn a_forced_activation_reverts_a_partly_applied_backup() {
 }
 
 #[test]
+fn a_new_volume_without_a_sector_size_gets_that_of_its_backup() {
+    for (requested, recorded, expected) in [(0, 512, 512), (0, 4096, 4096), (0, 7, 4096), (4096, 512, 4096)] {
+        let from = json!({"backupTarget": "default", "volume": "v", "backup": "b1"});
+        let mut world = World::new(json!({"fromBackup": from, "sectorSize": requested}));
+        world.set("Volume", "v", json!({"status": {"state": "creating", "config": null}}));
+        let listing = world.started();
+        world.finish(&listing, &[BackupInfo { sector_size: recorded, ..stored("b1", 10) }]);
+        assert_eq!(world.volume().spec.sector_size, expected);
+    }
+}
+
+#[test]
+fn a_target_does_not_report_the_credentials_in_its_url() {
+    let mut world = World::new(json!({}));
+    world.set("BackupTarget", "default", json!({"spec": {"url": "s3://key:a secret@bucket/", "sync": "again"}}));
+    let listing = world.started();
+    world.fail(&listing, &Status::unavailable("no response from https://server/?signature=secret"));
+    let status = json!(world.observed.target("default").unwrap().status).to_string();
+    assert!(status.contains("no response") && !status.contains("secret"), "{status}");
+}
+
+#[test]
 fn an_import_takes_its_snapshot_only_after_a_complete_write_and_removes_its_staging_volume() {
     let (mut world, staging) = (World::new(json!({})), "import-i-i");
     world.set("BackingImage", "i", json!({"spec": {"source": {"url": "https://example.com/i"}}}));
     let check = world.started();
     assert!(world.observed.volumes.get(staging).is_none());
-    let imported = addax_proto::backup_v1::ImportedImage { size_bytes: MIB + 512, checksum: "c".to_owned() };
+    let imported =
+        addax_proto::backup_v1::ImportedImage { size_bytes: MIB + 512, checksum: "c".to_owned(), sector_size: 4096 };
     world.job(&check).unwrap().update.imported = Some(imported);
     world.finish(&check, &[]);
+    assert_eq!(world.observed.backing_images.get("i").unwrap().spec.sector_size, 4096);
     assert_eq!(world.observed.volumes.get(staging).unwrap().spec.size, 2 << 20);
     world.set("VolumeAttachment", staging, json!({"spec": {"volume": staging}}));
     world.assert_idle();

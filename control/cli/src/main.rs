@@ -338,7 +338,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("addax: {error:#}");
+            eprintln!("addax: {}", addax_api::redact::text(&format!("{error:#}")));
             ExitCode::FAILURE
         }
     }

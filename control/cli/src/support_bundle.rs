@@ -9,7 +9,8 @@
 //! ```
 //!
 //! *Invariants.* The archive contains no secrets. Only the items above are read, which excludes Secrets, certificates,
-//! keyrings and saved configurations. Annotations are removed because they can contain arbitrary data.
+//! keyrings and saved configurations. Annotations are removed because they can contain arbitrary data, and
+//! URLs are redacted in every file.
 //!
 //! *Failures.* The command must work on a broken cluster. A source that does not respond within [`DEADLINE`] is listed
 //! in `bundle.json`, and collection continues. An existing file is never overwritten.
@@ -23,7 +24,7 @@ use std::time::Duration;
 
 use addax_agent::diagnose::{DataPlaneLocation, append, tail};
 use addax_api::support_bundle::{CONDITION_READY, PART_KEY};
-use addax_api::{SupportBundle, SupportBundleSpec, condition};
+use addax_api::{SupportBundle, SupportBundleSpec, condition, redact};
 use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
@@ -118,12 +119,18 @@ impl Bundle {
     fn add(&mut self, name: &str, bytes: Result<Vec<u8>>) -> Result<()> {
         let Some(bytes) = self.ok_or_record(name, bytes) else { return Ok(()) };
         self.summary.entries += 1;
-        let written = append(&mut self.archive, &format!("addax-support/{name}"), &bytes);
+        let text = String::from_utf8_lossy(&bytes);
+        let written = append(&mut self.archive, &format!("addax-support/{name}"), redact::text(&text).as_bytes());
         written.with_context(|| format!("cannot write {}", self.summary.file.display()))
     }
 
     fn json(&mut self, name: &str, value: Result<impl Serialize>) -> Result<()> {
-        self.add(name, value.and_then(|value| Ok(serde_json::to_vec_pretty(&value)?)))
+        let bytes = value.and_then(|value| {
+            let mut value = serde_json::to_value(value)?;
+            redact::json(&mut value);
+            Ok(serde_json::to_vec_pretty(&value)?)
+        });
+        self.add(name, bytes)
     }
 
     async fn objects(&mut self, client: &Client) -> Result<()> {

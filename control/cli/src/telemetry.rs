@@ -2,10 +2,12 @@
 //!
 //! Logs go to standard error, at level `warn` for client commands and `info` for daemons. `ADDAX_LOG` overrides the
 //! level, and `ADDAX_LOG_FORMAT=json` selects JSON. Daemons export spans to an OpenTelemetry collector if the standard
-//! environment variables configure one.
+//! environment variables configure one. URLs are redacted in every log line, including those of libraries.
 //!
 //! *Failures.* Spans are buffered in a bounded queue and exported by a dedicated thread. If the collector is
 //! unavailable, spans are dropped and the daemon is not delayed.
+
+use std::io::{self, Write};
 
 use anyhow::{Context, Result};
 use opentelemetry::trace::TracerProvider;
@@ -22,7 +24,7 @@ pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>>
     // Client commands report API errors themselves, so the log of `kube_client` would be redundant.
     let default = if service.is_some() { "info" } else { "warn,kube_client=off" };
     let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
-    let logs = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let logs = fmt::layer().with_writer(|| Redacting(std::io::stderr())).with_ansi(false);
     let is_json = std::env::var("ADDAX_LOG_FORMAT").as_deref() == Ok("json");
     let logs =
         if is_json { logs.json().boxed() } else { logs.fmt_fields(debug_fn(write_field).delimited(" ")).boxed() };
@@ -33,6 +35,20 @@ pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>>
     let traces = provider.as_ref().map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("addax")));
     tracing_subscriber::registry().with(logs).with(traces).with(filter).init();
     Ok(provider)
+}
+
+/// Redacts the URLs in each write. The log layer passes every line in a single write, so no URL is split.
+struct Redacting<W>(W);
+
+impl<W: Write> Write for Redacting<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_all(addax_api::redact::text(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn std::fmt::Debug) -> std::fmt::Result {
@@ -56,6 +72,15 @@ fn provider(service: &'static str) -> Result<SdkTracerProvider> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_redacted() {
+        let mut log = Redacting(Vec::new());
+        log.write_all(b"WARN error=\"https://me:secret@host/a?secret\"\n").unwrap();
+        assert_eq!(log.0, b"WARN error=\"https://***@host/a?***\"\n");
+    }
+
     #[test]
     fn unprintable_characters_are_escaped() {
         assert_eq!(super::escape("\"ä b\"\n\x1b[2J\u{202e}"), r#""ä b"\n\u{1b}[2J\u{202e}"#);

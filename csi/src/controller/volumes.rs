@@ -208,8 +208,11 @@ impl Controller {
         } else if let Some(image) = self.requested_image(&origin.parameters).await? {
             least = least.max(image.stored().map_or(0, |status| status.size));
             class.spec.insert("backingImage".to_owned(), image.name_any().into());
-            class.spec.entry(parameters::SECTOR_SIZE).or_insert(image.default_sector_size().into());
+            let requested = class.spec.get(parameters::SECTOR_SIZE).and_then(|size| size.as_u64()?.try_into().ok());
+            let sector_size = image.sector_size_for(requested).map_err(Status::invalid_argument)?;
+            class.spec.insert(parameters::SECTOR_SIZE.to_owned(), sector_size.into());
         }
+        class.spec.entry(parameters::SECTOR_SIZE).or_insert(addax_api::volume::DEFAULT_SECTOR_SIZE.into());
         let room = CapacityView::load(&self.objects).await?;
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =

@@ -28,7 +28,8 @@ impl Job<'_> {
         image: &pb::LocalImage,
     ) -> Result<BackingImageInfo, Status> {
         let source = ReplicaSource::open_image(self.services, volume, replica, image).await.map_err(local_error)?;
-        let upload = self.store.backup_backing_image(&image.name, &image.identity, &source, &self.transfer);
+        let upload =
+            self.store.backup_backing_image(&image.name, &image.identity, image.sector_size, &source, &self.transfer);
         let info = Box::pin(upload).await.map_err(store_error)?;
         steps::before("image_backup_committed");
         Ok(info)

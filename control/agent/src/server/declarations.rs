@@ -64,7 +64,7 @@ impl Declarations {
     /// Fails unless the BackupTarget has the requested URL. Returns whether the target is read-only.
     pub(crate) async fn require_backup_target(&self, name: &str, url: &str) -> Result<bool, AgentError> {
         let declares = |target: &BackupTarget| target.spec.url == url;
-        Ok(self.require(name, &format!("the URL {url}"), declares).await?.spec.read_only)
+        Ok(self.require(name, &format!("the URL {}", addax_api::redact::url(url)), declares).await?.spec.read_only)
     }
 
     /// Fails unless the Volume's status announces an incomplete restore of that backup.

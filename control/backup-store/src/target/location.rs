@@ -1,6 +1,6 @@
 //! The syntax of target URLs, backup URLs and keys. Nothing in this module performs I/O.
 //!
-//! The accepted URLs are Longhorn's. Errors quote the URL, unless it may contain a password.
+//! The accepted URLs are Longhorn's. Errors do not quote the URL, because an invalid one may contain credentials.
 
 use std::path::PathBuf;
 
@@ -44,16 +44,7 @@ pub(super) struct Export {
 
 /// Parses a target URL.
 pub(super) fn parse(url: &str) -> Result<Location, TargetError> {
-    parse_location(url).map_err(|why| TargetError::Invalid(format!("invalid backup target URL {}: {why}", quote(url))))
-}
-
-/// Quotes a URL for an error, without the text before `@` if that text may contain a password.
-fn quote(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    match rest.rsplit_once('@') {
-        Some((user, rest)) if user.contains(':') => format!("\"{scheme}://***@{rest}\""),
-        _ => format!("{url:?}"),
-    }
+    parse_location(url).map_err(|why| TargetError::Invalid(format!("invalid backup target URL: {why}")))
 }
 
 fn parse_location(text: &str) -> Result<Location, String> {
@@ -199,10 +190,10 @@ pub fn split_backup_url(url: &str) -> Result<BackupUrl, TargetError> {
             parse(&target)?;
             Ok(BackupUrl { target, volume: volume.to_string(), backup: backup.to_string() })
         }
-        _ => Err(TargetError::Invalid(format!(
-            "invalid backup URL {}: it must name one backup and one volume, as in TARGET?backup=BACKUP&volume=VOLUME",
-            quote(url)
-        ))),
+        _ => Err(TargetError::Invalid(
+            "invalid backup URL: it must name one backup and one volume, as in TARGET?backup=BACKUP&volume=VOLUME"
+                .into(),
+        )),
     }
 }
 
@@ -259,7 +250,8 @@ mod tests {
             ("/mnt/backups", "vfs:///DIRECTORY"),
             ("cifs://user:hunter2@server/share", "mount the share"),
             ("s3://key:hunter2@data/", "must not contain credentials"),
-            ("s3://key:hunter2/x@data/", "***@data"),
+            ("s3://key:hunter2/x@data/", "invalid port"),
+            ("azblob://data@core.windows.net/?sig=hunter2", "\"sig\" is unknown"),
             ("s3://minio:9000/data", "AWS_ENDPOINTS"),
             ("s3:///data", "must consist of"),
             ("s3://data@region/\n", "control characters"),

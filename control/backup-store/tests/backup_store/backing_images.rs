@@ -10,7 +10,9 @@ use crate::support::{BLOCK, VOLUME, advance, assert_restores, content, names, re
 /// Stores an image whose identity is its content.
 async fn put_image(store: &Store, name: &str, blocks: &str) -> BackingImageReference {
     let source = MemoryVolume::new(content(blocks));
-    let info = store.backup_backing_image(name, blocks, &source, &Transfer::default()).await.expect("image backup");
+    let info =
+        store.backup_backing_image(name, blocks, 512, &source, &Transfer::default()).await.expect("image backup");
+    assert_eq!(info.sector_size, 512);
     BackingImageReference { name: info.name, checksum: info.checksum }
 }
 

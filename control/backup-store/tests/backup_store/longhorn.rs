@@ -309,7 +309,7 @@ async fn longhorn_restores_a_backing_image_and_the_changes_to_it() -> Result {
     let (shared, transfer, mut image) = (Shared::new()?, Transfer::default(), Snapshot::new());
     // The image has a hole and a short last block.
     image.data.truncate(9 * MIB);
-    let info = shared.store.backup_backing_image("os", "uuid", &image, &transfer).await?;
+    let info = shared.store.backup_backing_image("os", "uuid", 512, &image, &transfer).await?;
     shared.longhorn(&["restore-image", &format!("{}?backingImage=os", shared.url), "image"])?;
     assert!(std::fs::read(shared.image())? == image.data, "Longhorn restored another image");
     assert_eq!(info.checksum, format!("{:x}", sha2::Sha512::digest(&image.data)));

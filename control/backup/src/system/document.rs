@@ -1,6 +1,6 @@
 //! The JSON document of a system backup, and the objects that a system restore creates from it.
 //!
-//! *Invariants.* A document holds no Secret, no status, and nothing that refers to the nodes of its cluster. It is
+//! *Invariants.* A document holds no Secret, no credentials in URLs, no status, and nothing that refers to the nodes of its cluster. It is
 //! untrusted when it is read: every object is sanitized again, and only the Kubernetes objects of the Addax CSI driver
 //! are accepted.
 
@@ -128,10 +128,12 @@ impl Document {
         serde_json::from_slice(bytes).map(Self::sanitized).map_err(corrupt)
     }
 
-    /// Returns the document as JSON.
+    /// Returns the document as JSON, with its URLs redacted. StorageClasses and annotations can hold those of images.
     pub fn to_bytes(&self) -> Vec<u8> {
         // The API types are plain structs with string keys, so they always serialize.
-        serde_json::to_vec(self).unwrap_or_default()
+        let mut value = serde_json::to_value(self).unwrap_or_default();
+        addax_api::redact::json(&mut value);
+        value.to_string().into_bytes()
     }
 
     /// Removes everything that must not be carried to another cluster.

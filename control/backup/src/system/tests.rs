@@ -45,6 +45,25 @@ fn a_failed_volume_backup_is_replaced_by_an_earlier_one_and_reported() {
 }
 
 #[test]
+fn a_document_keeps_sector_sizes_but_not_the_credentials_in_urls() {
+    let parameters = json!({"backingImageDataSourceParameters": r#"{"url": "https://me:secret@host/a?secret"}"#});
+    let metadata =
+        json!({"name": "a", "annotations": {"addax.io/csi-origin": json!({"parameters": parameters}).to_string()}});
+    let document = json!({
+        "format": 1,
+        "backupTargets": [{"metadata": {"name": "a"}, "spec": {"url": "s3://key:secret@bucket/"}}],
+        "backingImages": [{"metadata": {"name": "a"}, "spec": {"source": {"backup": {"name": "a"}}, "sectorSize": 4096}}],
+        "volumes": [{"metadata": metadata, "spec": {"size": 1048576, "sectorSize": 512}}],
+        "storageClasses": [{"metadata": {"name": "a"}, "provisioner": "csi.addax.io", "parameters": parameters}],
+    });
+    let stored = String::from_utf8(Document::parse(document.to_string().as_bytes()).unwrap().to_bytes()).unwrap();
+    assert!(stored.matches("host/a").count() == 2 && !stored.contains("secret"), "{stored}");
+    let restored = Document::parse(stored.as_bytes()).unwrap();
+    assert_eq!(restored.backing_images[0].spec.sector_size, 4096);
+    assert_eq!(restored.volumes[0].spec.sector_size, 512);
+}
+
+#[test]
 fn a_document_is_sanitized_when_it_is_read() {
     let from = json!({"backupTarget": "old", "volume": "v", "backup": "b"});
     let spec = json!({"size": 1048576, "nodeID": "n", "trim": "t", "source": {"snapshot": "s"}, "adoption": {}, "fromBackup": from});

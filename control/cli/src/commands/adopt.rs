@@ -164,7 +164,10 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
         let adopted = async {
             check(one, found, existing(one.name), lost)?;
             let mut volume = one.volume();
-            volume.spec.sector_size = sector_size.unwrap_or(volume.spec.sector_size);
+            volume.spec.sector_size = sector_size.or(one.sector_size()).unwrap_or(volume.spec.sector_size);
+            if let Some(recorded) = one.sector_size() {
+                super::volume::warn_of_sector_size(one.name, volume.spec.sector_size, "its replicas record", recorded);
+            }
             adopt(client, volume, existing(one.name).is_some(), lost, timeout).await
         };
         (one.name, adopted.await)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_api::backing_image::{ImageSource, ImageState, MAX_NAME};
+use addax_api::backing_image::{ImageBackupReference, ImageSource, ImageState, MAX_NAME};
 use addax_api::{BackingImage, BackingImageSpec, name};
 use addax_proto::backup_v1::ImageChunk;
 use anyhow::{Context, Result, bail, ensure};
@@ -64,6 +64,13 @@ pub struct CreateArgs {
     /// Expected SHA-256 or SHA-512 checksum of the file, in hexadecimal.
     #[arg(long, value_name = "HEX", conflicts_with_all = ["from_volume", "from_snapshot"])]
     checksum: Option<String>,
+    /// Logical sector size that the contents require: 512 or 4096. Defaults to the size that the backup or a GUID partition
+    /// table records. If there is none, volumes default to 512.
+    #[arg(long, value_name = "BYTES", value_parser = super::volume::parse_sector_size, conflicts_with_all = ["from_volume", "from_snapshot"])]
+    sector_size: Option<u32>,
+    /// Backup target of --from-backup. Defaults to `default`.
+    #[arg(long, requires = "from_backup")]
+    target: Option<String>,
     /// Allow the URL and its redirects to lead to loopback, link-local and cloud metadata addresses.
     #[arg(long, requires = "url")]
     allow_local_addresses: bool,
@@ -88,6 +95,9 @@ struct SourceArgs {
     /// Copy the contents of this snapshot.
     #[arg(long, value_name = "SNAPSHOT")]
     from_snapshot: Option<String>,
+    /// Restore this image from a backup target, as `addax backup image ls` shows it.
+    #[arg(long, value_name = "IMAGE")]
+    from_backup: Option<String>,
 }
 
 /// Options that serialize to a merge patch of the spec.
@@ -124,7 +134,7 @@ pub async fn run(client: &Client, pki: &Path, command: BackingImageCommand, form
 }
 
 async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> Result<BackingImage> {
-    let CreateArgs { name, source, checksum, allow_local_addresses, copies, wait } = args;
+    let CreateArgs { name, source, checksum, sector_size, target, allow_local_addresses, copies, wait } = args;
     name::validate_label("backing image name", &name, MAX_NAME)?;
     let file = match &source.file {
         Some(path) => {
@@ -139,7 +149,9 @@ async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> R
     if let Some(snapshot) = &source.from_snapshot {
         super::clone::size(client, Some(snapshot.as_str()), None).await?;
     }
+    let backup_target = target.unwrap_or_else(|| addax_api::backup_target::DEFAULT.to_owned());
     let source = ImageSource {
+        backup: source.from_backup.map(|name| ImageBackupReference { backup_target, name }),
         url: source.url.unwrap_or_default(),
         upload: file.is_some(),
         volume: source.from_volume.unwrap_or_default(),
@@ -147,12 +159,14 @@ async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> R
         ..ImageSource::default()
     };
     let checksum = checksum.unwrap_or_default().to_ascii_lowercase();
-    let spec = BackingImageSpec { checksum, allow_local_addresses, ..BackingImageSpec::with_source(source) };
+    let sector_size = sector_size.unwrap_or(0);
+    let spec =
+        BackingImageSpec { checksum, sector_size, allow_local_addresses, ..BackingImageSpec::with_source(source) };
     let fields: Map<String, Value> = given(&spec)?.into_iter().chain(given(&copies)?).collect();
     let (images, new) = (api::<BackingImage>(client), BackingImage::new(&name, serde_json::from_value(fields.into())?));
     let image = match images.get_opt(&name).await.map_err(api_error)? {
         None => images.create(&PostParams::default(), &new).await.map_err(api_error)?,
-        Some(found) if file.is_some() && found.spec == new.spec && found.is_importing() => found,
+        Some(found) if file.is_some() && is_same_request(&found.spec, &new.spec) && found.is_importing() => found,
         Some(_) => bail!("backing image {name} already exists; delete it first, or choose another name"),
     };
     if let Some(file) = file {
@@ -164,6 +178,11 @@ async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> R
         Some(limit) => wait_ready(client, &name, limit, quiet).await,
         None => Ok(image),
     }
+}
+
+/// Whether an existing image has the requested spec. Its import may have set a sector size that the request omits.
+fn is_same_request(found: &BackingImageSpec, requested: &BackingImageSpec) -> bool {
+    found == requested || BackingImageSpec { sector_size: 0, ..found.clone() } == *requested
 }
 
 async fn upload(
@@ -218,13 +237,19 @@ pub async fn wait_ready(client: &Client, name: &str, limit: Duration, quiet: boo
     .await
 }
 
-/// Waits for the image, and returns the size and the default sector size of a new volume that is backed by it.
-pub async fn geometry(client: &Client, name: &str, requested: Option<i64>, quiet: bool) -> Result<(i64, u32)> {
+/// Waits for the image, and returns the size and the sector size of a new volume that is backed by it.
+pub async fn geometry(
+    client: &Client,
+    name: &str,
+    requested: Option<i64>,
+    sector_size: Option<u32>,
+    quiet: bool,
+) -> Result<(i64, u32)> {
     let image = wait_ready(client, name, Duration::from_secs(STALL_SECONDS), quiet).await?;
     let minimum = image.stored().map_or(0, |status| status.size);
     let size = requested.unwrap_or(minimum);
     ensure!(size >= minimum, "--size must be at least {} MiB, the size of backing image {name}", minimum >> 20);
-    Ok((size, image.default_sector_size()))
+    Ok((size, image.sector_size_for(sector_size).map_err(anyhow::Error::msg)?))
 }
 
 async fn delete(client: &Client, name: &str, yes: bool, limit: Duration) -> Result<()> {

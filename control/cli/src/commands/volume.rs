@@ -37,6 +37,16 @@ pub(super) fn parse_sector_size(text: &str) -> Result<u32, &'static str> {
     text.parse().ok().filter(|size| addax_api::volume::SECTOR_SIZES.contains(size)).ok_or("must be 512 or 4096")
 }
 
+/// Warns if `--sector-size` overrides the `recorded` size. `source` says what records it, such as "its backup has".
+pub(super) fn warn_of_sector_size(volume: &str, chosen: u32, source: &str, recorded: u32) {
+    if chosen != recorded {
+        eprintln!(
+            "warning: volume {volume} gets {chosen}-byte sectors, but {source} {recorded}-byte sectors; hosts may be unable \
+             to use the data"
+        );
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create a volume and wait until its replicas are ready.
@@ -92,8 +102,8 @@ pub enum VolumeCommand {
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long, help_heading = "Data protection")]
         write_through: bool,
-        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot or backup, or else to 4096. Cannot be
-        /// changed later.
+        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot, backup or backing image, or else to 4096.
+        /// Cannot be changed later.
         #[arg(long, value_name = "BYTES", value_parser = parse_sector_size)]
         sector_size: Option<u32>,
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
@@ -412,16 +422,18 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
         } => {
             name::validate_volume_name(&name)?;
             if let (Some(image), None) = (&backing_image, &from_backup) {
-                let (bytes, default_sector_size) = super::backing_image::geometry(client, image, size, quiet).await?;
+                let (bytes, inherited) =
+                    super::backing_image::geometry(client, image, size, sector_size, quiet).await?;
                 size = Some(bytes);
                 // The image may have to be copied to the disks of the replicas first.
                 timeout.get_or_insert(STALL_SECONDS);
-                sector_size.get_or_insert(default_sector_size);
+                sector_size = Some(inherited);
             }
             let (size, from_backup) = match from_backup {
                 Some(backup) => {
                     let backup = Source::find(client, &backup, quiet).await?;
-                    sector_size.get_or_insert(backup.sector_size);
+                    let chosen = *sector_size.get_or_insert(backup.sector_size);
+                    warn_of_sector_size(&name, chosen, "its backup has", backup.sector_size);
                     backing_image.get_or_insert_with(|| backup.backing_image.clone());
                     (backup.size(size)?, Some(backup.from))
                 }
@@ -835,7 +847,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     if !found.spec.backing_image.is_empty() {
         println!("backing image: {}", output::printable(&found.spec.backing_image));
     }
-    if found.spec.sector_size != addax_api::volume::DEFAULT_SECTOR_SIZE {
+    if ![0, addax_api::volume::DEFAULT_SECTOR_SIZE].contains(&found.spec.sector_size) {
         println!("sector size: {} bytes", found.spec.sector_size);
     }
     for line in restore::describe(&found) {

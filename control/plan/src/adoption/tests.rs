@@ -281,3 +281,18 @@ fn a_deletion_that_orphans_the_replicas_keeps_their_data_and_snapshots() {
     assert_eq!(run(&mut seen), []);
     assert_eq!(ALL.map(|name| kept(&seen, name).0), ["NoMembershipRecord"; 3]);
 }
+
+#[test]
+fn a_manifest_without_a_sector_size_adopts_that_of_the_replicas() {
+    let mut seen = cluster(0);
+    seen.edit::<Volume>("v", |volume| volume.spec.sector_size = 512);
+    run(&mut seen);
+    disaster(&mut seen, &[]);
+    let manifest = |spec: &mut VolumeSpec| {
+        spec.sector_size = 0;
+        spec.adoption = Some(Adoption::default());
+    };
+    let mut seen = seen.with(volume("v").change(manifest));
+    run(&mut seen);
+    assert_eq!(seen.volumes.get("v").unwrap().spec.sector_size, 512);
+}

@@ -23,6 +23,7 @@ use addax_api::backing_image::{
 use addax_api::description::{ImageDescription, VolumeDescription};
 use addax_api::replica::ReplicaSource;
 use addax_api::snapshot::CONDITION_READY;
+use addax_api::volume::valid_sector_size;
 use addax_api::{
     BackingImage, BackingImageSpec, BackingImageStatus, DesiredState, LABEL_NODE, LABEL_VOLUME, MIB, NAMESPACE, Orphan,
     Replica, ReplicaSpec, ResourceExt, Snapshot, SnapshotSpec, Volume, VolumeSpec, condition, name,
@@ -41,7 +42,7 @@ use crate::volume::evict::is_leaving;
 pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.backing_images.get(name) else { return Vec::new() };
     let status = BackingImageStatus { message: String::new(), ..old.status.clone().unwrap_or_default() };
-    let mut pass = Pass { observed, name, now, old, status, actions: Vec::new() };
+    let mut pass = Pass { observed, name, now, old, status, sector_size: old.spec.sector_size, actions: Vec::new() };
     let mut new = old.clone();
     let temporary = observed.snapshots.get(&temporary_snapshot(old));
     if let Some(snapshot) = temporary.filter(|_| old.is_deleting() || old.stored().is_some()) {
@@ -60,6 +61,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
         patch::release(&mut new.metadata);
         return [pass.actions, patch::patches(old, &new)].concat();
     }
+    new.spec.sector_size = pass.sector_size;
     new.status = Some(pass.status);
     [patch::patches(old, &new), pass.actions].concat()
 }
@@ -70,6 +72,8 @@ struct Pass<'a> {
     now: Timestamp,
     old: &'a BackingImage,
     status: BackingImageStatus,
+    /// The draft of `spec.sectorSize`.
+    sector_size: u32,
     actions: Vec<Action>,
 }
 
@@ -129,6 +133,9 @@ impl Pass<'_> {
             if is_own && observed.replicas.get(&orphan.name_any()).is_none() && self.is_usable(&place) {
                 self.create(&orphan.name_any(), place, &found.contents);
                 self.status.import = self.status.import.take().or(found.import);
+                if self.sector_size == 0 {
+                    self.sector_size = valid_sector_size(found.spec.sector_size).unwrap_or(0);
+                }
             }
         }
         self.actions.len() > before
@@ -161,6 +168,7 @@ impl Pass<'_> {
             let why = ready.map(|ready| format!(": {}", ready.message)).unwrap_or_default();
             return Err(format!("waiting for snapshot {name}{why}"));
         };
+        self.inherit_sector_size(&name)?;
         // The snapshots of a clone do not account for the data that it shares with its source.
         let volume = &snapshot.spec.volume;
         let is_clone = observed.replicas.of_volume(volume).any(|replica| !replica.spec.sources.is_empty());
@@ -168,6 +176,24 @@ impl Pass<'_> {
         let own = chain.map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
         let allocated_bytes = if is_clone { taken.size } else { own.min(taken.size) };
         Ok(ImageCopy { snapshot: taken.uuid.clone(), size: taken.size, allocated_bytes })
+    }
+
+    /// Takes the sector size of the source volume. An import sets its own, which the staging volume does not share.
+    fn inherit_sector_size(&mut self, snapshot: &str) -> Result<(), String> {
+        let source = &self.old.spec.source;
+        if source.volume.is_empty() && source.snapshot.is_empty() {
+            return Ok(());
+        }
+        let original = source::sector_size_of(self.observed, snapshot)
+            .ok_or_else(|| format!("waiting for the volume of snapshot {snapshot}"))?;
+        if ![0, original].contains(&self.sector_size) {
+            return Err(format!(
+                "sectorSize is {}, but the source has {original}-byte sectors; recreate the image without sectorSize",
+                self.sector_size
+            ));
+        }
+        self.sector_size = original;
+        Ok(())
     }
 
     /// Requests the snapshot of the source volume, if there is one. Returns what the image is waiting for.
@@ -403,13 +429,28 @@ pub(crate) fn uuid_for<'a>(observed: &'a Observed, volume: &Volume) -> Result<&'
         Some(status) if volume.spec.size < status.size => {
             unready("TooSmall", &format!("has {} bytes; increase the volume's size to at least that", status.size))
         }
-        Some(status) => Ok(&status.uuid),
+        // The contents of a restored volume, and therefore its sector size, are those of its backup.
+        Some(status) if volume.spec.from_backup.is_some() => Ok(&status.uuid),
+        Some(status) => match image.sector_size_for(valid_sector_size(volume.spec.sector_size)) {
+            Ok(_) => Ok(&status.uuid),
+            Err(why) => Err(Unready { reason: "SectorSizeMismatch", message: format!("{why}; recreate the volume") }),
+        },
         None => {
             let why = image.status.as_ref().map(|status| &status.message).filter(|why| !why.is_empty());
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
             unready("BackingImageNotReady", &format!("is not ready{why}"))
         }
     }
+}
+
+/// Returns the sector size that a new volume inherits from its image.
+///
+/// # Errors
+/// As for [`uuid_for`].
+pub(crate) fn sector_size_for(observed: &Observed, volume: &Volume) -> Result<u32, Unready> {
+    uuid_for(observed, volume)?;
+    let image = observed.backing_images.get(&volume.spec.backing_image);
+    Ok(image.and_then(|image| image.sector_size_for(None).ok()).unwrap_or(addax_api::volume::DEFAULT_SECTOR_SIZE))
 }
 
 /// Returns the bytes that a disk needs for a copy of the image. They are 0 if the disk has a copy.
@@ -447,7 +488,10 @@ pub(crate) fn related(observed: &Observed, key: &Key) -> Vec<Key> {
         let is_affected = match key.kind {
             Kind::BackingImage => key.name == name,
             Kind::Node | Kind::Orphan => true,
-            Kind::Volume => is_pending && image.spec.source.volume == key.name,
+            Kind::Volume => {
+                let snapshot = observed.snapshots.get(&image.spec.source.snapshot);
+                is_pending && *snapshot.map_or(&image.spec.source.volume, |found| &found.spec.volume) == key.name
+            }
             Kind::Snapshot => source_snapshot(image) == key.name,
             Kind::Replica => is_pending || sources().chain([&key.name]).any(|copy| image_of_copy(copy) == Some(name)),
             _ => false,

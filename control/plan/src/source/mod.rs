@@ -87,8 +87,8 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
         let why = why.unwrap_or_else(|| "the snapshot has not been reconciled yet".to_owned());
         return unready("SnapshotNotReady", format!("source.snapshot is {name:?}, which is not ready ({why})"));
     };
-    let original = observed.volumes.get(&found.spec.volume).map(|volume| volume.spec.sector_size);
-    if let Some(original) = original.filter(|original| *original != spec.sector_size) {
+    let original = sector_size_of(observed, name);
+    if let Some(original) = original.filter(|original| ![0, *original].contains(&spec.sector_size)) {
         let message = format!(
             "sectorSize is {}, but snapshot {name} has {original}-byte sectors; create the volume with sectorSize {original}",
             spec.sector_size
@@ -105,6 +105,25 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
         );
     }
     Ok(status)
+}
+
+/// Returns the sector size of the volume that a snapshot belongs to.
+pub(crate) fn sector_size_of(observed: &Observed, snapshot: &str) -> Option<u32> {
+    let volume = observed.volumes.get(&observed.snapshots.get(snapshot)?.spec.volume)?;
+    addax_api::volume::valid_sector_size(volume.spec.sector_size)
+}
+
+/// Returns the sector size that a clone inherits.
+///
+/// # Errors
+/// Why the volume cannot be created from its snapshot yet.
+pub(crate) fn sector_size(observed: &Observed, spec: &VolumeSpec) -> Result<u32, Unready> {
+    snapshot(observed, spec)?;
+    let name = spec.source.as_ref().map_or("", |source| source.snapshot.as_str());
+    match sector_size_of(observed, name) {
+        Some(size) => Ok(size),
+        None => unready("SnapshotNotReady", format!("source.snapshot is {name:?}, whose volume does not exist")),
+    }
 }
 
 /// Schedules the missing replicas of a clone: as many as possible for a linked clone, and all or none for a full clone.

@@ -134,6 +134,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
         })?;
     }
     restore_snapshots(pass, &found)?;
+    super::sectors::adopt(pass, &found);
     if let Some(forced) = forced {
         return force(pass, &found, forced, request);
     }

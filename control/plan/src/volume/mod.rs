@@ -14,7 +14,8 @@
 //! *Flow of one reconcile.* The steps below edit drafts of the volume, its replicas and its engine. The differences are
 //! then written in this order: replicas, engine, volume. Other actions and the volume's events follow.
 //! 1. `delete` runs if the object is being deleted, and `revert` accepts or rejects a new request.
-//! 2. `adopt` recovers the membership record of a volume that is created from existing data.
+//! 2. `adopt` recovers the membership record of a volume that is created from existing data. For any other
+//!    volume, `sectors` waits until the sector size is known.
 //! 3. `recovery` ends the reconcile if the record is stale, missing or being replaced.
 //! 4. `create` runs until there is a record.
 //! 5. `members` marks replicas as failed or healthy, `attach` manages the engine, and `revert` continues a revert in
@@ -53,6 +54,7 @@ pub(crate) mod recurring_run;
 pub(crate) mod replenish;
 mod report;
 mod revert;
+mod sectors;
 mod trim;
 
 use std::collections::BTreeMap;
@@ -141,6 +143,9 @@ impl<'a> Pass<'a> {
         revert::answer(self);
         if self.old.is_adopting() {
             return adopt::step(self);
+        }
+        if !sectors::inherit(self) {
+            return;
         }
         adopt::reclaim(self);
         if recovery::step(self) == recovery::Flow::Held {

@@ -133,6 +133,15 @@ const IMAGE_OPTIONS: Field[] = [
     visible: ({ from }) => from === "URL",
   },
   {
+    name: "sectorSize",
+    label: "Sector size",
+    flag: "--sector-size",
+    options: ["512", "4096"],
+    parse: Number,
+    advanced: true,
+    visible: ({ from }) => from === "URL",
+  },
+  {
     name: "source.volume",
     label: "Volume",
     flag: "--from-volume",

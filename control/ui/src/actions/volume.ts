@@ -131,15 +131,26 @@ export const createVolume = creation(
       flag: "--backing-image",
       source: objectsOf("BackingImage", (image) => image.status?.state === "ready"),
     },
-    { name: "sectorSize", label: "Sector size", flag: "--sector-size", options: ["512", "4096"] },
+    {
+      name: "sectorSize",
+      label: "Sector size",
+      flag: "--sector-size",
+      options: ["512", "4096"],
+      hint: "Defaults to that of the backing image, or else to 4096.",
+    },
   ]),
   [],
   async ({ image, sectorSize }) => {
-    const status = image ? (await get("BackingImage", image)).status : undefined;
+    const found = image ? await get("BackingImage", image) : undefined;
+    const required = found?.spec.sectorSize;
+    ensure(
+      !required || !sectorSize || Number(sectorSize) === required,
+      `The sector size must be ${required}, as it is for backing image ${image}.`,
+    );
     return {
       backingImage: image || undefined,
-      size: status?.size,
-      sectorSize: Number(sectorSize) || (status?.import ? 512 : 4096),
+      size: found?.status?.size,
+      sectorSize: Number(sectorSize) || undefined,
     };
   },
 );

@@ -34,7 +34,7 @@ interface VolumeSpec {
   size: number | string;
   numberOfReplicas: number;
   minInSync: number;
-  sectorSize: number;
+  sectorSize?: number;
   frontend: string;
   dataLocality: string;
   checksums: boolean;
@@ -189,7 +189,7 @@ export type RecurringJob = Resource<
   { lastScheduleTime: string; nextScheduleTime: string }
 >;
 export type BackingImage = Resource<
-  { minNumberOfCopies: number },
+  { minNumberOfCopies: number; sectorSize?: number },
   {
     state: string;
     size: number;

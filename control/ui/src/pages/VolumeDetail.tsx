@@ -27,7 +27,7 @@ function facts(volume: Volume) {
     Size: `${bytes(sizeOf(volume))} (${bytes(status?.usedBytes)} used)`,
     Replicas: `${status?.config?.inSync.length ?? 0} of ${spec.numberOfReplicas} in sync; a write needs ${spec.minInSync}`,
     Options: [
-      `${spec.sectorSize}-byte sectors`,
+      spec.sectorSize && `${spec.sectorSize}-byte sectors`,
       spec.checksums && "checksums",
       spec.writeThrough && "write-through",
       spec.dataLocality !== "disabled" && `${spec.dataLocality} locality`,

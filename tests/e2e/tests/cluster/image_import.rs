@@ -83,7 +83,9 @@ fn invalid_images_leave_nothing_behind_and_a_valid_upload_is_imported() {
         qemu-img create -q -f qcow2 -o data_file=data external 1M
         qemu-img create -q -f qcow2 huge 100T
         head -c 1M plain >half; head -c -3000 packed >cut; gzip <disk >gzip; cp disk stalling
-        cp plain corrupt; dd if=/dev/zero of=corrupt bs=64k seek=2 count=1 conv=notrunc";
+        cp plain corrupt; dd if=/dev/zero of=corrupt bs=64k seek=2 count=1 conv=notrunc
+        cp corrupt dirty; printf '\\001' | dd of=dirty bs=1 seek=79 conv=notrunc
+        tar -cf archive disk; qemu-img convert -c -f raw -O qcow2 archive wrapped";
     files.shell(script).unwrap();
     let allow = "--allow-local-addresses";
     let wrong_checksum = format!("{allow} --checksum {}", "0".repeat(128));
@@ -97,7 +99,10 @@ fn invalid_images_leave_nothing_behind_and_a_valid_upload_is_imported() {
         ("half", allow, "beyond the end"),
         ("cut", allow, "beyond the end"),
         ("corrupt", allow, "qemu-img ended"),
+        ("dirty", allow, "qemu-img check -r all"),
         ("gzip", allow, "gzip format"),
+        ("archive", allow, "the file has the tar"),
+        ("wrapped", allow, "inside the qcow2 image has the tar"),
     ] {
         let create = format!("backing-image create {name} --url {} --timeout 60 {options}", files.url(name));
         let error = cli(&cluster, &create).unwrap_err().to_string();

@@ -2,7 +2,8 @@
 
 use e2e::cluster::LocalCluster;
 use e2e::nvme_tcp::{HOST_NQN, Namespace};
-use serde_json::Value;
+use e2e::objects::Objects;
+use serde_json::{Value, json};
 
 use crate::disks::refused;
 
@@ -48,4 +49,34 @@ fn the_sector_size_reaches_hosts_and_is_kept_by_expansion_clones_and_backups() {
     }
     cli("volume create overridden --from-backup saved --replicas 1 --sector-size 4096 --no-wait");
     assert_eq!(sector_size(&cluster, "overridden"), 4096);
+}
+
+#[test]
+fn images_and_manifests_keep_the_sector_size_through_backups() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let store = tempfile::tempdir().unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    cli(&format!("backup-target create default vfs://{}", store.path().display()));
+    // Each size differs from the default of the flow that it passes through.
+    cli("volume create small --size 4MiB --replicas 1 --sector-size 512");
+    cli("backup create small --name saved");
+    cli("volume create large --size 4MiB --replicas 1");
+    cli("backing-image create template --from-volume large --copies 1");
+    cli("backup image create template");
+    cli("backing-image create restored --from-backup template --copies 1");
+    let mismatch = ["volume", "create", "other", "--backing-image", "restored", "--sector-size", "512"];
+    assert!(refused(&cluster, &mismatch).contains("must be 4096"));
+
+    let backup = json!({"backupTarget": "default", "volume": "small", "backup": "saved"});
+    for (name, mut spec, expected) in
+        [("of-image", json!({"backingImage": "restored"}), 4096), ("of-backup", json!({"fromBackup": backup}), 512)]
+    {
+        spec["size"] = json!("4Mi");
+        spec["numberOfReplicas"] = json!(1);
+        let path = format!("volumes/{name}");
+        objects.create(&path, json!({ "spec": spec }));
+        objects.status(&path, json!({"config": {}}));
+        assert_eq!(sector_size(&cluster, name), expected, "{name}");
+    }
 }

@@ -46,6 +46,11 @@ pub(super) async fn fetch(
     scratch: &Scratch,
     progress: &Progress,
 ) -> Result<(), Status> {
+    if url.contains(addax_api::redact::MASK) {
+        return Err(Status::invalid_argument(
+            "the URL is redacted, as it is in a StorageClass from a system backup; use the complete URL",
+        ));
+    }
     let url = Url::parse(url).map_err(|error| Status::invalid_argument(format!("the URL is invalid: {error}")))?;
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").await.map_err(io_error)?;
     let saved = fs::read_to_string(scratch.validator()).await.unwrap_or_default();

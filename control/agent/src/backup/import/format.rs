@@ -28,20 +28,6 @@ const SECTOR: u64 = 512;
 const NOBODY: u32 = 65534;
 /// Limit of the writable memory of `qemu-img`, including the stacks of its threads.
 const MEMORY_MAX: u64 = 1 << 30;
-/// Signatures of files that would otherwise be mistaken for raw images.
-const UNSUPPORTED: &[(&[u8], &str)] = &[
-    (b"KDMV", "VMDK"),
-    (b"# Disk DescriptorFile", "VMDK"),
-    (b"vhdxfile", "VHDX"),
-    (b"conectix", "VHD"),
-    (b"<<< ", "VDI"),
-    (b"QED\0", "QED"),
-    (b"\x1f\x8b\x08", "gzip"),
-    (b"\xfd7zXZ\0", "xz"),
-    (b"\x28\xb5\x2f\xfd", "zstd"),
-    (b"BZh9", "bzip2"),
-    (b"PK\x03\x04", "ZIP"),
-];
 
 #[derive(Debug, PartialEq)]
 enum Format {
@@ -52,9 +38,6 @@ enum Format {
 /// Returns the format and the virtual size of a file of `length` bytes that begins with `header`.
 fn inspect(header: &[u8], length: u64) -> Result<(Format, u64), String> {
     const CONVERT: &str = "convert it with `qemu-img convert -O qcow2`";
-    if let Some((_, name)) = UNSUPPORTED.iter().find(|(magic, _)| header.starts_with(magic)) {
-        return Err(format!("the file has the {name} format; unpack or convert it to a raw or qcow2 image"));
-    }
     let (format, size) = if header.starts_with(b"QFI\xfb") {
         let header = header.get(..80).ok_or("the qcow2 header is truncated")?;
         let field = |at: usize, bytes: usize| big_endian(&header[at..at + bytes]);
@@ -146,6 +129,8 @@ pub(super) async fn convert(scratch: &Scratch) -> Result<(), Status> {
     if format == Format::Raw {
         return Ok(());
     }
+    // Only version 3 has feature bits.
+    let is_dirty = header[7] == 3 && header[79] & 1 != 0;
     tokio::task::spawn_blocking(move || check_complete(&source, &header, length))
         .await
         .map_err(|error| io_error(error.into()))?
@@ -173,6 +158,13 @@ pub(super) async fn convert(scratch: &Scratch) -> Result<(), Status> {
             }
         };
         if !status.code().is_some_and(|code| codes.contains(&code)) {
+            // Stale reference counts look like corruption, and an automatic repair could discard data that is corrupt.
+            if is_dirty {
+                return Err(Status::invalid_argument(format!(
+                    "the qcow2 image was not closed cleanly; stop any virtual machine that uses it, repair it with \
+                     `qemu-img check -r all FILE`, and import it again (qemu-img ended with {status}: {message})"
+                )));
+            }
             return Err(Status::invalid_argument(format!(
                 "the qcow2 image is corrupt or truncated, or exceeds the resource limits; qemu-img ended with \
                  {status}: {message}"
@@ -263,7 +255,6 @@ mod tests {
             (inspect(b"QFI\xfb", 4), "truncated"),
             (inspect(b"", 0), "multiple"),
             (inspect(b"<html>", 700), "not a disk image"),
-            (inspect(b"# Disk DescriptorFile", 512), "VMDK"),
         ] {
             assert!(result.as_ref().is_err_and(|error| error.contains(expected)), "{expected}: {result:?}");
         }

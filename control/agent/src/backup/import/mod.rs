@@ -6,15 +6,17 @@
 //! - Every attempt writes the file whose checksum is in `status.import`, so attempts can be repeated and can overlap.
 //! - The temporary files outlive a job, so that the next one can continue. They are deleted when the import ends.
 
+mod contents;
 mod download;
 mod format;
 mod scratch;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_api::BackingImage;
+use addax_api::volume::valid_sector_size;
 use addax_backup_store::{FileSink, FileSource, Source, Store, Transfer};
 use addax_proto::backup_v1 as pb;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -25,6 +27,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
+use self::contents::Ends;
 use self::scratch::{SOURCE, Scratch, io_error};
 use super::read::{CHUNK_BYTES, chunks, is_zero};
 use super::{Shared, local_error, store_error};
@@ -131,6 +134,7 @@ impl Shared {
         };
         let raw =
             if scratch.converted().try_exists().map_err(io_error)? { scratch.converted() } else { scratch.source() };
+        let ends = Ends::read(&raw).map_err(io_error)?;
         let raw = FileSource::open(&raw).map_err(io_error)?;
         if task.write {
             if image.import_status().is_none_or(|import| import.checksum != checksum) {
@@ -138,7 +142,12 @@ impl Shared {
             }
             self.write_image(&raw, &image.staging_volume(), transfer).await?;
         }
-        let imported = Some(pb::ImportedImage { size_bytes: raw.size(), checksum });
+        let recorded = match image.spec.source.backup.as_ref().zip(store).filter(|_| !task.write) {
+            Some((backup, store)) => store.backing_image(&backup.name).await.map_err(store_error)?.info().sector_size,
+            None => 0,
+        };
+        let sector_size = valid_sector_size(recorded).or(ends.sector_size()).unwrap_or(0);
+        let imported = Some(pb::ImportedImage { size_bytes: raw.size(), checksum, sector_size });
         Ok(pb::JobUpdate { imported, ..pb::JobUpdate::default() })
     }
 
@@ -193,12 +202,30 @@ async fn prepare(
         download::fetch(&spec.source.url, is_denied, scratch, &transfer.progress).await?;
     }
     let checksum = verify(scratch, &spec.checksum).await?;
+    // A stored image was a disk when it was backed up, and the backups of its volumes need exactly these contents.
+    let is_new = spec.source.backup.is_none();
+    if is_new {
+        require_disk(&scratch.source(), "the file")?;
+    }
     if !is_raw {
         format::convert(scratch).await?;
+    }
+    if is_new && scratch.converted().try_exists().map_err(io_error)? {
+        require_disk(&scratch.converted(), "the data inside the qcow2 image")?;
     }
     steps::before("import_converted");
     fs::write(scratch.checked(), format!("{checksum}\n")).await.map_err(io_error)?;
     Ok(checksum)
+}
+
+/// Fails if the file is an archive or has a foreign disk format. `subject` names the file in the error.
+fn require_disk(path: &Path, subject: &str) -> Result<(), Status> {
+    match Ends::read(path).map_err(io_error)?.foreign_format() {
+        Some(name) => Err(Status::invalid_argument(format!(
+            "{subject} has the {name} format; unpack it, or convert it to a raw or qcow2 image with `qemu-img convert`"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Compares the source file with a SHA-256 or SHA-512 checksum, if one is expected. Returns its SHA-512 checksum.

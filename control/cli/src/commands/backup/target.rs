@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use addax_api::backup_target::{CONDITION_AVAILABLE, DEFAULT, LABEL_TARGET};
+use addax_api::redact;
 use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
 use anyhow::{Context, Result, bail, ensure};
 use clap::builder::PossibleValuesParser;
@@ -122,7 +123,7 @@ pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet:
             if let Some(found) = targets.get_opt(&name).await.map_err(api_error)? {
                 bail!(
                     "backup target {name:?} already exists, with the URL {}; change it with `addax backup-target set`",
-                    found.spec.url
+                    redact::url(&found.spec.url)
                 );
             }
             let mut spec = given(&BackupTargetSpec::new(&url))?;
@@ -243,7 +244,7 @@ pub(super) async fn sync(client: &Client, name: &str, limit: Duration, quiet: bo
 /// Waits for the end of a listing that began with this version of the spec or a later one.
 async fn wait_listed(client: &Client, target: &BackupTarget, limit: Duration, quiet: bool) -> Result<BackupTarget> {
     let (name, generation) = (target.name_any(), target.metadata.generation.unwrap_or(1));
-    let bar = progress(quiet, format!("{name}: listing {}", output::printable(&target.spec.url)));
+    let bar = progress(quiet, format!("{name}: listing {}", output::printable(&redact::url(&target.spec.url))));
     let listed = wait_until(&api::<BackupTarget>(client), &name, limit, "listed", |found| {
         found.filter(|found| found.status.as_ref().is_some_and(|s| s.observed_generation >= generation)).cloned()
     })
@@ -293,7 +294,8 @@ async fn print(client: &Client, targets: &[BackupTarget], format: Format) -> Res
         };
         let own = volumes.iter().filter(|volume| volume.spec.backup_target == name);
         let backups: u64 = own.clone().filter_map(|volume| volume.status.as_ref()).map(|s| u64::from(s.backups)).sum();
-        let (volumes, url) = (own.count().to_string(), target.spec.url.clone());
+        let volumes = own.count().to_string();
+        let url = redact::url(&target.spec.url);
         vec![name, url, state.to_owned(), volumes, backups.to_string(), time(status.last_synced_at.as_ref())]
     })
 }

@@ -143,3 +143,40 @@ fn rule_27_a_disk_is_charged_once_for_an_image() {
     world.truth.replicas.put(Arc::new(copy));
     assert_eq!(crate::image::incoming_bytes(&world.truth, &home, "d"), 99 * GIB);
 }
+
+#[test]
+fn a_volume_inherits_the_sector_size_of_its_image_or_snapshot_and_cannot_contradict_it() {
+    fn edit(world: &mut World, name: &str, change: impl FnOnce(&mut addax_api::VolumeSpec)) {
+        let mut object = world.truth.volumes.get(name).unwrap().clone();
+        change(&mut object.spec);
+        world.truth.volumes.put(Arc::new(object));
+    }
+    let of_volume = ImageSource { volume: "v".to_owned(), ..ImageSource::default() };
+    let of_snapshot = ImageSource { snapshot: "s1".to_owned(), ..ImageSource::default() };
+    for source in [of_volume, of_snapshot] {
+        let mut world = world_with_volume();
+        edit(&mut world, "v", |spec| spec.sector_size = 512);
+        world.want_snapshot();
+        world.want_backed("omitted");
+        edit(&mut world, "omitted", |spec| spec.sector_size = 0);
+        world.want_backed("contradicting");
+        world.settle();
+        assert_eq!(world.truth.volumes.get("omitted").unwrap().spec.sector_size, 0);
+
+        world.want_image(source);
+        world.truth = world.truth.clone().with(volume("cloned")).with(volume("empty"));
+        edit(&mut world, "empty", |spec| spec.sector_size = 0);
+        edit(&mut world, "cloned", |spec| {
+            spec.sector_size = 0;
+            spec.source = Some(addax_api::volume::VolumeSource { snapshot: "s1".to_owned(), full: false });
+        });
+        world.settle();
+        assert_eq!(world.truth.backing_images.get("os").unwrap().spec.sector_size, 512);
+        for (name, expected) in [("omitted", 512), ("cloned", 512), ("empty", 4096)] {
+            assert_eq!(world.truth.volumes.get(name).unwrap().spec.sector_size, expected, "{name}");
+        }
+        world.assert_backed("omitted");
+        assert!(world.says(Kind::Volume, "contradicting", CONDITION_SCHEDULED).starts_with("SectorSizeMismatch"));
+        assert_eq!(world.truth.replicas.of_volume("contradicting").count(), 0);
+    }
+}
