@@ -158,6 +158,15 @@ pub struct EngineStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_hosts: Vec<String>,
 
+    /// NQNs of the hosts that are connected. While the engine's node does not respond, this is the last known list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connected_hosts: Vec<String>,
+
+    /// NQNs of the allowed hosts that are denied until they have detached, because all replicas lost power while these
+    /// hosts had unflushed writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied_hosts: Vec<String>,
+
     /// Reason why a host is not admitted, or why the access policy is not in effect.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub access_error: String,

@@ -531,6 +531,11 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Endpoint>,
 
+    /// NQNs of the hosts that are connected. The client of a node-local frontend appears as
+    /// `nqn.2026-11.io.addax:host:local`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connected_hosts: Vec<String>,
+
     /// Membership record, which lists the replicas that have every acknowledged write. Only the agent on the engine's
     /// node changes it or, while there is no engine, the agent that executes `spec.recovery`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

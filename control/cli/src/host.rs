@@ -20,7 +20,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use addax_agent::engine::HOSTS_DENIED;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
@@ -214,8 +213,8 @@ async fn attach(client: &Client, name: &str, node: Option<String>, nqn: &str) ->
 }
 
 fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
-    let hosts = engine.and_then(|engine| engine.status.as_ref()?.message.strip_prefix(HOSTS_DENIED));
-    hosts.is_some_and(|hosts| hosts.split(", ").any(|host| host == nqn))
+    let status = engine.and_then(|engine| engine.status.as_ref());
+    status.is_some_and(|status| status.denied_hosts.iter().any(|host| host == nqn))
 }
 
 /// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.

@@ -22,7 +22,9 @@ use std::collections::BTreeMap;
 use addax_api::access::AccessPolicy;
 use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
+use addax_api::nqn::LOCAL_HOST;
 use addax_api::volume::Consistency;
+use addax_api::volume_attachment::Ticket;
 use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use jiff::Timestamp;
 
@@ -112,6 +114,8 @@ impl<'a> Pass<'a> {
                 status.image = program.map(|program| program.running.clone()).unwrap_or_default();
                 status.image_error = seen.program.as_ref().map(|program| program.error.clone()).unwrap_or_default();
                 status.allowed_hosts = seen.allowed_hosts.clone();
+                status.connected_hosts.clone_from(&seen.access.connected);
+                status.denied_hosts.clone_from(&seen.access.denied);
                 status.access_error = seen.access.problem.clone();
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
@@ -128,6 +132,8 @@ impl<'a> Pass<'a> {
                 status.current_state = if broken { InstanceState::Error } else { InstanceState::Stopped };
                 status.endpoint = None;
                 status.allowed_hosts = Vec::new();
+                status.connected_hosts.clear();
+                status.denied_hosts.clear();
                 status.access_error = String::new();
                 status.path = String::new();
                 (status.consistency, status.consistency_reason) = (None, None);
@@ -201,26 +207,65 @@ impl<'a> Pass<'a> {
         match (self.is_wanted(), self.seen()) {
             (false, None) => Vec::new(),
             (false, Some(seen)) if seen.state == InstanceState::Stopping => Vec::new(),
-            (false, Some(seen)) if self.hosts_detach_first(seen) => vec![self.call(AgentCall::SetAllowedHosts {
-                volume: self.volume.to_owned(),
-                allowed_hosts: Vec::new(),
-                access_policy: AccessPolicy::default(),
-            })],
-            (false, Some(_)) => vec![self.call(AgentCall::StopEngine { volume: self.volume.to_owned() })],
+            (false, Some(seen)) => {
+                let stop = || AgentCall::StopEngine { volume: self.volume.to_owned() };
+                vec![self.call(self.remove_detached_hosts(seen).unwrap_or_else(stop))]
+            }
             (true, None) if self.engine.spec.replica_addresses.is_empty() => Vec::new(),
             (true, None) => vec![self.start()],
             (true, Some(seen)) => self.calls_for_running(seen),
         }
     }
 
-    /// Whether hosts must be removed before the engine is closed. This applies when the volume is not wanted on any
-    /// node: only a running engine can record that the previous hosts have detached, which the next engine must know
-    /// (acknowledgement, rule 1). A volume that moves keeps its hosts. If the call fails, the engine is closed anyway.
-    fn hosts_detach_first(&self, seen: &AgentEngine) -> bool {
+    /// Returns the call that removes the hosts that have detached before the engine is closed. Only a running engine can
+    /// record that, and the next engine must know it (acknowledgement, rule 1). A volume that moves keeps its hosts. If
+    /// the call fails, the engine is closed anyway.
+    fn remove_detached_hosts(&self, seen: &AgentEngine) -> Option<AgentCall> {
         let volume = self.observed.volumes.get(self.volume);
         let wanted = volume.is_some_and(|volume| !volume.spec.node_id.is_empty() && !volume.is_deleting());
         let failed = self.failure(&CallTarget::Engine(self.volume.to_owned())).is_some();
-        !wanted && !failed && seen.state == InstanceState::Running && !seen.allowed_hosts.is_empty()
+        let mut allowed_hosts = seen.allowed_hosts.clone();
+        allowed_hosts.retain(|host| !self.has_detached(seen, host));
+        if wanted || failed || seen.state != InstanceState::Running || allowed_hosts == seen.allowed_hosts {
+            return None;
+        }
+        let mut access_policy = seen.access.access_policy.clone();
+        access_policy.host_secrets.retain(|host, _| allowed_hosts.contains(host));
+        Some(AgentCall::SetAllowedHosts { volume: self.volume.to_owned(), allowed_hosts, access_policy })
+    }
+
+    /// Whether an allowed host has detached, which means that no ticket requests the volume for it on any node.
+    ///
+    /// Removing a denied host from the allow-list ends its denial, so its ticket must have been withdrawn rather than
+    /// lost (rule 30). A VolumeAttachment that is missing, or was never changed since it was created, is no evidence of
+    /// that. Neither are objects that were restored from a time before the engine's epoch.
+    fn has_detached(&self, seen: &AgentEngine, host: &String) -> bool {
+        let volume = self.observed.volumes.get(self.volume);
+        let attachment = self.observed.attachments.get(self.volume);
+        let is_in_spec = volume.is_some_and(|volume| volume.spec.allowed_hosts.contains(host));
+        let requests = |ticket: &Ticket| {
+            // The client of a node-local frontend does not follow the volume to another node.
+            let is_implied = is_in_spec || (host == LOCAL_HOST && ticket.node_id == self.node);
+            ticket.parameters.allowed_hosts.contains(host) || (is_implied && ticket.type_.is_for_hosts())
+        };
+        let is_requested = attachment.is_some_and(|found| found.spec.tickets.values().any(requests));
+        let was_changed = attachment.is_some_and(|found| !found.is_deleting() && found.metadata.generation != Some(1));
+        let is_current = self.observed.config_of(self.volume).is_some_and(|config| config.epoch >= seen.epoch);
+        !is_requested && (!seen.access.denied.contains(host) || (was_changed && is_current))
+    }
+
+    /// The allow-list and the access policy of the spec, plus the denied hosts that have not detached.
+    fn hosts(&self, seen: &AgentEngine) -> (Vec<String>, AccessPolicy) {
+        let mut hosts = self.engine.spec.allowed_hosts.clone();
+        let mut access_policy = self.engine.spec.access_policy.clone();
+        for host in &seen.access.denied {
+            if !hosts.contains(host) && !self.has_detached(seen, host) {
+                hosts.push(host.clone());
+                let secret = seen.access.access_policy.host_secrets.get(host);
+                access_policy.host_secrets.extend(secret.map(|secret| (host.clone(), secret.clone())));
+            }
+        }
+        (hosts, access_policy)
     }
 
     fn calls_for_running(&self, seen: &AgentEngine) -> Vec<Action> {
@@ -283,10 +328,11 @@ impl<'a> Pass<'a> {
     }
 
     fn host_calls(&self, seen: &AgentEngine) -> Vec<Action> {
-        let (mut wanted, mut present) = (self.engine.spec.allowed_hosts.clone(), seen.allowed_hosts.clone());
+        let (allowed_hosts, access_policy) = self.hosts(seen);
+        let mut wanted = allowed_hosts.clone();
+        let mut present = seen.allowed_hosts.clone();
         wanted.sort();
         present.sort();
-        let access_policy = &self.engine.spec.access_policy;
         // If the Secret is not in the cache yet, the agent may have a newer version than this manager knows.
         let is_current = |(host, secret)| {
             self.observed
@@ -296,16 +342,12 @@ impl<'a> Pass<'a> {
                 .is_none_or(|version| seen.access.versions.get(host) == Some(version))
         };
         if wanted == present
-            && *access_policy == seen.access.access_policy
+            && access_policy == seen.access.access_policy
             && access_policy.host_secrets.iter().all(is_current)
         {
             return Vec::new();
         }
-        vec![self.call(AgentCall::SetAllowedHosts {
-            volume: self.volume.to_owned(),
-            allowed_hosts: self.engine.spec.allowed_hosts.clone(),
-            access_policy: access_policy.clone(),
-        })]
+        vec![self.call(AgentCall::SetAllowedHosts { volume: self.volume.to_owned(), allowed_hosts, access_policy })]
     }
 
     fn replica_calls(&self, seen: &AgentEngine) -> Vec<Action> {
@@ -373,6 +415,10 @@ fn mode(member: &AgentMember) -> ReplicaMode {
 
 #[cfg(test)]
 mod tests {
+    use addax_api::volume::VolumeConfig;
+    use addax_api::volume_attachment::{TicketParameters, TicketType, VolumeAttachmentSpec};
+    use addax_api::{Volume, VolumeAttachment, VolumeSpec};
+
     use super::*;
     use crate::testing::builders::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
 
@@ -418,6 +464,44 @@ mod tests {
         assert_eq!((status.current_state, status.epoch), (InstanceState::Running, 3));
         assert_eq!(status.replica_modes["a"].mode, Mode::RW);
         assert_eq!(plan(&seen, "v-e", at(1)), []);
+    }
+
+    #[test]
+    fn rule_30_a_denied_host_leaves_the_allow_list_only_when_its_ticket_was_withdrawn() {
+        let tickets = |generation, node: Option<&str>| {
+            let parameters = TicketParameters { allowed_hosts: vec!["nqn.h".into()], ..TicketParameters::default() };
+            let ticket = node.map(|node| Ticket { type_: TicketType::Api, node_id: node.to_owned(), parameters });
+            let mut object = VolumeAttachment::new("v", VolumeAttachmentSpec::default());
+            object.spec.tickets.extend(ticket.map(|ticket| ("cli".to_owned(), ticket)));
+            object.metadata.generation = Some(generation);
+            Some(object)
+        };
+        for (case, attachment, epoch, is_removed) in [
+            ("withdrawn", tickets(3, None), 3, true),
+            ("moved", tickets(3, Some("n2")), 3, false),
+            ("lost", None, 3, false),
+            ("recreated", tickets(1, None), 3, false),
+            ("rolled back", tickets(3, None), 2, false),
+        ] {
+            for is_closing in [false, true] {
+                let mut object = Volume::new("v", VolumeSpec::with_size(1));
+                object.status.get_or_insert_default().config = Some(VolumeConfig { epoch, ..VolumeConfig::default() });
+                let wanted = engine("v").on("n1").replicas(&["a", "b"]);
+                let mut seen = running(&BOTH).with(if is_closing { wanted.stop_wanted() } else { wanted });
+                seen.volumes.put(object.into());
+                if let Some(attachment) = attachment.clone() {
+                    seen.attachments.put(attachment.into());
+                }
+                let reported = seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+                reported.allowed_hosts = vec!["nqn.h".to_owned()];
+                reported.access.denied = vec!["nqn.h".to_owned()];
+                let actions = plan(&seen, "v-e", at(0));
+                let removes = |call: &AgentCall| matches!(call, AgentCall::SetAllowedHosts { .. });
+                assert_eq!(calls(&actions).iter().any(removes), is_removed, "{case}, closing: {is_closing}");
+                let status = seen.apply(&actions).engines.get("v-e").unwrap().status.clone().unwrap();
+                assert_eq!(status.denied_hosts, ["nqn.h"]);
+            }
+        }
     }
 
     #[test]

@@ -71,6 +71,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             keys.extend(image.map(|image| Key::new(Kind::EngineImage, image)));
         }
         Kind::VolumeAttachment => {
+            // The tickets determine whether a denied host has detached.
+            keys.insert(Key::new(Kind::Engine, &engine_name(name)));
             keys.insert(Key::new(Kind::Volume, name));
             // A snapshot that waits for the engine reports why the volume is not attached.
             let waiting = observed.snapshots.of_volume(name).filter(|snapshot| crate::snapshot::needs_engine(snapshot));

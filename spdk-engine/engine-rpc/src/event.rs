@@ -47,6 +47,9 @@ pub enum Event {
     },
     /// A host requests a change to the reservations of the mirror's namespace.
     Reservations { name: String },
+    /// A client has connected or disconnected. `name` is the NQN of its subsystem, or the bdev of its NBD export or
+    /// vhost-user controller.
+    Connections { name: String },
     /// An event that does not concern a mirror, or whose type this version does not know.
     #[serde(other)]
     Unknown,
@@ -65,7 +68,7 @@ impl Event {
             | Self::Scrub { name, .. }
             | Self::Corruption { name, .. }
             | Self::Reservations { name } => Some(name),
-            Self::Unknown => None,
+            Self::Connections { .. } | Self::Unknown => None,
         }
     }
 }

@@ -18,6 +18,11 @@ pub const EVENTS_MAX: usize = 4096;
 /// Maximum wait time of one call, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 60_000;
 
+/// Reports that a client of the subsystem or bdev `name` has connected or disconnected. Control core only.
+pub(crate) fn connections_changed(core: &Core, name: &str) {
+    core.local(|| EventRing::new(core.clone())).publish(&Event::Connections { name: name.to_owned() });
+}
+
 /// The event ring. It lives on the control core.
 pub struct EventRing {
     core: Core,

@@ -106,7 +106,7 @@ fn with_connection<T>(
 ) -> Result<T> {
     let endpoints = cluster.json(&["volume", "attach", volume, "--node", "node-1"])?;
     let outcome = with_endpoint(&endpoints, work);
-    cluster.cli(&["volume", "detach", volume])?;
+    cluster.cli(&["volume", "detach", volume, "--yes"])?;
     outcome
 }
 

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::nqn::volume_nqn;
 use engine_rpc::Capability;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -71,8 +72,13 @@ async fn poll(engines: &Engines, plane: &Plane, after: &mut u64) -> Result<(), R
 }
 
 fn dispatch(engines: &Engines, event: &Event) {
-    let Some(signals) = event.mirror().and_then(volume_of).and_then(|volume| engines.signals(volume)) else { return };
+    let volume = match event {
+        Event::Connections { name } => name.strip_prefix(&volume_nqn("")).or_else(|| volume_of(name)),
+        _ => event.mirror().and_then(volume_of),
+    };
+    let Some(signals) = volume.and_then(|volume| engines.signals(volume)) else { return };
     match event {
+        Event::Connections { .. } => signals.connections.notify_one(),
         Event::Progress { replica, copied_blocks, total_blocks, .. } => {
             signals.set_progress(replica, *copied_blocks, *total_blocks);
         }

@@ -57,9 +57,6 @@ use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
 
-/// The start of an engine's status message while it denies hosts (rule 1). Their NQNs follow, separated by `, `.
-pub const HOSTS_DENIED: &str = "all replicas lost power with acknowledged writes that were not flushed; hosts that were \
-    attached then may have cached them, and are denied until they have been detached: ";
 /// Maximum number of queued calls per engine.
 const QUEUE_MAX: usize = 16;
 /// Deadline of a call. Closing drains and flushes first; see `owner::CLOSE_DEADLINE`.
@@ -126,6 +123,8 @@ struct Signals {
     checkpoints: Notify,
     /// The namespace may have a pending reservation change.
     reservations: Notify,
+    /// A host may have connected or disconnected.
+    connections: Notify,
     /// The owner should refresh the engine's state.
     changes: Notify,
     state: Mutex<SignalState>,
@@ -137,6 +136,8 @@ struct SignalState {
     progress: BTreeMap<String, (u64, u64)>,
     progress_reported: Option<Instant>,
     trim: Option<pb::Trim>,
+    /// The hosts that are connected to the open volume.
+    connected: BTreeSet<String>,
 }
 
 impl Signals {
@@ -147,6 +148,14 @@ impl Signals {
     fn stale(&self) {
         self.lock().stale = true;
         self.changes.notify_one();
+    }
+
+    fn set_connected(&self, hosts: BTreeSet<String>) {
+        let mut state = self.lock();
+        if state.connected != hosts {
+            state.connected = hosts;
+            self.changes.notify_one();
+        }
     }
 
     fn set_progress(&self, replica: &str, copied: u64, total: u64) {
@@ -448,6 +457,7 @@ impl Engines {
             handle.signals.swaps.notify_one();
             handle.signals.checkpoints.notify_one();
             handle.signals.reservations.notify_one();
+            handle.signals.connections.notify_one();
             handle.signals.stale();
         }
     }

@@ -1,6 +1,7 @@
 //! Typed RPC methods for QoS limits, reservations and node-local frontends. All are idempotent and fail with
 //! [`RpcError`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_api::access::Reservations;
@@ -49,6 +50,34 @@ impl Client {
     pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
         let params = json!({"nqn": nqn, "nsid": 1, "kept": kept});
         self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
+    }
+
+    /// Returns the hosts that have a controller in a subsystem. A subsystem that does not exist has none.
+    pub(crate) async fn connected_hosts(&self, nqn: &str) -> Result<BTreeSet<String>, RpcError> {
+        match self.nvmf_subsystem_get_controllers(nqn).await {
+            Ok(controllers) => Ok(controllers.into_iter().map(|controller| controller.hostnqn).collect()),
+            // SPDK has no distinct error code for a missing subsystem.
+            Err(error) => self.find_subsystem(nqn).await?.map_or_else(|| Ok(BTreeSet::new()), |_| Err(error)),
+        }
+    }
+
+    /// Returns whether the NBD export of a socket has a connection.
+    pub(crate) async fn has_nbd_client(&self, socket: &str) -> Result<bool, RpcError> {
+        let exports: Vec<Value> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        Ok(exports.iter().any(|export| export["address"] == socket && export["connections"].as_u64() > Some(0)))
+    }
+
+    /// Returns whether the vhost-user controller of a socket has a session.
+    pub(crate) async fn has_vhost_client(&self, socket: &str) -> Result<bool, RpcError> {
+        let controllers: Vec<Value> = self.call_as("vhost_get_controllers", json!({}), CALL_DEADLINE).await?;
+        Ok(controllers.iter().any(|controller| controller["ctrlr"] == socket && !controller["sessions"][0].is_null()))
+    }
+
+    /// Returns the path of the ublk device that exposes a device.
+    pub(crate) async fn ublk_device(&self, device: &str) -> Result<Option<String>, RpcError> {
+        let disks: Vec<Value> = self.call_as("ublk_get_disks", json!({}), CALL_DEADLINE).await?;
+        let disk = disks.iter().find(|disk| disk["bdev_name"] == device);
+        Ok(disk.and_then(|disk| disk["ublk_device"].as_str()).map(str::to_owned))
     }
 
     /// Exports a device as the only NBD export of a socket, unless the export exists.

@@ -15,6 +15,7 @@ mod expand;
 mod export;
 mod flatten;
 pub mod host_secret;
+mod hosts;
 pub mod hugepages;
 pub mod node;
 pub mod orphan;

@@ -43,6 +43,9 @@ pub struct HostArgs {
     /// address, which `addax connect` does by itself.
     #[arg(long, help_heading = "Host access")]
     pub failover: bool,
+    /// Skip the confirmation prompt that appears if a connected host is missing from the list.
+    #[arg(long, help_heading = "Host access")]
+    pub yes: bool,
 }
 
 fn parse_nqn(text: &str) -> Result<String, String> {

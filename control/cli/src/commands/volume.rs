@@ -224,10 +224,16 @@ pub enum VolumeCommand {
         timeout: u64,
     },
     /// Detach a volume.
+    ///
+    /// The command asks for confirmation while a host is connected, or is denied after a power loss. Without a terminal,
+    /// it fails instead.
     #[command(after_help = "Example: addax volume detach data")]
     Detach {
         /// Name of the volume.
         name: String,
+        /// Skip the confirmation prompt. The I/O of connected hosts fails.
+        #[arg(long)]
+        yes: bool,
         /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -517,7 +523,10 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             bar.finish_and_clear();
             connect::print(client, &name, endpoint, hosts, format).await
         }
-        VolumeCommand::Detach { name, timeout } => {
+        VolumeCommand::Detach { name, yes, timeout } => {
+            if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
+                super::hosts::confirm_removal(client, &found, None).await?;
+            }
             let bar = progress(quiet, format!("{name}: detaching"));
             detach(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
@@ -641,6 +650,9 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
             "volume {volume} is attached to {at}: use `addax volume move`, detach it first, or attach it to \
          that node"
         );
+    }
+    if !hosts.yes {
+        super::hosts::confirm_removal(client, &found, Some(&hosts.host_nqn)).await?;
     }
     tickets::put(client, &found, node, hosts).await
 }
@@ -869,6 +881,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
             None => println!("warning: {}", connect::unauthenticated(host)),
         }
     }
+    super::hosts::print(&found);
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "completed" } else { "was rejected" };
         let (action, by, at) = (recovery::subcommand(account.action), &account.requested_by, account.at.0);

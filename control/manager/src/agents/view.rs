@@ -121,7 +121,11 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
-        access: access(engine.access_policy.unwrap_or_default(), engine.access_error, engine.path),
+        access: AgentAccess {
+            connected: engine.connected_hosts,
+            denied: engine.denied_hosts,
+            ..access(engine.access_policy.unwrap_or_default(), engine.access_error, engine.path)
+        },
         integrity: engine.integrity.map(integrity),
         program: engine.image_state.map(program),
         trim: engine.trim.map(trim),
@@ -144,7 +148,7 @@ fn access(pb::AccessPolicy { secrets, limits }: pb::AccessPolicy, problem: Strin
         Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
     let (host_secrets, versions) =
         secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
-    AgentAccess { access_policy: AccessPolicy { host_secrets, qos }, versions, problem, path }
+    AgentAccess { access_policy: AccessPolicy { host_secrets, qos }, versions, problem, path, ..AgentAccess::default() }
 }
 
 fn program(pb::ImageState { desired: wanted, running, error, last_known_good: proven }: pb::ImageState) -> Program {

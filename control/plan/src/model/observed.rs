@@ -355,6 +355,10 @@ pub struct AgentAccess {
     pub problem: String,
     /// Path of a node-local frontend.
     pub path: String,
+    /// The hosts that are connected.
+    pub connected: Vec<String>,
+    /// The allowed hosts that are denied after a power loss until they have detached (rule 1).
+    pub denied: Vec<String>,
 }
 
 /// A volume's data integrity as reported by its engine. Sizes are in bytes.

@@ -16,6 +16,7 @@ use addax_api::{Engine, condition};
 
 use super::balance;
 use super::{Pass, revert};
+use crate::model::patch;
 use crate::model::predicates::is_eligible;
 
 /// The eligible tickets that request the volume on that node.
@@ -87,13 +88,23 @@ pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
     }
 }
 
-/// Sets the `Accessible` condition from the access problem that the engine reports.
+/// Reports the connected hosts, and sets the condition `Accessible` if a host is not admitted.
 pub(super) fn judge(pass: &mut Pass<'_>) {
-    let problem = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.access_error.as_str());
-    match problem.filter(|problem| !problem.is_empty()) {
-        Some(problem) => pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem),
-        None => {
-            condition::remove(&mut pass.status().conditions, CONDITION_ACCESSIBLE);
-        }
+    let engine = pass.engine.and_then(|engine| engine.status.as_ref());
+    pass.status().connected_hosts = engine.map(|status| status.connected_hosts.clone()).unwrap_or_default();
+    let denied = engine.and_then(|status| patch::some(status.denied_hosts.iter().cloned()));
+    let problem = engine.map(|status| status.access_error.as_str()).filter(|problem| !problem.is_empty());
+    if let Some(problem) = problem {
+        pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem);
+    } else if let Some(hosts) = denied {
+        let message = format!(
+            "host {hosts} is denied, because all replicas lost power and its cache may hold writes that they have lost; \
+             unmount and disconnect the volume on the host, then run `addax volume detach {}` and attach it again; in \
+             Kubernetes, stop the volume's pods until it is detached; `addax connect` does this by itself",
+            pass.name
+        );
+        pass.set_condition(CONDITION_ACCESSIBLE, false, "HostDenied", &message);
+    } else {
+        condition::remove(&mut pass.status().conditions, CONDITION_ACCESSIBLE);
     }
 }

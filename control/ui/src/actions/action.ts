@@ -34,6 +34,8 @@ export interface Action {
   title: string;
   description: string;
   fields?: Field[];
+  /** Describes the harm that the action would do with these values, or returns an empty string. */
+  warning?: (values: Values) => string;
   /** Text that the user must type. It marks the action as destructive. */
   confirm?: string;
   command: (values: Values) => string;
@@ -121,6 +123,7 @@ export function bulk<T extends Named>(volumes: T[], actionOf: (volume: T) => Act
     ...first,
     title: `${first.label}: ${subject}`,
     confirm: first.confirm && subject,
+    warning: (values) => actions.flatMap((action) => action.warning?.(values) || []).join("\n"),
     command: (values) => actions.map((action) => action.command(values)).join("\n"),
     async run(values) {
       const queue = actions.entries();

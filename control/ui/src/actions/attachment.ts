@@ -8,7 +8,7 @@ import { create, find, get, ignoring, ownedBy, patch, patchSpec } from "../api/o
 import type { Attachment, Volume } from "../api/types";
 import { parseList } from "../model/format";
 import { nameOf } from "../model/objects";
-import { allowedHosts, isRestoring } from "../model/volume";
+import { LOCAL_HOST, allowedHosts, connectedHosts, isRestoring } from "../model/volume";
 import { type Action, type Field, type Values, addax, ensure, flagsOf, objectsOf } from "./action";
 
 const TICKETS = Array.from({ length: 32 }, (_, index) => (index ? `cli-${index + 1}` : "cli"));
@@ -119,6 +119,20 @@ async function requestAttachment(name: string, values: Values) {
   await patch("VolumeAttachment", name, { metadata: { annotations }, spec: { tickets } });
 }
 
+/** Warns about the hosts that use the volume and are not among those that stay allowed. */
+function inUse(volume: Volume, staying: string[]) {
+  const { status } = volume;
+  const hosts = connectedHosts(volume).filter((_, index) => !staying.includes(status!.connectedHosts![index]));
+  const isDenying = status?.conditions?.some(({ type, reason }) => type === "Accessible" && reason === "HostDenied");
+  const warnings = [
+    hosts.length > 0 &&
+      `Volume ${nameOf(volume)} is connected to ${hosts.join(", ")}. If you continue, I/O fails there and cached writes are lost.`,
+    isDenying &&
+      `Volume ${nameOf(volume)} denies a host after a power loss. Unmount and disconnect it there before you remove that host.`,
+  ];
+  return warnings.filter(Boolean).join(" ");
+}
+
 const NODE: Field = { name: "node", label: "Node", required: true, source: objectsOf("Node"), flag: "--node" };
 
 export function attach(volume: Volume): Action {
@@ -164,6 +178,7 @@ export function attach(volume: Volume): Action {
     fields,
     description:
       "The engine starts on the node. Each host gets its own keys for bidirectional DH-HMAC-CHAP authentication.",
+    warning: ({ hosts }) => inUse(volume, [...parseList(hosts), ...(volume.spec.allowedHosts ?? []), LOCAL_HOST]),
     command: (values) => addax("volume attach", name, ...flagsOf(fields, values)),
     async run(values) {
       await requestAttachment(name, values);
@@ -210,6 +225,7 @@ export function detach(volume: Volume): Action {
     title: `Detach volume ${name}`,
     confirm: name,
     description: "Connected hosts lose access, and their I/O fails. Unmount the volume on all hosts first.",
+    warning: () => inUse(volume, []),
     command: () => addax("volume detach", name),
     async run() {
       const tickets = Object.fromEntries(TICKETS.map((id) => [id, null]));

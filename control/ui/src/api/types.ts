@@ -62,6 +62,7 @@ interface VolumeStatus {
     rebuilding?: string[];
     snapshots?: { head?: string; headParent?: string };
   };
+  connectedHosts: string[];
   endpoint: { nqn?: string; traddr?: string; trsvcid?: number; transport?: string; path?: string };
   kubernetes: { persistentVolume?: string; persistentVolumeClaim?: string; pods?: string[] };
   lastBackup: { at?: string; error?: string };
@@ -93,6 +94,7 @@ export type Engine = Resource<
   {
     currentState: string;
     message: string;
+    deniedHosts: string[];
     replicaModes: Record<string, { mode: "RW" | "WO" | "LOST" | "ERR"; progressPercent?: number; message?: string }>;
   }
 >;

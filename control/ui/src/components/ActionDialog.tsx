@@ -83,6 +83,7 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
     .map(({ name }) => [name, name.replace(/.*\./, "").toUpperCase()]);
   const basic = visible.filter((field) => !field.advanced);
   const more = visible.filter((field) => field.advanced);
+  const warning = action.warning?.(values);
   const isConfirmed = !confirm || typed === confirm;
 
   async function submit(event: FormEvent) {
@@ -150,6 +151,7 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
             <Prose text={action.description} />
           </Text>
           {inputs(basic)}
+          {warning && <Notice tone="warn" text={warning} />}
           {more.length > 0 && (
             <Button
               variant="default"

@@ -45,6 +45,10 @@ export function Topology({ volume }: { volume: Volume }) {
   const engineState = engine?.status?.currentState ?? "stopped";
   const hosts = isAttached(volume) ? [...allowedHosts(volume, attachments.items[0])] : [];
   const hostStates = hosts.map(([, secret]) => (secret ? "keys required" : "no authentication"));
+  const connectionOf = (host: string) => {
+    if (engine?.status?.deniedHosts?.includes(host)) return "Denied";
+    return volume.status?.connectedHosts?.includes(host) ? "Connected" : "Allowed";
+  };
   const replicas = listing.items
     .map((replica) => ({ name: nameOf(replica), ...replica.spec, ...replicaState(volume, engine, replica) }))
     .sort((a, b) => `${a.nodeID}/${a.name}`.localeCompare(`${b.nodeID}/${b.name}`));
@@ -55,7 +59,7 @@ export function Topology({ volume }: { volume: Volume }) {
       <div className="topology">
         <div>
           {hosts.map(([host, secret], index) => (
-            <Box key={host} title="Allowed host" state={hostStates[index]}>
+            <Box key={host} title={`${connectionOf(host)} host`} state={hostStates[index]}>
               {host}
               {secret && <div>Secret {secret}</div>}
             </Box>

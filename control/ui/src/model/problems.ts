@@ -23,7 +23,7 @@ const VOLUME_CONDITIONS: [type: string, status: string, severity: Problem["sever
   ],
   ["Intact", "False", "critical", "Verify the volume, and restore a backup if the data cannot be repaired."],
   ["Scheduled", "False", "warning", "Add a node or a disk, free some space, or lower the number of replicas."],
-  ["Accessible", "False", "warning", "Check the Secrets of the hosts, and attach the volume again."],
+  ["Accessible", "False", "warning", "When this cause is resolved, attach the volume again."],
   [
     "Expanded",
     "False",

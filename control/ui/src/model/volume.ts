@@ -51,6 +51,12 @@ export function allowedHosts({ spec }: Volume, attachment: Attachment | undefine
   return hosts;
 }
 
+/** The NQN that represents the client of a node-local frontend. */
+export const LOCAL_HOST = "nqn.2026-11.io.addax:host:local";
+
+export const connectedHosts = ({ status }: Volume) =>
+  (status?.connectedHosts ?? []).map((host) => (host === LOCAL_HOST ? "a client on the engine's node" : host));
+
 export function endpointOf({ status }: Volume) {
   const { path, traddr, trsvcid } = status?.endpoint ?? {};
   return path || (traddr && `${traddr.includes(":") ? `[${traddr}]` : traddr}:${trsvcid}`);

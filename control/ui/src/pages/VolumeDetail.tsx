@@ -12,7 +12,7 @@ import { Facts, Notice, Page, Section, Status } from "../components/widgets";
 import { bytes, sentence } from "../model/format";
 import { nameOf, obstacle, volumeOfEvent } from "../model/objects";
 import { volumeProblems } from "../model/problems";
-import { GROUP_LABEL, JOB_LABEL, assigned, robustnessOf, sizeOf, stateOf } from "../model/volume";
+import { GROUP_LABEL, JOB_LABEL, assigned, connectedHosts, robustnessOf, sizeOf, stateOf } from "../model/volume";
 
 const LiveStats = lazy(() => import("../components/LiveStats"));
 
@@ -35,6 +35,7 @@ function facts(volume: Volume) {
       .filter(Boolean)
       .join(", "),
     NQN: status?.endpoint?.nqn,
+    "Connected hosts": status?.endpoint && (connectedHosts(volume).join(", ") || "None"),
     PersistentVolumeClaim: status?.kubernetes?.persistentVolumeClaim ?? "None",
     PersistentVolume: status?.kubernetes?.persistentVolume,
     Pods: status?.kubernetes?.pods?.join(", "),

@@ -289,6 +289,7 @@ impl PendingConn {
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
         controller.permit.replace(permit);
         subsystem.insert_controller(Rc::clone(&controller));
+        controller.report_connection();
         self.ticket.take();
         if is_anonymous {
             let weak = Rc::downgrade(&controller);

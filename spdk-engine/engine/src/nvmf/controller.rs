@@ -282,6 +282,15 @@ impl Controller {
     fn finish(&self) {
         if !self.gone.replace(true) {
             self.subsystem.remove_controller(self);
+            self.report_connection();
+        }
+    }
+
+    /// Publishes the start or the end of this controller. Any peer can create a discovery controller, so those are not
+    /// published.
+    pub fn report_connection(&self) {
+        if !self.is_discovery() {
+            crate::events::connections_changed(self.target.core(), self.subsystem.nqn().as_str());
         }
     }
 

@@ -112,7 +112,7 @@ fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
     wait(lent, |count| *count == 0);
 
     // The host keeps its Secret when the flag is omitted, even after a detach, and addax-perf uses the saved keys with TLS.
-    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    cluster.cli(&["volume", "detach", "v", "--yes"]).unwrap();
     assert_eq!(cluster.json(&attach).unwrap()[0]["hosts"][0]["secret"], "s");
     let target = cluster.attach("v", "node-1", 60).unwrap();
     let done = target
@@ -239,7 +239,7 @@ fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
     wait(|| host.connects("b", Some("new"), None), |is_in| *is_in);
     host.leave("b");
     assert!(!host.connects("c", None, None) && !host.connects("c", Some("old"), None));
-    run("volume detach v");
+    run("volume detach v --yes");
     let files = || std::fs::read_dir(cluster.dir().join("run")).unwrap().flatten().map(|file| file.file_name());
     wait(|| files().filter(|name| name.to_string_lossy().contains("key")).count(), |count| *count == 0);
 

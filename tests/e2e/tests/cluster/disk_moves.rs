@@ -45,14 +45,14 @@ fn rule_25_a_replica_follows_its_disk() {
     cli(&["volume", "create", VOLUME, "--size", "16MiB", "--replicas", "1"]);
     cli(&["disk", "create", "node-2", "b", "--file", &second, "--size", "256MiB"]);
     logs.snapshot(&cluster, &cluster.attach(VOLUME, "node-1", 60).unwrap(), VOLUME, "kept");
-    cli(&["volume", "detach", VOLUME]);
+    cli(&["volume", "detach", VOLUME, "--yes"]);
     let members = || cluster.volume(VOLUME).unwrap()["status"]["config"]["inSync"].take();
     let replica = members();
     let is_served_from = |node: &str, disk: &str| {
         let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
         target.check(&logs.of(VOLUME), &[]).unwrap();
         logs.write(&target, VOLUME);
-        cli(&["volume", "detach", VOLUME]);
+        cli(&["volume", "detach", VOLUME, "--yes"]);
         let held = until(&cluster, node, disk, "Ready")["status"]["scheduledReplicas"].take();
         assert_eq!((json!(held.as_object().unwrap().keys().collect::<Vec<_>>()), &replica), (members(), &replica));
     };

@@ -93,7 +93,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert_eq!((done.code, &done.report["write"]["errors"]), (Some(0), &Value::from(0)), "{done:#?}");
     target.check(&log, &[]).unwrap();
     cluster.wait_healthy("moved", 2).unwrap();
-    cluster.cli(&["volume", "detach", "moved"]).unwrap();
+    cluster.cli(&["volume", "detach", "moved", "--yes"]).unwrap();
     assert!(cluster.equal_images(2).unwrap(), "the copies differ");
     assert!(disk_image::lvols(Path::new(&spare)).unwrap().is_empty(), "data is left on the disk");
 
@@ -156,7 +156,7 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
     cluster.cli(&["volume", "create", "kept", "--size", "64MiB", "--replicas", "1"]).unwrap();
     assert_eq!(fill(&mut connect(&cluster, "kept"), 0..3, 7), None);
-    cluster.cli(&["volume", "detach", "kept"]).unwrap();
+    cluster.cli(&["volume", "detach", "kept", "--yes"]).unwrap();
     let (disk, kept) = (cluster.disk_file("node-1"), cluster.dir().join("kept"));
     let kill = |pids: &[_]| LocalCluster::signal(pids, Signal::SIGKILL).unwrap();
     let set_len = |bytes| File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();
@@ -180,7 +180,7 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     until(&cluster, "node-1", "disk-1", "DeviceReplaced");
     kill(&[cluster.engine("node-1").unwrap()]);
     assert!(connect(&cluster, "kept").read(2 * MIB, MIB).unwrap() == mebibyte(7));
-    cluster.cli(&["volume", "detach", "kept"]).unwrap();
+    cluster.cli(&["volume", "detach", "kept", "--yes"]).unwrap();
     assert!(fs::read(&disk).unwrap().iter().all(|byte| *byte == 0), "the other file was written to");
     fs::rename(&kept, &disk).unwrap();
     until(&cluster, "node-1", "disk-1", "Ready");
@@ -285,7 +285,7 @@ fn a_remote_namespace_is_a_disk() {
         std::thread::sleep(Duration::from_millis(50));
     }
     // After a detach, hosts no longer cache data that the replicas lack.
-    cluster.cli(&["volume", "detach", "there"]).unwrap();
+    cluster.cli(&["volume", "detach", "there", "--yes"]).unwrap();
     let target = cluster.attach("there", "node-1", 60).unwrap();
     let check = ["--phase", "check", "--written-only", "--bs", "16k"];
     assert_eq!(target.verify(&log, &check).unwrap().finish().unwrap().code, Some(0));
@@ -341,7 +341,7 @@ fn rule_27_full_disks_eject_a_minority_and_then_fail_writes() {
     cluster.create("big", 56).unwrap();
     cluster.cli(&["volume", "create", "neighbour", "--size", "32MiB", "--replicas", "1"]).unwrap();
     assert_eq!(fill(&mut connect(&cluster, "neighbour"), 0..32, 1), None);
-    cluster.cli(&["volume", "detach", "neighbour"]).unwrap();
+    cluster.cli(&["volume", "detach", "neighbour", "--yes"]).unwrap();
     let mut host = connect(&cluster, "big");
     let in_sync = || cluster.volume("big").unwrap()["status"]["config"]["inSync"].as_array().unwrap().len();
     assert_eq!(fill(&mut host, 0..20, 1), None);

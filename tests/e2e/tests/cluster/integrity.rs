@@ -140,7 +140,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
 
     // The next engine uses the checksums on disk.
     drop(host);
-    bench.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    bench.cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
     bench.cluster.cli(&args).unwrap();
     let mut host = bench.connect();

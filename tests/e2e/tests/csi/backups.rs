@@ -29,7 +29,7 @@ fn with_disk<T>(of: &Orchestrator, volume: &str, access: impl FnOnce(&mut Namesp
     let address = format!("{}:{}", found["traddr"].as_str().unwrap(), found["trsvcid"]);
     let result =
         access(&mut Namespace::connect_at(address.parse().unwrap(), found["nqn"].as_str().unwrap(), 1).unwrap());
-    of.cluster.cli(&["volume", "detach", volume]).unwrap();
+    of.cluster.cli(&["volume", "detach", volume, "--yes"]).unwrap();
     result
 }
 

@@ -61,7 +61,7 @@ fn write(of: &Orchestrator, volume: &str, places: &[u64]) {
         disk.write((place << 20) / block.len() as u64 + 3, &block).unwrap();
     }
     drop(disk);
-    of.cluster.cli(&["volume", "detach", volume]).unwrap();
+    of.cluster.cli(&["volume", "detach", volume, "--yes"]).unwrap();
     of.objects.status(&format!("volumes/{volume}"), json!({"state": "detached"}));
 }
 

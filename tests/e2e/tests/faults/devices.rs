@@ -38,10 +38,10 @@ fn rule_27_space_can_be_freed_on_a_full_file_system() {
         cluster.cli(args).unwrap();
     };
     on_full(&["snapshot", "delete", "s", "--yes"]);
-    on_full(&["volume", "detach", "data"]);
+    on_full(&["volume", "detach", "data", "--yes"]);
     tmpfs.fill();
     assert!(connect(&cluster, "unused").read(0, MIB).unwrap() == mebibyte(0));
-    on_full(&["volume", "detach", "unused"]);
+    on_full(&["volume", "detach", "unused", "--yes"]);
     on_full(&["volume", "rm", "unused", "--yes"]);
     tmpfs.fill();
     cluster.kill_node("node-1").unwrap();

@@ -60,7 +60,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     cluster.start("agent", Some("node-2")).unwrap();
     cluster.start("manager", Some("node-2")).unwrap();
     cluster.wait_api().unwrap();
-    cluster.cli(&["volume", "detach", "away", "--timeout", "60"]).unwrap();
+    cluster.cli(&["volume", "detach", "away", "--yes", "--timeout", "60"]).unwrap();
     timeline.log_step("node-2 is alone; detached from the dead node");
     // The two leases expire at different times, and an attachment in between would create an engine.
     cluster.wait("away", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
@@ -124,7 +124,7 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     let others: Vec<_> = cluster.node_processes("node-1").into_iter().filter(|pid| *pid != engine).collect();
     LocalCluster::signal(&[engine], Signal::SIGSTOP).unwrap();
     LocalCluster::signal(&others, Signal::SIGSTOP).unwrap();
-    cluster.cli(&["volume", "detach", "asleep", "--timeout", "60"]).unwrap();
+    cluster.cli(&["volume", "detach", "asleep", "--yes", "--timeout", "60"]).unwrap();
     timeline.log_step("node-1 is asleep; detached from it");
     let written = length();
     assert!(written > 4096, "nothing was written before");

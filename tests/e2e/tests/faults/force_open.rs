@@ -94,7 +94,7 @@ fn force_open_serves_a_stale_replica_and_quarantines_the_others() {
     cluster.kill_node("node-2").unwrap();
     cluster.start("agent", Some("node-3")).unwrap();
     cluster.start("manager", Some("node-3")).unwrap();
-    cluster.cli(&["volume", "detach", "forced", "--timeout", "60"]).unwrap();
+    cluster.cli(&["volume", "detach", "forced", "--yes", "--timeout", "60"]).unwrap();
     // The two leases expire at different times. An attachment in between would create an engine, and a volume with an
     // engine must be detached before it can be forced open.
     cluster.wait("forced", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();

@@ -41,7 +41,7 @@ fn a_mounted_file_system_sees_the_death_and_the_move_of_its_engine_as_pauses() {
     assert_eq!(pauses.unwrap().len(), 4);
     drop(guest);
     cluster.wait_healthy(VOLUME, 3).unwrap();
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
 }
 

@@ -57,7 +57,7 @@ fn linux_never_sees_an_invalid_namespace() {
     fio.finish().unwrap();
 
     let fio = Fio::start(&guest, &device).unwrap();
-    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    cluster.cli(&["volume", "detach", "v", "--yes"]).unwrap();
     connection.disconnect().unwrap();
     fio.wait_for_failure().unwrap();
     let log = kernel_log(&guest);

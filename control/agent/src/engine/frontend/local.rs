@@ -14,7 +14,7 @@ use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-fn socket(plane: &Plane, desired: &DesiredEngine) -> String {
+pub(super) fn socket(plane: &Plane, desired: &DesiredEngine) -> String {
     let own = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone());
     let kind = if desired.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
     own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string()

@@ -7,6 +7,7 @@
 //!
 //! *Failures.* All steps are idempotent.
 
+pub(super) mod connections;
 mod local;
 mod nvmf;
 pub(super) mod reservations;

@@ -277,6 +277,8 @@ impl Owner {
                 checkpoints::keep_recorded(volume, device, server.membership_store.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
+        let watch = frontend::connections::watch(opened.plane.clone(), self.desired.clone(), self.signals.clone());
+        tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(watch));
         // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;

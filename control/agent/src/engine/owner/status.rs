@@ -14,13 +14,12 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
-use crate::engine::HOSTS_DENIED;
 use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
 use crate::rpc::{CorruptedRange, CorruptionOutcome, FailureCause, LegState, MirrorConfig, MirrorIntegrity};
-use crate::state::{BLOCK_SIZE, DesiredEngine};
+use crate::state::BLOCK_SIZE;
 
 /// Maximum number of access problems in one report.
 const PROBLEMS_MAX: usize = 3;
@@ -56,7 +55,6 @@ impl Owner {
             Phase::Opening(_) => (pb::State::Starting, "opening".to_owned()),
             Phase::Open(open) => match &open.unexported {
                 None if open.frozen => (pb::State::Running, FROZEN.to_owned()),
-                None if !self.desired.must_detach.is_empty() => (pb::State::Running, must_detach(&self.desired)),
                 None if open.resyncing => (pb::State::Running, RESYNCING.to_owned()),
                 None => (pb::State::Running, String::new()),
                 Some(reason) => (pb::State::Starting, reason.clone()),
@@ -72,6 +70,9 @@ impl Owner {
             Phase::Open(open) => Some(open),
             _ => None,
         };
+        // The controller of a host that was removed is listed until its I/O has drained.
+        let mut connected = open.map(|_| self.signals.lock().connected.clone()).unwrap_or_default();
+        connected.retain(|host| self.desired.allowed_hosts.contains(host));
         pb::Engine {
             volume: self.desired.volume.clone(),
             state: state.into(),
@@ -81,6 +82,8 @@ impl Owner {
             engine_incarnation: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
             allowed_hosts: self.desired.allowed_hosts.clone(),
+            connected_hosts: connected.into_iter().collect(),
+            denied_hosts: self.desired.must_detach.iter().cloned().collect(),
             access_policy: Some(self.desired.access_policy.describe()),
             access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
@@ -127,12 +130,6 @@ impl Owner {
         let names: BTreeSet<&String> = named.chain(self.desired.members.keys()).collect();
         names.into_iter().map(|replica| describe_replica(open, replica)).collect()
     }
-}
-
-/// Returns the message that lists the denied hosts and the reason (acknowledgement, rule 1).
-fn must_detach(desired: &DesiredEngine) -> String {
-    let hosts: Vec<&str> = desired.must_detach.iter().map(String::as_str).collect();
-    format!("{HOSTS_DENIED}{}", hosts.join(", "))
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {

@@ -1,4 +1,4 @@
-//! Node-local frontends and reservations.
+//! Node-local frontends, reservations and connected hosts.
 
 use addax_api::nqn::LOCAL_HOST;
 use serde_json::json;
@@ -12,7 +12,7 @@ async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
     let engines = cluster.nodes[0].services.engines.clone();
     engines.start(pb::StartEngineRequest { frontend, allowed_hosts, ..cluster.request() }).await.unwrap();
     let node = &mut cluster.nodes[0];
-    let called = |node: &Node| node.plane.state.lock().unwrap().called("ublk");
+    let called = |node: &Node| node.plane.state.lock().unwrap().called("addax_ublk");
     assert_eq!(node.running().await.path, "/dev/ublkb0");
     node.kill_plane();
     node.wait_engine("down", |engine| engine.state() != pb::State::Running).await;
@@ -57,4 +57,20 @@ async fn reservations_apply_once_persisted_and_an_old_engine_cannot_persist_them
         cluster.membership_store.put_reservations("v", &instance, &Default::default()).await,
         crate::membership_store::WriteOutcome::Refused
     );
+}
+
+#[tokio::test]
+async fn connected_hosts_follow_the_events_of_the_data_plane() {
+    let cluster = cluster(1).await;
+    cluster.open(0).await;
+    let node = &cluster.nodes[0];
+    let nqn = "nqn.2026-11.io.addax:volume:v";
+    for hosts in [vec![HOST.to_owned()], Vec::new()] {
+        {
+            let mut state = node.plane.state.lock().unwrap();
+            state.subsystems.get_mut(nqn).unwrap().sessions = hosts.iter().cloned().collect();
+            state.event(json!({"type": "connections", "name": nqn}));
+        }
+        node.wait_engine("reported", |engine| engine.connected_hosts == hosts).await;
+    }
 }

@@ -479,11 +479,11 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     let served = |e: &pb::Engine| e.epoch == 2 && e.state() == pb::State::Running;
     let engine = cluster.nodes[0].wait_engine("epoch 2", served).await;
     assert_eq!(cluster.nodes[0].created()["hosts_must_detach"], json!(true));
-    assert!(engine.message.contains("denied") && engine.message.contains(HOST), "{}", engine.message);
+    assert_eq!(engine.denied_hosts, [HOST]);
     assert!(cluster.nodes[0].admitted().is_empty());
     // The denial survives an agent restart.
     cluster.nodes[0].restart_agent(&membership_store).await;
-    cluster.nodes[0].wait_engine("adopted", |e| served(e) && e.message.contains(HOST)).await;
+    cluster.nodes[0].wait_engine("adopted", |e| served(e) && e.denied_hosts == [HOST]).await;
     // A host that stays on the allow-list has not detached. The other host was never attached.
     let other = "nqn.2014-08.org.example:host-2";
     let engines = cluster.nodes[0].services.engines.clone();
@@ -495,7 +495,7 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     assert!(told(&cluster.nodes[0].plane.state.lock().unwrap()));
     let engine = engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [HOST, other]);
-    assert!(engine.message.is_empty(), "{}", engine.message);
+    assert!(engine.denied_hosts.is_empty(), "{engine:?}");
 }
 
 /// Rule 1: a write-through volume loses no acknowledged writes on power failure, so its hosts continue.

@@ -532,7 +532,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
         cluster.nodes[number].run_agent("boot-3", membership_store).await;
         cluster.nodes[number].wait_replica("exported", |r| r.state() == pb::State::Running).await;
     }
-    let refusing = |e: &pb::Engine| e.epoch >= 3 && e.state() == pb::State::Running && e.message.contains(HOST);
+    let refusing = |e: &pb::Engine| e.epoch >= 3 && e.state() == pb::State::Running && e.denied_hosts == [HOST];
     cluster.nodes[0].wait_engine("refusing", refusing).await;
     assert!(!cluster.write(0).await, "a host is served that may remember what no copy has");
     assert!((0..NODES).all(|number| told(number, &cluster) != "boot-3"), "the next engine has to refuse it too");
@@ -540,7 +540,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
         let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, access_policy: None };
         cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
     }
-    cluster.nodes[0].wait_engine("serving", |e| e.state() == pb::State::Running && e.message.is_empty()).await;
+    cluster.nodes[0].wait_engine("serving", |e| e.state() == pb::State::Running && e.denied_hosts.is_empty()).await;
     assert!(cluster.write(0).await, "it has detached, and comes anew");
     cluster.nodes[0].wait_engine("healthy", is_healthy).await;
     cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;

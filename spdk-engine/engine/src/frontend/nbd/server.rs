@@ -182,12 +182,14 @@ async fn connection(
         transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, growths, end).await
     };
     export.connections.update(|count| count + 1);
+    crate::events::connections_changed(core, &export.config.bdev_name);
     export.was_connected.set(true);
     let grow = asked.for_each(|(bytes, answer): (u64, oneshot::Sender<_>)| {
         export.grow(&app, bytes).map(|outcome| answer.send(outcome).unwrap_or(()))
     });
     let (outcome, ()) = join(core.call_async(to, move |core| serve(core.clone())), grow).await;
     export.connections.update(|count| count - 1);
+    crate::events::connections_changed(core, &export.config.bdev_name);
     export.left.wake();
     outcome.unwrap_or(Ok(()))
 }

@@ -235,10 +235,12 @@ impl Controller {
             };
             let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.device_handle), serial));
             self.session.replace(Some(Rc::clone(&session)));
+            crate::events::connections_changed(&core, &self.config.dev_name);
             if let Err(error) = session.serve(peer, end()).await {
                 tracing::warn!(ctrlr = self.config.ctrlr, %error, "a vhost-user connection has failed");
             }
             self.session.take();
+            crate::events::connections_changed(&core, &self.config.dev_name);
             drop(session);
             core.sleep(PAUSE_NS).await;
         }

@@ -128,6 +128,9 @@ fn external_reservations_apply_after_confirmation_and_in_the_next_process() {
     let (mut queues, controllers) = connect(&engine);
     let mut holder = controllers[0].io_queue(2);
     let mut kept = json!({});
+    let connected = engine.ok("addax_wait_events", json!({ "after": 0, "timeout_ms": 0 }));
+    assert_eq!(connected["events"][0], json!({ "seq": 1, "type": "connections", "name": SUBSYSTEM }));
+    let first = connected["next"].as_u64().unwrap();
     for (after, (opcode, cdw10, keys)) in
         [(REGISTER, 0, [0, u64::MAX]), (ACQUIRE, EXCLUSIVE, [u64::MAX, 0])].into_iter().enumerate()
     {
@@ -135,7 +138,7 @@ fn external_reservations_apply_after_confirmation_and_in_the_next_process() {
         let (send, told) = std::sync::mpsc::channel();
         engine.on_control(move |app| {
             let events = app.events().clone();
-            app.core().spawn(async move { send.send(events.wait(after as u64, 30_000).await).unwrap() });
+            app.core().spawn(async move { send.send(events.wait(first + after as u64, 30_000).await).unwrap() });
         });
         let told = told.recv().unwrap();
         assert_eq!((&told["events"][0]["type"], &told["events"][0]["name"]), (&json!("reservations"), &json!("M0")));

@@ -117,7 +117,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
             }
             last
         });
-        scene.cluster.cli(&["volume", "detach", &scene.volume, "--timeout", "60"]).unwrap();
+        scene.cluster.cli(&["volume", "detach", &scene.volume, "--yes", "--timeout", "60"]).unwrap();
         scene.log_step("detached from node-1");
         let new = scene.cluster.attach(&scene.volume, "node-2", 60).unwrap();
         scene.log_step("attached to node-2");
@@ -139,7 +139,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
         let after = scene.record();
         assert!(number(&after, "epoch") > number(&before, "epoch"), "{after:#}");
         new.check(&scene.log, &[]).unwrap();
-        scene.cluster.cli(&["volume", "detach", &scene.volume]).unwrap();
+        scene.cluster.cli(&["volume", "detach", &scene.volume, "--yes"]).unwrap();
     });
     let attached = scene.cluster.attach(&scene.volume, "node-1", 60).unwrap();
     assert_eq!(attached.address, scene.target.address);

@@ -1,0 +1,123 @@
+//! Shows the hosts that use a volume, and asks for confirmation before a command removes their access.
+//!
+//! A host uses a volume while it is connected. A host that is denied after a power loss (rule 1) counts as well, because
+//! its removal ends the denial although it may still have its device.
+//!
+//! *Invariant.* The status follows a disconnection with a short delay, so the check waits for it before it asks or fails.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use addax_api::name::engine_name;
+use addax_api::nqn::LOCAL_HOST;
+use addax_api::{Engine, EngineStatus, InstanceState, Volume, VolumeAttachment};
+use anyhow::{Result, ensure};
+use kube::{Client, ResourceExt};
+use tokio::time::{Instant, sleep};
+
+use super::{api, api_error, recovery, tickets};
+use crate::output;
+
+/// Maximum time to wait for a disconnection to appear in the status before the user is asked.
+const PROMPT_DELAY: Duration = Duration::from_secs(3);
+/// The same without a terminal, where the command would fail.
+const FAILURE_DELAY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn describe(host: &str) -> String {
+    if host == LOCAL_HOST { "a client on the engine's node".to_owned() } else { format!("host {host}") }
+}
+
+/// Prints the connected hosts of an attached volume.
+pub(super) fn print(volume: &Volume) {
+    let Some(status) = volume.status.as_ref().filter(|status| status.endpoint.is_some()) else { return };
+    if status.connected_hosts.is_empty() {
+        println!("no host is connected");
+    }
+    for host in &status.connected_hosts {
+        println!("{} is connected", output::printable(&describe(host)));
+    }
+}
+
+/// Whether `host` stays allowed when the CLI's tickets are replaced by tickets for the hosts `new`, or are deleted.
+fn stays(volume: &Volume, attachment: &VolumeAttachment, new: Option<&[String]>, host: &String) -> bool {
+    let others = attachment.spec.tickets.iter().filter(|(id, _)| !tickets::is_own(id)).map(|(_, ticket)| ticket);
+    let mut others = others.filter(|ticket| ticket.type_.is_for_hosts() && ticket.node_id == volume.spec.node_id);
+    let needs_no_ticket = host == LOCAL_HOST || volume.spec.allowed_hosts.contains(host);
+    new.is_some_and(|new| needs_no_ticket || new.contains(host))
+        || others.any(|ticket| needs_no_ticket || ticket.parameters.allowed_hosts.contains(host))
+}
+
+/// Describes each use of the volume by a host that loses its access.
+fn interrupted(engine: &EngineStatus, is_removed: impl Fn(&String) -> bool) -> Vec<String> {
+    let connected = match engine.current_state {
+        InstanceState::Unknown => "was connected when the engine's node last responded",
+        _ => "is connected",
+    };
+    let denied = "is denied after a power loss and may still have its device";
+    let uses = [(&engine.connected_hosts, connected), (&engine.denied_hosts, denied)];
+    let uses = uses.into_iter().flat_map(|(hosts, state)| hosts.iter().map(move |host| (host, state)));
+    uses.filter(|(host, _)| is_removed(host)).map(|(host, state)| format!("{} {state}", describe(host))).collect()
+}
+
+/// Asks for confirmation if a host that uses the volume is about to lose its access. `new` is the list of hosts of an
+/// `attach`, or `None` for a `detach`.
+pub(super) async fn confirm_removal(client: &Client, volume: &Volume, new: Option<&[String]>) -> Result<()> {
+    let name = volume.name_any();
+    let attachment = tickets::get(client, &name).await?;
+    let has_terminal = std::io::stdin().is_terminal();
+    let deadline = Instant::now() + if has_terminal { PROMPT_DELAY } else { FAILURE_DELAY };
+    let uses = loop {
+        let engine = api::<Engine>(client).get_opt(&engine_name(&name)).await.map_err(api_error)?;
+        let status = engine.and_then(|engine| engine.status).unwrap_or_default();
+        let uses = interrupted(&status, |host| !stays(volume, &attachment, new, host));
+        if uses.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            break output::printable(&uses.join(", "));
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    let repeat = if new.is_some() { "keep the host by repeating its --host-nqn, " } else { "" };
+    ensure!(
+        has_terminal,
+        "volume {name} is in use, so nothing was changed: {uses}; unmount and disconnect the volume there first, \
+         {repeat}or pass --yes to remove the host's access"
+    );
+    let warning = format!(
+        "Volume {name} is in use: {uses}. If you continue, its I/O fails and writes that it has cached are lost. Unmount \
+         and disconnect the volume there first."
+    );
+    recovery::confirm(&name, &warning, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::VolumeSpec;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_hosts_that_use_the_volume_and_lose_their_access_need_confirmation() {
+        let spec = VolumeSpec { node_id: "n1".into(), allowed_hosts: vec!["spec".into()], ..VolumeSpec::with_size(1) };
+        let volume = Volume::new("v", spec);
+        let ticket = |hosts| json!({"type": "api", "nodeID": "n1", "parameters": {"allowedHosts": hosts}});
+        let engine = EngineStatus {
+            connected_hosts: ["a", "shared", "spec"].map(str::to_owned).into(),
+            denied_hosts: vec!["denied".into()],
+            ..EngineStatus::default()
+        };
+        let affected = |tickets, new: Option<&[String]>| -> Vec<String> {
+            let spec = serde_json::from_value(json!({"volume": "v", "tickets": tickets})).unwrap();
+            let attachment = VolumeAttachment::new("v", spec);
+            let uses = interrupted(&engine, |host| !stays(&volume, &attachment, new, host));
+            uses.iter().map(|text| text.split(' ').nth(1).unwrap().to_owned()).collect()
+        };
+        let own = ticket(json!(["a", "denied", "idle", "shared"]));
+        assert_eq!(affected(json!({"cli": own}), None), ["a", "shared", "spec", "denied"]);
+        assert_eq!(affected(json!({"cli": own, "other": ticket(json!(["shared"]))}), None), ["a", "denied"]);
+        assert_eq!(affected(json!({"cli": own}), Some(&["a".into(), "denied".into()])), ["shared"]);
+    }
+}
