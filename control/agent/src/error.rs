@@ -36,6 +36,9 @@ pub enum AgentError {
     /// The current state does not permit the operation.
     #[error("{0}")]
     Forbidden(String),
+    /// The facts on the replicas forbid the operation (irreversible facts, rule 30).
+    #[error(transparent)]
+    Refused(#[from] addax_api::facts::Refusal),
     /// A disk has too little unreserved space; nothing was changed.
     #[error("{0}")]
     NoSpace(String),

@@ -183,6 +183,10 @@ pub struct EngineStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub unsupported: bool,
 
+    /// Facts about the volume that the engine records on the replicas. Absent while the volume is not open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub facts: Option<Box<crate::facts::VolumeFacts>>,
+
     /// Replicas that this engine found rolled back, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]

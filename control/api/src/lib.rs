@@ -47,6 +47,7 @@ pub mod conversion;
 pub mod description;
 pub mod engine;
 pub mod engine_image;
+pub mod facts;
 pub mod instance_manager;
 pub mod integrity;
 pub mod kinds;

@@ -237,6 +237,10 @@ pub struct ReplicaStatus {
     #[schemars(length(max = 63))]
     pub flattened_source: String,
 
+    /// Facts about the volume that the replica stores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub facts: Option<Box<crate::facts::VolumeFacts>>,
+
     /// The latest rollback that was detected. It no longer matters once the replica has been rebuilt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<crate::volume::Rollback>,

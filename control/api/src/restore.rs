@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::backup_target::default_name;
+use crate::facts::Binding;
 use crate::types::is_default;
 use crate::{Time, Volume};
 
@@ -88,11 +89,20 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
 
+    /// Point in the volume's history at which the request in `spec.restore` was accepted. The request is void once a
+    /// host has been admitted later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted: Option<Binding>,
+
+    /// Epoch in which a restore was last completed or undone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub settled_epoch: u64,
+
     /// Phase of the restore.
     #[serde(default)]
     pub phase: RestorePhase,
 
-    /// Whether the restore that `spec.fromBackup` requests has ended successfully. This never becomes false again.
+    /// Whether the restore that `spec.fromBackup` requests has ended successfully, or may no longer write.
     #[serde(default, skip_serializing_if = "is_default")]
     pub initialized: bool,
 
@@ -129,6 +139,17 @@ pub struct RestoreStatus {
     pub error: String,
 }
 
+impl RestoreStatus {
+    /// Returns the binding under which the restore writes to the volume, or is undone.
+    pub fn binding(&self) -> Binding {
+        match &self.accepted {
+            _ if self.id.is_empty() => Binding::default(),
+            Some(accepted) => accepted.clone(),
+            None => Binding { request: format!("{}{}", Binding::RESTORE, self.id), ..Binding::default() },
+        }
+    }
+}
+
 impl Volume {
     /// Whether the volume is a standby volume whose activation has not completed.
     pub fn is_standby(&self) -> bool {
@@ -140,6 +161,7 @@ impl Volume {
     pub fn is_restoring(&self) -> bool {
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
         let awaits_data = self.spec.from_backup.is_some() && !status.is_some_and(|status| status.initialized);
-        awaits_data || status.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring)
+        let is_partial = self.facts_after_restore().is_some_and(|facts| facts.partial.is_some());
+        awaits_data || is_partial || status.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring)
     }
 }

@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Time;
+use crate::facts::Binding;
 use crate::types::is_default;
 
 /// A one-time request to revert a volume to a snapshot.
@@ -81,6 +82,11 @@ pub struct RevertStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 2048))]
     pub message: String,
+
+    /// Point in the volume's history at which the request was accepted. The request is void once a host has been
+    /// admitted later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted: Option<Box<Binding>>,
 
     /// UUID of the snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -541,6 +541,11 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<VolumeConfig>,
 
+    /// Copy of the facts that the replicas store, such as whether a host was ever admitted. Absent until the volume is
+    /// first opened.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub facts: Option<Box<crate::facts::VolumeFacts>>,
+
     /// NVMe reservation state: registrants and holder. Only the agent of the engine in the membership record changes
     /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

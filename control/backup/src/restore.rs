@@ -5,20 +5,24 @@
 //!
 //! *Invariants.* No job runs unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
 //! Only the attempt that stores `incomplete` may assume what the volume holds; every later one compares the contents.
+//! The facts on the replicas take precedence over the status (see [`facts`]).
 //!
 //! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
 //! reverted to its restore point. A standby volume never goes back to an older backup.
 
+mod facts;
+
 use addax_api::backing_image::ImageState;
+use addax_api::facts::Binding;
 use addax_api::restore::{
     BackupReference, LABEL_RESTORE_POINT, RestorePhase, RestoreRequest, RestoreStatus, Standby, TICKET,
 };
 use addax_api::revert::{RevertPhase, RevertRequest};
-use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeState, valid_sector_size};
+use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeConfig, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
 use addax_plan::model::action::Severity;
-use addax_plan::model::predicates::attachment_obstacle;
+use addax_plan::model::predicates::{attachment_obstacle, held};
 use addax_proto::backup_v1::job::Task;
 use addax_proto::backup_v1::restore_task::Contents;
 use addax_proto::backup_v1::{BackupInfo, ListTask, LocalImage, RestoreTask, VolumeInfo};
@@ -167,6 +171,9 @@ struct Pass<'p, 'a> {
 impl<'a> Pass<'_, 'a> {
     /// Advances the restore. Returns false if there is none.
     fn step(&mut self) -> bool {
+        if self.follow_facts() {
+            return true;
+        }
         let spec = &self.old.spec;
         let result = match (spec.from_backup.as_ref().filter(|_| !self.status.initialized), spec.standby) {
             (Some(source), Some(mode)) => self.standby(source, mode),
@@ -203,6 +210,21 @@ impl<'a> Pass<'_, 'a> {
         self.old.status.as_ref().map_or(VolumeState::Creating, |status| status.state)
     }
 
+    fn config(&self) -> Option<&'a VolumeConfig> {
+        self.old.status.as_ref()?.config.as_ref()
+    }
+
+    /// Binds a request to restore in place to the membership record, or returns why the request is void.
+    fn bind(&self, request: &RestoreRequest) -> Result<Binding, String> {
+        // A request that is older than the record may be older than any write.
+        let config = self.config().filter(|_| held(self.old).is_none()).ok_or_else(|| {
+            format!("volume {} is being created or recovered; submit a new request afterwards", name(self.old))
+        })?;
+        let binding = Binding::restore(&request.id, config);
+        self.old.check_binding(&binding).map_err(|refusal| refusal.to_string())?;
+        Ok(binding)
+    }
+
     fn tickets(&self) -> impl Iterator<Item = &'a Ticket> + use<'a> {
         self.attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values())
     }
@@ -214,6 +236,7 @@ impl<'a> Pass<'_, 'a> {
     /// Starts or rejects a request to restore in place. Returns false if it must wait for the engine to close.
     fn admit(&mut self, request: &RestoreRequest) -> bool {
         let (volume, node) = (name(self.old), &self.old.spec.node_id);
+        let binding = self.bind(request);
         let rejection = if self.plan.now > request.not_after.0 {
             Some(format!("the request expired at {}; submit a new one", request.not_after.0))
         } else if self.tickets().any(|ticket| ticket.type_.is_for_hosts()) {
@@ -221,14 +244,14 @@ impl<'a> Pass<'_, 'a> {
         } else if self.is_reverting() {
             Some(format!("volume {volume} is being reverted to a snapshot"))
         } else {
-            None
+            binding.clone().err()
         };
         if rejection.is_none() && (self.state() != VolumeState::Detached || !node.is_empty()) {
             self.plan.wake_at(after(request.not_after.0, 1));
             return false;
         }
         self.status =
-            RestoreStatus { id: request.id.clone(), initialized: self.status.initialized, ..RestoreStatus::default() };
+            RestoreStatus { id: request.id.clone(), accepted: binding.ok(), initialized: self.status.initialized, settled_epoch: self.status.settled_epoch, ..RestoreStatus::default() };
         rejection.into_iter().for_each(|why| self.fail(why));
         true
     }
@@ -241,8 +264,9 @@ impl<'a> Pass<'_, 'a> {
             Some(request) if request.id == self.status.id => self.restore(&request.from),
             // Without its restore point, only another restore can make the volume usable again.
             Some(request)
-                if self.status.incomplete && self.point().is_none() && self.plan.now <= request.not_after.0 =>
+                if self.status.incomplete && self.point().is_none() && self.plan.now <= request.not_after.0 && self.bind(request).is_ok() =>
             {
+                self.status.accepted = self.bind(request).ok();
                 (self.status.id, self.status.backup) = (request.id.clone(), String::new());
                 Err(Obstacle::Waiting(String::new()))
             }
@@ -286,7 +310,8 @@ impl<'a> Pass<'_, 'a> {
         let last = self.old.status.as_ref().and_then(|status| status.revert.as_ref());
         match request.map(|request| last.filter(|last| last.id == request.id)) {
             Some(Some(last)) if last.phase == RevertPhase::Reverted => {
-                (self.new.spec.revert, self.status.incomplete) = (None, false);
+                self.new.spec.revert = None;
+                self.settle();
                 return Ok(());
             }
             Some(Some(last)) if !last.is_under_way() => {
@@ -340,7 +365,7 @@ impl<'a> Pass<'_, 'a> {
             Err(Obstacle::Waiting(why)) if is_in_place && !self.status.incomplete => Err(Obstacle::Failed(why)),
             other => other,
         }?;
-        if is_in_place && self.status.snapshot.is_empty() {
+        if is_in_place && self.status.snapshot.is_empty() && !self.status.incomplete {
             self.attach()?;
             let description = format!("contents before the restore of backup {}", backup.name);
             self.take_point(self.point_in_place(), description, POINT_IN_PLACE)?;
@@ -556,7 +581,10 @@ impl<'a> Pass<'_, 'a> {
             }
         }
         let size = signed(backup.volume_size_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
-        self.new.spec.size = self.old.spec.size.max(size);
+        // An existing volume is expanded only once it is open, because its facts may forbid the restore.
+        if self.config().is_none() && held(self.old).is_none() && !self.old.is_adopting() {
+            self.new.spec.size = self.old.spec.size.max(size);
+        }
         // A volume that omits its sector size is not created until this sets it.
         let is_new = self.old.status.as_ref().is_none_or(|status| status.config.is_none());
         if self.old.spec.sector_size == 0 && is_new {
@@ -564,6 +592,7 @@ impl<'a> Pass<'_, 'a> {
         }
         let backing_image = self.backing_image(source, backup)?;
         self.attach()?;
+        self.new.spec.size = self.old.spec.size.max(size);
         let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
         if status.config.as_ref().is_none_or(|config| config.size < size) {
             let expanded = condition::get(&status.conditions, CONDITION_EXPANDED);
@@ -633,7 +662,9 @@ impl<'a> Pass<'_, 'a> {
 
     /// Records that the volume holds exactly the backup.
     fn record(&mut self, backup: &BackupInfo) {
-        (self.status.incomplete, self.status.progress, self.node) = (false, 100, None);
+        self.settle();
+        self.status.progress = 100;
+        self.node = None;
         self.status.restored_backup = backup.name.clone();
         self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
     }

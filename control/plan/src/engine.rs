@@ -120,6 +120,7 @@ impl<'a> Pass<'a> {
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
                 status.stale_record = seen.stale_record;
+                status.facts.clone_from(&seen.facts);
                 status.unsupported = seen.unsupported;
                 status.rollbacks.clone_from(&seen.rollbacks);
                 status.consistency_reason = seen.best_effort;
@@ -138,6 +139,7 @@ impl<'a> Pass<'a> {
                 status.path = String::new();
                 (status.consistency, status.consistency_reason) = (None, None);
                 status.stale_record = false;
+                status.facts = None;
                 status.unsupported = false;
                 status.rollbacks.clear();
                 status.message = String::new();

@@ -117,6 +117,9 @@ impl Pass<'_> {
             };
             status.snapshots = Some(lvols.iter().map(copy).collect());
         }
+        if let Some(seen) = seen {
+            status.facts.clone_from(&seen.facts);
+        }
         status.rollback = self.latest_rollback(seen.and_then(|seen| seen.checked));
         status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));
         if let Some(seen) = seen.filter(|seen| seen.state == InstanceState::Running) {

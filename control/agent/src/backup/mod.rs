@@ -292,7 +292,7 @@ fn store_error(error: Error) -> Status {
 
 /// Converts an error of this node. It is never permanent, because it says nothing about the store or other nodes.
 fn local_error(error: AgentError) -> Status {
-    let code = if matches!(error, AgentError::Forbidden(_)) { Code::FailedPrecondition } else { Code::Unavailable };
+    let code = if matches!(error, AgentError::Forbidden(_) | AgentError::Refused(_)) { Code::FailedPrecondition } else { Code::Unavailable };
     Status::new(code, error.to_string())
 }
 

@@ -2,13 +2,15 @@
 //!
 //! *Invariants.* The job writes only while the Volume announces the restore and the engine admits no hosts. All writes
 //! and the final flush use one connection to one mirror. When the job succeeds, the volume durably equals the backup,
-//! followed by zeroes.
+//! followed by zeroes. The job relies on what the task says that the volume holds only if the replicas confirm it.
 //!
 //! *Failures.* After a failure, the contents of the volume are unknown, and the next attempt must compare them.
 
 use std::io;
 use std::ops::Range;
 
+use addax_api::facts::PartialRestore;
+use addax_api::restore::RestoreStatus;
 use addax_backup_store::{Error, Image, Mode, Sink, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use tonic::Status;
 
 use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
+use crate::engine::BegunRestore;
 use crate::error::AgentError;
 use crate::steps;
 
@@ -86,7 +89,9 @@ impl Job<'_> {
         let image_of =
             |image: &Image| (image.info().backing_image.clone(), image.info().backing_image_checksum.clone());
         let base = self.base_image(task).await?.filter(|base| image_of(base) == image_of(&image));
-        let connection = self.connect(task).await.map_err(local_error)?;
+        let (connection, begun) = self.connect(task).await.map_err(local_error)?;
+        // The task was derived from the Volume's status, which may have been lost or rolled back.
+        let base = base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, "")));
         let (size, volume_size) = (image.size(), connection.size());
         if size > volume_size {
             return Err(Status::invalid_argument(format!(
@@ -96,7 +101,7 @@ impl Job<'_> {
         steps::before("restore_started");
         let (mode, allocated) = match (&base, contents) {
             (Some(base), _) => (Mode::Increment(base), Vec::new()),
-            (None, Some(Contents::Empty(true))) if unwritten_matches => (Mode::Empty, Vec::new()),
+            (None, Some(Contents::Empty(true))) if unwritten_matches && begun.before.is_unwritten() => (Mode::Empty, Vec::new()),
             (None, _) => {
                 // The flush completes only after the writes of earlier connections.
                 connection.flush().await.map_err(|error| store_error(Error::Sink(error)))?;
@@ -109,6 +114,7 @@ impl Job<'_> {
         let sink = VolumeSink { connection, allocated };
         self.store.restore_over(&image, below, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
         steps::before("restore_flushed");
+        self.services.engines.finish_restore(volume, begun.generation).await.map_err(local_error)?;
         tracing::info!(volume, backup, downloaded = self.transfer.progress.transferred(), "restored");
         Ok(pb::JobUpdate::default())
     }
@@ -128,16 +134,19 @@ impl Job<'_> {
         }
     }
 
-    async fn connect(&self, task: &pb::RestoreTask) -> Result<nbd::Client, AgentError> {
+    async fn connect(&self, task: &pb::RestoreTask) -> Result<(nbd::Client, BegunRestore), AgentError> {
         let check = async || match &self.services.declarations {
             Some(declarations) => declarations.require_restore(&task.volume, &task.backup).await,
-            None => Ok(()),
+            None => Ok(RestoreStatus::default()),
         };
-        check().await?;
-        let connection = self.services.engines.export_for_restore(&task.volume).await?.connect().await?;
+        let status = check().await?;
+        let binding = status.binding();
+        let partial = PartialRestore { backup: task.backup.clone(), snapshot: status.snapshot, ..Default::default() };
+        let (export, begun) = self.services.engines.begin_restore(&task.volume, binding, partial).await?;
+        let connection = export.connect().await?;
         // The restore may have been cancelled, and the volume reverted and reopened, since the first check.
         check().await?;
-        Ok(connection)
+        Ok((connection, begun))
     }
 
     /// Returns the ranges of a volume that may differ from zeroes, or `None` if no replica on this node can tell.

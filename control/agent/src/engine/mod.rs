@@ -18,6 +18,7 @@ mod build;
 mod checkpoints;
 mod device;
 mod events;
+mod facts;
 mod frontend;
 mod membership;
 mod open;
@@ -37,6 +38,7 @@ use std::time::Duration;
 
 use addax_api::access::Frontend;
 use addax_api::name;
+use addax_api::facts::{Binding, PartialRestore, VolumeFacts};
 use addax_proto::engine_v1 as pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -80,6 +82,17 @@ pub struct RevertRequest {
     pub head: Uuid,
     /// Replicas that have the snapshot.
     pub holders: BTreeSet<String>,
+    /// Where in the volume's history the request was accepted. `None` makes the revert unconditional.
+    pub accepted: Option<Binding>,
+}
+
+/// A restore that may write to a volume.
+#[derive(Debug)]
+pub(crate) struct BegunRestore {
+    /// The facts before the restore, which tell what the volume holds.
+    pub before: VolumeFacts,
+    /// The generation of the contents that the restore writes.
+    pub generation: u64,
 }
 
 /// The replicas whose data equals the volume's, while no resynchronization is pending.
@@ -403,7 +416,24 @@ impl Engines {
         self.ask(&handle, |reply| Command::Verify { request, reply }).await
     }
 
-    /// Exports a volume that admits no hosts for a restore, and ends any earlier restore. The connection is closed
+    /// Records on the replicas that a restore begins, and exports the volume for it as [`Self::export_for_restore`] does.
+    pub(crate) async fn begin_restore(
+        &self,
+        volume: &str,
+        binding: Binding,
+        partial: PartialRestore,
+    ) -> Result<(JobExport, BegunRestore), AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::BeginRestore { binding, partial, reply }).await
+    }
+
+    /// Records on the replicas that the restore of this generation is durable.
+    pub(crate) async fn finish_restore(&self, volume: &str, generation: u64) -> Result<(), AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::FinishRestore { generation, reply }).await
+    }
+
+    /// Exports a volume that no host has ever used for writing, and ends any earlier restore. The connection is closed
     /// before a host is admitted, and when the mirror stops.
     pub(crate) async fn export_for_restore(&self, volume: &str) -> Result<JobExport, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;

@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::facts::VolumeFacts;
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use base64::Engine as _;
@@ -123,6 +124,8 @@ pub(super) struct Opened {
     pub(super) planes: BTreeMap<String, String>,
     /// No in-sync replica is certain to hold every acknowledged write (rule 1).
     pub(super) hosts_must_detach: bool,
+    /// The facts about the volume (rule 30).
+    pub(super) facts: VolumeFacts,
     /// Whether the mirror has started to close.
     pub(super) closing: bool,
 }
@@ -143,6 +146,8 @@ pub(super) enum OpenFailure {
 struct Known {
     /// For each in-sync replica, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
+    /// The facts on the in-sync replicas that were fenced.
+    facts: Vec<VolumeFacts>,
     planes: BTreeMap<String, String>,
 }
 
@@ -372,6 +377,9 @@ async fn promote_and_attach(
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
     let (volatile, instance, idle_ns) = (promoted.volatile, boot_id_of(&promoted), promoted.idle_ns);
+    if members.iter().any(|name| name == replica) {
+        lock(known).facts.extend(VolumeFacts::parse(&promoted.facts));
+    }
     let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
@@ -436,6 +444,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         lineage: config.lineage.as_str().to_owned(),
         keys: desired.leg_keys.clone(),
     };
+    let facts = super::facts::merge(&*attempt.membership_store, &desired.volume, config, known.facts.clone()).await?;
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),
         bdev_name: build::leg_bdev(&identity, leg.replica.as_str()),
@@ -495,6 +504,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         config,
         planes: known.planes.clone(),
         hosts_must_detach,
+        facts,
         closing: false,
     })
 }

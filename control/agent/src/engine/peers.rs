@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::facts::VolumeFacts;
 use addax_credentials::tls::{self, TlsFiles};
 use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
@@ -93,6 +94,30 @@ impl Peers {
             Ok(Ok(reply)) => Ok(reply.into_inner().replicas.into_iter().find(|found| found.name == member.replica)),
             Ok(Err(status)) => Err(remote_error(member, &status)),
             Err(_) => Err(PromoteError::Unreachable),
+        }
+    }
+
+    /// Stores the volume's facts on a replica that has admitted the engine with this incarnation ID.
+    ///
+    /// # Errors
+    /// Fails if the replica did not confirm the facts.
+    pub async fn record_facts(
+        &self,
+        member: &DesiredMember,
+        instance: &str,
+        facts: &VolumeFacts,
+    ) -> Result<(), AgentError> {
+        let facts = facts.to_json();
+        let engine_incarnation = instance.to_owned();
+        if self.is_local(&member.replica) {
+            return self.local.record_facts(&member.replica, engine_incarnation, &facts).await;
+        }
+        let request = pb::RecordFactsRequest { name: member.replica.clone(), engine_incarnation, facts };
+        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        match tokio::time::timeout(CALL_DEADLINE, client.record_facts(request)).await {
+            // During an upgrade, an older agent cannot store facts. Its replica receives them at a later open.
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
+            call => call_result(call),
         }
     }
 

@@ -251,7 +251,7 @@ fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordErr
     };
     let record = status.config.as_ref().map(record_to_config).transpose();
     let record = record.map_err(|error| unreadable(error.to_string()))?;
-    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined })
+    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined, facts: status.facts })
 }
 
 /// Preserves the order of sets that do not change, because the API server compares them as lists.

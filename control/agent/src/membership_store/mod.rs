@@ -87,6 +87,8 @@ pub struct History {
     pub accounts: Vec<RecoveryHistoryEntry>,
     /// Quarantined replicas.
     pub quarantined: Vec<QuarantinedReplica>,
+    /// The copy of the facts in the Volume's status.
+    pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
 }
 
 /// The result of a recovery.

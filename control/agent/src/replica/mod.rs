@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::description::DESCRIPTION_BYTES_MAX;
+use addax_api::facts::VolumeFacts;
 use addax_api::{name, nqn};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::Capability;
@@ -62,6 +63,8 @@ const QUEUE_MAX: usize = 16;
 const CALL_DEADLINE: Duration = Duration::from_secs(40);
 /// Delay before a disk is searched again after a search has failed.
 const SEARCH_RETRY: Duration = Duration::from_secs(2);
+/// Maximum size of the facts as JSON. They share the replica label with the description.
+const FACTS_BYTES_MAX: usize = 96 << 10;
 /// How long draining old sessions may take.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(15);
 
@@ -336,6 +339,20 @@ impl Replicas {
         }
         let handle = self.owner(name)?;
         call_owner(&handle, |reply| Command::Promote { promotion, reply }).await
+    }
+
+    /// Stores the facts, given as JSON, that the admitted engine records about a replica's volume.
+    ///
+    /// # Errors
+    /// [`AgentError::Superseded`] for any other engine.
+    pub async fn record_facts(&self, name: &str, instance: String, facts: &str) -> Result<(), AgentError> {
+        let parsed = Some(facts).filter(|text| text.len() <= FACTS_BYTES_MAX).and_then(VolumeFacts::parse);
+        let facts = parsed.map(Box::new).ok_or_else(|| {
+            let allowed = format!("a JSON object of at most {FACTS_BYTES_MAX} bytes is required");
+            invalid("facts", &format!("{} bytes", facts.len()), allowed)
+        })?;
+        let handle = self.owner(name)?;
+        call_owner(&handle, |reply| Command::RecordFacts { instance, facts, reply }).await
     }
 
     /// Takes a snapshot of a replica for its admitted engine.

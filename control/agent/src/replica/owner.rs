@@ -30,6 +30,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use addax_api::facts::VolumeFacts;
 use addax_api::nqn::replica_nqn;
 use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
@@ -69,6 +70,7 @@ pub(super) enum Command {
     Find { reply: Reply<()> },
     Describe { description: String, reply: Reply<pb::Replica> },
     Promote { promotion: Promotion, reply: Reply<pb::Replica> },
+    RecordFacts { instance: String, facts: Box<VolumeFacts>, reply: Reply<()> },
     Snapshot { request: SnapshotRequest, reply: Reply<pb::ReplicaSnapshot> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<()> },
     Snapshots { reply: Reply<Vec<pb::ReplicaSnapshot>> },
@@ -246,6 +248,9 @@ impl Owner {
             }
             Command::Promote { promotion, reply } => {
                 let _ = reply.send(self.promote(promotion).await);
+            }
+            Command::RecordFacts { instance, facts, reply } => {
+                let _ = reply.send(self.record_facts(&instance, facts).await);
             }
             Command::Snapshot { request, reply } => {
                 // Reply before listing the snapshots, because host I/O is paused until the response arrives.
@@ -442,6 +447,18 @@ impl Owner {
             self.tell();
         }
         Ok(self.describe())
+    }
+
+    async fn record_facts(&mut self, instance: &str, facts: Box<VolumeFacts>) -> Result<(), AgentError> {
+        self.require_disk()?;
+        let record = self.known_record()?.clone();
+        self.check_owner(&record, facts.epoch, instance)?;
+        // A call that timed out may arrive after a later one.
+        if record.facts.as_ref().is_none_or(|old| old.epoch != facts.epoch || old.sequence <= facts.sequence) {
+            self.save(ReplicaRecord { facts: Some(facts), ..record }).await?;
+            self.tell();
+        }
+        Ok(())
     }
 
     async fn stop(&mut self) -> Result<(), AgentError> {
@@ -903,6 +920,7 @@ impl Owner {
             flatten: self.flatten_progress(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
+            facts: record.and_then(|record| record.facts.as_deref()).map(VolumeFacts::to_json).unwrap_or_default(),
             idle_ns: 0,
         }
     }

@@ -115,8 +115,8 @@ pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, 
     record.part.take_if(|part| lvols.iter().all(|lvol| lvol.uuid != part.lvol));
 }
 
-/// Derives a record from the lvols. The UUID, activated epoch, description and sequence number are taken from the
-/// `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
+/// Derives a record from the lvols. The UUID, activated epoch, description, facts and sequence number are taken from
+/// the `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
 pub(super) async fn derive(
     disk: &ReadyDisk,
     replica: &str,
@@ -171,6 +171,7 @@ pub(super) async fn derive(
         heads: heads.into_iter().map(spare).collect(),
         head_unconfirmed: true,
         description: description.to_json(),
+        facts: outdated.and_then(|old| old.facts.clone()),
         sequence: outdated.map_or(0, |old| old.sequence),
         ..ReplicaRecord::default()
     }))

@@ -151,7 +151,7 @@ impl Owner {
         }
         Err(AgentError::Superseded(format!(
             "replica '{}' has admitted epoch {} of engine '{}'; epoch {epoch} of '{instance}' may not take \
-             snapshots or prepare heads",
+             snapshots, prepare heads or record facts",
             self.name, record.activated_epoch, record.activated_incarnation
         )))
     }

@@ -32,6 +32,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
             method,
             "ListReplicas"
                 | "ActivateReplica"
+                | "RecordFacts"
                 | "SnapshotReplica"
                 | "PrepareHead"
                 | "DiscardHead"

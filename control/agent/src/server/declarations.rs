@@ -3,6 +3,7 @@
 //! *Invariant.* The agent formats a path, runs a binary or opens a backup target only if the API declares it. A stolen
 //! or forged certificate therefore does not give root on the node.
 
+use addax_api::restore::RestoreStatus;
 use addax_api::{BackupTarget, EngineImage, NAMESPACE, Node, Snapshot, Volume};
 use addax_proto::engine_v1 as pb;
 use kube::api::ListParams;
@@ -67,13 +68,14 @@ impl Declarations {
         Ok(self.require(name, &format!("the URL {}", addax_api::redact::url(url)), declares).await?.spec.read_only)
     }
 
-    /// Fails unless the Volume's status announces an incomplete restore of that backup.
-    pub(crate) async fn require_restore(&self, volume: &str, backup: &str) -> Result<(), AgentError> {
+    /// Fails unless the Volume's status announces an incomplete restore of that backup. Returns that status.
+    pub(crate) async fn require_restore(&self, volume: &str, backup: &str) -> Result<RestoreStatus, AgentError> {
         let declares = |volume: &Volume| {
             let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
             restore.is_some_and(|restore| restore.incomplete && restore.backup == backup)
         };
-        self.require(volume, &format!("a restore of backup {backup:?}"), declares).await.map(drop)
+        let volume = self.require(volume, &format!("a restore of backup {backup:?}"), declares).await?;
+        Ok(*volume.status.and_then(|status| status.restore).unwrap_or_default())
     }
 
     /// Returns the BackingImage, and fails unless this node is to import its source file.

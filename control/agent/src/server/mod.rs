@@ -15,6 +15,7 @@ mod status;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
+use addax_api::facts::Binding;
 use addax_proto::engine_v1 as pb;
 use futures::Stream;
 use pb::event::Object;
@@ -112,9 +113,10 @@ fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest),
 }
 
 fn parse_revert(request: pb::RevertSnapshotRequest) -> Result<(String, RevertRequest), AgentError> {
-    let pb::RevertSnapshotRequest { volume, snapshot, head, holders } = request;
+    let pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted } = request;
+    let accepted = accepted.map(|pb::Binding { request, lineage, epoch }| Binding { request, lineage, epoch });
     let (snapshot, head) = (parse_snapshot(&snapshot)?, parse_uuid("head", &head)?);
-    Ok((volume, RevertRequest { snapshot, head, holders: holders.into_iter().collect() }))
+    Ok((volume, RevertRequest { snapshot, head, holders: holders.into_iter().collect(), accepted }))
 }
 
 fn answer<T>(result: Result<T, AgentError>) -> Answer<T> {
@@ -192,6 +194,11 @@ impl pb::replicas_server::Replicas for Services {
             head: request.head.map(|head| DesiredHead { head, of: request.head_parent, member: request.in_sync }),
         };
         answer(self.replicas.promote(&request.name, promotion).await)
+    }
+
+    async fn record_facts(&self, request: Request<pb::RecordFactsRequest>) -> Answer<pb::RecordFactsResponse> {
+        let pb::RecordFactsRequest { name, engine_incarnation, facts } = request.into_inner();
+        answer(self.replicas.record_facts(&name, engine_incarnation, &facts).await.map(|()| pb::RecordFactsResponse {}))
     }
 
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {

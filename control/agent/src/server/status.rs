@@ -10,7 +10,7 @@ pub(super) fn to_status(error: &AgentError) -> Status {
         AgentError::Invalid { .. } => Code::InvalidArgument,
         AgentError::NotFound { .. } => Code::NotFound,
         AgentError::Exists(_) => Code::AlreadyExists,
-        AgentError::Forbidden(_) => Code::FailedPrecondition,
+        AgentError::Forbidden(_) | AgentError::Refused(_) => Code::FailedPrecondition,
         AgentError::NoSpace(_) => Code::ResourceExhausted,
         AgentError::Unavailable(_) => Code::Unavailable,
         AgentError::Superseded(_) => Code::Aborted,

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::access::Frontend;
+use addax_api::facts::VolumeFacts;
 use serde::{Deserialize, Serialize};
 
 use super::AccessPolicy;
@@ -84,6 +85,12 @@ pub struct DesiredEngine {
     /// The last of these instances that served the volume.
     #[serde(default)]
     pub served: Option<Served>,
+    /// The facts about the volume, as of the engine that last opened it here (irreversible facts, rule 30).
+    #[serde(default)]
+    pub facts: VolumeFacts,
+    /// Whether the replicas have confirmed these facts.
+    #[serde(default)]
+    pub facts_recorded: bool,
     /// Hosts that may have seen acknowledged writes that no replica has (acknowledgement, rule 1). They are denied
     /// until they have detached.
     #[serde(default)]

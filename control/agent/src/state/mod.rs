@@ -269,6 +269,9 @@ pub struct ReplicaRecord {
     /// The description of its volume as JSON; see [`addax_api::description`].
     #[serde(default)]
     pub description: String,
+    /// The facts about its volume that an engine last recorded (irreversible facts, rule 30).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
     /// The lvol that it was adopted from.
     #[serde(default)]
     pub foreign: Option<ForeignLvol>,

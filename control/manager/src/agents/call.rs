@@ -223,9 +223,11 @@ async fn send(
                 pb::VerifyVolumeRequest { volume, id, position, bytes_per_second }
             ))
         }
-        AgentCall::RevertVolume(Revert { volume, snapshot, head, holders }) => {
+        AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted }) => {
             // The new head appears in the membership record.
-            let message = pb::RevertSnapshotRequest { volume, snapshot, head, holders };
+            let accepted =
+                accepted.map(|at| pb::Binding { request: at.request, lineage: at.lineage, epoch: at.epoch });
+            let message = pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted };
             let _: pb::RevertedVolume = ask!(EnginesClient.revert_snapshot, message);
             None
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
+use addax_api::facts::VolumeFacts;
 use addax_api::integrity::{Corruption, CorruptionOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
@@ -76,6 +77,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
             ..ReplicaLabel::default()
         }),
         checked: replica.checked.map(rollback),
+        facts: VolumeFacts::parse(&replica.facts).map(Box::new),
         data_plane_incarnation: replica.data_plane_incarnation,
         changed_at: now,
     };
@@ -116,6 +118,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
             (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
         },
         stale_record: engine.stale_record,
+        facts: VolumeFacts::parse(&engine.facts).map(Box::new),
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,

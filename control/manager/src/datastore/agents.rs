@@ -384,6 +384,7 @@ mod tests {
 
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
+            facts: None,
             checked: None,
             volume: String::new(),
             disk: String::new(),

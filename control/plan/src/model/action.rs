@@ -523,6 +523,8 @@ pub struct Revert {
     pub snapshot: String,
     /// UUID of the attempt, which also identifies the new head.
     pub head: String,
+    /// Where in the volume's history the request was accepted.
+    pub accepted: Option<Box<addax_api::facts::Binding>>,
     /// The replicas that have the snapshot.
     pub holders: Vec<String>,
 }

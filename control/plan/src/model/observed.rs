@@ -299,6 +299,8 @@ pub struct AgentReplica {
     /// The result of the rollback check that ran when the replica's disk was last opened. The check compares the
     /// replica's checkpoint with the one in the membership record.
     pub checked: Option<addax_api::volume::Rollback>,
+    /// The facts about its volume that it stores.
+    pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
     /// The data-plane process that exports it.
     pub data_plane_incarnation: String,
     /// When this manager saw it change last.
@@ -322,6 +324,8 @@ pub struct AgentEngine {
     pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// The engine cannot open the volume because the membership record is stale.
     pub stale_record: bool,
+    /// The facts about the volume, while it is open.
+    pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
     /// The engine cannot open the volume because the data plane lacks a capability.
     pub unsupported: bool,
     /// The replicas that it has found rolled back.

@@ -16,7 +16,7 @@ pub(crate) fn state_of(replica: &Replica) -> InstanceState {
 }
 
 /// The message of the volume's recovery hold, if it is on hold.
-pub(crate) fn held(volume: &Volume) -> Option<&str> {
+pub fn held(volume: &Volume) -> Option<&str> {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let hold = condition::get(conditions, CONDITION_RECOVERY_HOLD)?;
     condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())

@@ -261,6 +261,7 @@ impl AgentBuilder {
 
     pub(crate) fn running_replica(mut self, name: &str, fresh: bool) -> Self {
         let replica = AgentReplica {
+            facts: None,
             checked: None,
             volume: name.split("-r-").next().unwrap().to_owned(),
             disk: "d".to_owned(),
@@ -285,6 +286,7 @@ impl AgentBuilder {
 
     pub(crate) fn running_engine(mut self, volume: &str, epoch: u64, members: &[(&str, MemberMode)]) -> Self {
         let engine = AgentEngine {
+            facts: None,
             state: InstanceState::Running,
             message: String::new(),
             address: Some(Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn::volume_nqn(volume) }),

@@ -18,6 +18,7 @@ use addax_api::engine::Mode;
 use addax_api::volume::{
     CONDITION_ENGINE_READY, CONDITION_REPLICAS_READY, REASON_UNSUPPORTED, VolumeConfig, VolumeState,
 };
+use addax_api::volume_attachment::TicketType;
 use addax_api::{
     DesiredState, Engine, EngineSpec, InstanceState, Replica, ReplicaAddress, ReplicaStatus, ResourceExt, condition,
     name,
@@ -65,10 +66,15 @@ fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) ->
     })
 }
 
-/// Whether a maintenance engine must be replaced by an engine that serves hosts. A revert is completed first.
+/// Whether a maintenance engine must be replaced by an engine that serves hosts, or the reverse because a restore needs
+/// the volume. A revert is completed first.
 fn must_be_replaced(pass: &Pass<'_>, engine: &Engine) -> bool {
+    if !engine.spec.maintenance {
+        return hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_ == TicketType::Restore)
+            && pass.old.is_restoring();
+    }
     let has_hosts = || hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_.is_for_hosts());
-    engine.spec.maintenance && has_hosts() && !revert::is_under_way(pass)
+    has_hosts() && !revert::is_under_way(pass)
 }
 
 /// Whether the last engine could not open the volume for a reason that the replicas' health does not show.

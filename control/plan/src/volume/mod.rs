@@ -13,7 +13,8 @@
 //!
 //! *Flow of one reconcile.* The steps below edit drafts of the volume, its replicas and its engine. The differences are
 //! then written in this order: replicas, engine, volume. Other actions and the volume's events follow.
-//! 1. `delete` runs if the object is being deleted, and `revert` accepts or rejects a new request.
+//! 1. `delete` runs if the object is being deleted, `facts` copies what the replicas store, and `revert` accepts or
+//!    rejects a new request.
 //! 2. `adopt` recovers the membership record of a volume that is created from existing data. For any other
 //!    volume, `sectors` waits until the sector size is known.
 //! 3. `recovery` ends the reconcile if the record is stale, missing or being replaced.
@@ -43,6 +44,7 @@ mod delete;
 mod events;
 pub(crate) mod evict;
 mod expand;
+mod facts;
 mod hosts;
 mod integrity;
 pub(crate) mod maintenance;
@@ -140,6 +142,7 @@ impl<'a> Pass<'a> {
         }
         let standby = self.old.is_standby();
         self.replicas.values_mut().for_each(|replica| replica.spec.standby = standby);
+        facts::step(self);
         revert::answer(self);
         if self.old.is_adopting() {
             return adopt::step(self);

@@ -82,6 +82,7 @@ service! {
         flatten_replica(FlattenReplicaRequest) -> Replica;
         list_replicas(ListReplicasRequest) -> ListReplicasResponse;
         activate_replica(ActivateReplicaRequest) -> Replica;
+        record_facts(RecordFactsRequest) -> RecordFactsResponse;
         snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;
         prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;

@@ -59,6 +59,12 @@ impl Owner {
             Command::ExportForRestore { reply } => {
                 let _ = reply.send(self.export_for_restore().await);
             }
+            Command::BeginRestore { binding, partial, reply } => {
+                let _ = reply.send(self.begin_restore(&binding, partial).await);
+            }
+            Command::FinishRestore { generation, reply } => {
+                let _ = reply.send(self.finish_restore(generation).await);
+            }
             Command::SettledReplicas { reply } => {
                 let _ = reply.send(self.settled_replicas().await);
             }
@@ -93,6 +99,8 @@ impl Owner {
         let DesiredEngine { instances, served, must_detach, own_port, .. } = self.desired.clone();
         let access_policy = asked.access_policy.clone().after(&self.desired.access_policy);
         let mut desired = DesiredEngine { instances, served, must_detach, own_port, access_policy, ..asked };
+        desired.facts = self.desired.facts.clone();
+        desired.facts_recorded = self.desired.facts_recorded;
         if matches!(self.phase, Phase::Lost(_)) {
             // The volume has been served elsewhere, so a client waiting at the old frontend must not resume with its
             // stale cache.
@@ -157,8 +165,14 @@ impl Owner {
 
     async fn allow_hosts(&mut self) -> Result<(), AgentError> {
         // If the volume is not open, the allow-list is applied later, when the volume is exported.
+        let recorded = self.settle_facts().await;
         let Phase::Open(open) = &mut self.phase else { return Ok(()) };
-        match frontend::admit(&open.plane, &self.desired).await {
+        let admitted = match recorded {
+            Err(error) if !self.desired.allowed_hosts.is_empty() => Err(error),
+            // Removing the last host does not wait for the facts.
+            _ => frontend::admit(&open.plane, &self.desired).await,
+        };
+        match admitted {
             Ok(path) => open.path = path,
             Err(error) => {
                 // The engine's status already shows the new allow-list, so no manager would repeat the request. Retry

@@ -2,7 +2,7 @@
 //!
 //! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
 //! Calls are handled in `commands`, `snapshots`, `reverts`, `restores` and `expansion`, and status is reported in
-//! `status`.
+//! `status`. `facts` records on the replicas what must never be forgotten.
 //!
 //! *States.*
 //! ```text
@@ -30,6 +30,7 @@
 
 mod commands;
 mod expansion;
+mod facts;
 mod opening;
 mod restores;
 mod reverts;
@@ -41,6 +42,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::facts::{Binding, PartialRestore};
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use mirror_core::Config;
@@ -53,7 +55,7 @@ use uuid::Uuid;
 use super::build::Identity;
 use super::device::Device;
 use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
-use super::{DesiredStore, EngineContext, FailedDeletions, RevertRequest, SettledReplicas, Signals};
+use super::{BegunRestore, DesiredStore, EngineContext, FailedDeletions, RevertRequest, SettledReplicas, Signals};
 use crate::backup::JobExport;
 use crate::error::AgentError;
 use crate::replica::DesiredHead;
@@ -88,6 +90,8 @@ pub(super) enum Command {
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<FailedDeletions> },
     ExportForRestore { reply: Reply<JobExport> },
+    BeginRestore { binding: Binding, partial: PartialRestore, reply: Reply<(JobExport, BegunRestore)> },
+    FinishRestore { generation: u64, reply: Reply<()> },
     SettledReplicas { reply: Reply<SettledReplicas> },
     Expand { size: u64, reply: Reply<u64> },
     Verify { request: pb::VerifyVolumeRequest, reply: Reply<pb::Engine> },
@@ -128,6 +132,8 @@ struct Open {
     replica_count: Option<u32>,
     /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
+    /// Since when a replica has failed to store the facts.
+    facts_failing_since: Option<Instant>,
     /// Why the volume is not exported yet.
     unexported: Option<String>,
     /// Path of a node-local frontend.

@@ -29,7 +29,7 @@ use crate::engine::build::Identity;
 use crate::engine::device::Device;
 use crate::engine::membership::MembershipUpdater;
 use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
-use crate::engine::{checkpoints, frontend};
+use crate::engine::{checkpoints, facts, frontend};
 use crate::error::AgentError;
 use crate::membership_store::{config_to_mirror, mirror_to_config};
 use crate::state::{DesiredEngine, Served};
@@ -211,11 +211,12 @@ impl Owner {
             lineage: config.lineage.as_str().to_owned(),
             keys: self.desired.leg_keys.clone(),
         };
+        let facts = facts::of_adopted(&self.context, &self.desired, &config).await?;
         tracing::info!(volume = %self.desired.volume, epoch = identity.epoch, "adopting a running mirror");
         self.asked = false;
         let (closing, hosts_must_detach) = (mirror.state == MirrorState::Closing, mirror.hosts_must_detach);
         let (plane, planes) = (plane.clone(), BTreeMap::new());
-        self.enter_open(Opened { plane, device, identity, config, planes, hosts_must_detach, closing }).await;
+        self.enter_open(Opened { plane, device, identity, config, planes, hosts_must_detach, facts, closing }).await;
         Ok(true)
     }
 
@@ -255,6 +256,10 @@ impl Owner {
 
     /// Starts serving an open mirror.
     async fn enter_open(&mut self, opened: Opened) {
+        if self.desired.facts != opened.facts {
+            self.desired.facts = opened.facts.clone();
+            self.desired.facts_recorded = false;
+        }
         self.note_served(&opened).await;
         let stop_swaps = self.context.shutdown.child_token();
         let server = MembershipUpdater {
@@ -297,6 +302,7 @@ impl Owner {
             integrity: None,
             replica_count,
             departures: Vec::new(),
+            facts_failing_since: None,
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),
             closing: opened.closing,
@@ -309,11 +315,15 @@ impl Owner {
     }
 
     pub(super) async fn export(&mut self) {
-        let Phase::Open(open) = &mut self.phase else { return };
-        if open.closing {
+        if !matches!(&self.phase, Phase::Open(open) if !open.closing) {
             return;
         }
-        let result = frontend::export(&open.plane, &self.desired, open.identity.epoch, &self.context).await;
+        let recorded = self.settle_facts().await;
+        let Phase::Open(open) = &mut self.phase else { return };
+        let result = match recorded {
+            Ok(()) => frontend::export(&open.plane, &self.desired, open.identity.epoch, &self.context).await,
+            Err(error) => Err(error),
+        };
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.desired.volume, %reason, "cannot export the volume yet");

@@ -2,15 +2,18 @@
 //!
 //! *Invariants.* A restore and a host never have access at the same time: the export is created only while the
 //! allow-list is empty, and is removed before a host is added. At most one restore writes to a volume. The export is
-//! removed with its mirror, so a restore never continues across a reopen, which may lose unflushed writes.
+//! removed with its mirror, so a restore never continues across a reopen, which may lose unflushed writes. The
+//! replicas record a restore before its first write, and refuse one that would overwrite later data (rule 30).
 //!
 //! *Failures.* [`AgentError`]. The job is repeated later.
 
 use std::sync::Arc;
 
+use addax_api::facts::{Binding, PartialRestore};
+
 use super::{Owner, Phase};
 use crate::backup::JobExport;
-use crate::engine::SettledReplicas;
+use crate::engine::{BegunRestore, SettledReplicas};
 use crate::engine::build::mirror_name;
 use crate::error::AgentError;
 use crate::rpc::LegState;
@@ -18,19 +21,53 @@ use crate::supervise::Plane;
 
 impl Owner {
     pub(super) async fn export_for_restore(&mut self) -> Result<JobExport, AgentError> {
+        let plane = self.plane_without_hosts()?;
+        self.desired.facts.check(&Binding::default(), &self.desired.facts.lineage)?;
+        self.replace_restore_export(plane).await
+    }
+
+    pub(super) async fn begin_restore(
+        &mut self,
+        binding: &Binding,
+        partial: PartialRestore,
+    ) -> Result<(JobExport, BegunRestore), AgentError> {
+        let plane = self.plane_without_hosts()?;
+        let before = self.desired.facts.clone();
+        self.record_facts(|facts| facts.begin_restore(binding, partial)).await?;
+        let export = self.replace_restore_export(plane).await?;
+        Ok((export, BegunRestore { before, generation: self.desired.facts.generation }))
+    }
+
+    pub(super) async fn finish_restore(&mut self, generation: u64) -> Result<(), AgentError> {
+        if self.desired.facts.generation != generation {
+            let volume = &self.desired.volume;
+            return Err(AgentError::Forbidden(format!("volume '{volume}' was reverted or restored again meanwhile")));
+        }
+        self.record_facts(|facts| {
+            facts.finish_restore();
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns the data plane of the volume if it is open and admits no hosts.
+    fn plane_without_hosts(&self) -> Result<Arc<Plane>, AgentError> {
         let volume = &self.desired.volume;
         if let Some(host) = self.desired.allowed_hosts.first() {
             return Err(AgentError::Forbidden(format!("volume '{volume}' still admits host {host}; detach it first")));
         }
-        let plane = match &self.phase {
-            Phase::Open(open) if !open.closing => open.plane.clone(),
-            _ => return Err(self.not_open()),
-        };
+        match &self.phase {
+            Phase::Open(open) if !open.closing => Ok(open.plane.clone()),
+            _ => Err(self.not_open()),
+        }
+    }
+
+    async fn replace_restore_export(&mut self, plane: Arc<Plane>) -> Result<JobExport, AgentError> {
         let export = self.restore_export(plane)?;
         export.remove().await?;
         // Remember the export first, because a call that times out may still create it.
         self.restore_exported = true;
-        export.add(&mirror_name(volume), false).await?;
+        export.add(&mirror_name(&self.desired.volume), false).await?;
         Ok(export)
     }
 
@@ -60,7 +97,7 @@ impl Owner {
         JobExport::new(plane, format!("restore-{}", self.desired.volume))
     }
 
-    fn not_open(&self) -> AgentError {
+    pub(super) fn not_open(&self) -> AgentError {
         AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume))
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! *Invariants.*
 //! - No host is allowed during a revert, because its cache would be stale afterwards.
+//! - The replicas record the request before it is attempted, and a void request is refused (rule 30).
 //! - Each attempt has a unique ID. The record is authoritative for the outcome, and a repeated request reads it.
 //! - If a connected in-sync replica has the snapshot but cannot prepare the head, the attempt fails and the replica is
 //!   not ejected. A replica that lacks the snapshot or is disconnected is excluded from the revert.
@@ -59,6 +60,9 @@ impl Owner {
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let (client, mirror, id) = (client.clone(), mirror.to_owned(), request.head.to_string());
+        if let Some(binding) = &request.accepted {
+            self.record_facts(|facts| facts.begin_revert(binding)).await?;
+        }
         let of = request.snapshot.to_string();
         let members = client.addax_mirror_revert_begin(&mirror, &id, &of, WITHIN).await.map_err(none)?;
         let holders: Vec<String> = members.into_iter().filter(|member| request.holders.contains(member)).collect();

@@ -114,6 +114,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return false };
         let undetached = open.hosts_must_detach && self.desired.must_detach.is_empty();
         open.unexported.is_some()
+            || (!self.desired.facts_recorded && !open.closing)
             || undetached
             || self.unsent_replica_count().is_some()
             || !self.lost_legs().is_empty()
@@ -168,7 +169,7 @@ impl Owner {
 
     pub(super) async fn repair(&mut self) {
         self.repair_at = None;
-        if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some()) {
+        if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || !self.desired.facts_recorded) {
             self.export().await;
         }
         self.settle_hosts().await;
@@ -265,6 +266,8 @@ impl Owner {
             let text = format!("replica '{}' cannot be fenced: {error}", member.replica);
             if error == PromoteError::Newer { AgentError::Superseded(text) } else { AgentError::Unavailable(text) }
         })?;
+        // The replica must have the facts before it can join the in-sync set (irreversible facts, rule 30).
+        self.context.peers.record_facts(member, &open.identity.instance, &self.desired.facts).await?;
         let client = &open.plane.client;
         let replica_boot_id = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;

@@ -49,6 +49,7 @@ impl Owner {
         if let Some(found) = recorded(&self.desired.volume, &record, snapshot) {
             return Ok(found);
         }
+        self.desired.facts.check_complete()?;
         let Some((client, mirror)) = open.device.mirror() else {
             let text = "upstream SPDK serves the volume as best effort and does not support snapshots";
             return Err(AgentError::Forbidden(text.to_owned()));

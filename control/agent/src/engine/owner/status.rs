@@ -97,6 +97,7 @@ impl Owner {
                 }
                 open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.boot_id))
             }),
+            facts: open.map(|_| self.desired.facts.to_json()).unwrap_or_default(),
             stale_record: self.stale_record,
             unsupported: unsupported.is_some(),
             rollbacks: self

@@ -27,6 +27,7 @@ async fn revert(cluster: &Cluster, snapshot: Uuid, holders: &[String], head: Uui
         snapshot: snapshot.to_string(),
         head: head.to_string(),
         holders: holders.to_vec(),
+        accepted: None,
     };
     Ok(cluster.nodes[0].engines().revert_snapshot(request).await?.into_inner().version)
 }

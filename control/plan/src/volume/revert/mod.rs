@@ -16,6 +16,8 @@
 //! - A revert does not start while hosts are allowed or a ticket with hosts exists, because the hosts would continue
 //!   with stale caches.
 //! - An attempt is persisted before the agent is called, and its UUID is never reused.
+//! - A request is bound to the lineage and epoch at which it is accepted. It fails if the replicas show that it was
+//!   carried out before, or that a host was admitted later (irreversible facts, rule 30).
 //! - The snapshot is not deleted while a revert to it is in progress ([`crate::model::predicates::is_reverting_to`]).
 //!
 //! *Failures.* If an attempt fails permanently, a new attempt starts, until the revert times out. After the timeout,
@@ -23,6 +25,7 @@
 //! hosts are allowed, and an engine completes no command until its pending membership update is resolved.
 
 use addax_api::access::Frontend;
+use addax_api::facts::Binding;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
@@ -66,7 +69,10 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
     };
     let replaced = latest.map(|latest| latest.id.clone());
     match check(pass, &request) {
-        Ok(uuid) => revert.snapshot_uuid = uuid,
+        Ok((uuid, binding)) => {
+            revert.snapshot_uuid = uuid;
+            revert.accepted = Some(Box::new(binding));
+        }
         Err(why) => {
             revert.phase = RevertPhase::Rejected;
             revert.ended_at = Some(Time(pass.now));
@@ -80,8 +86,8 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
     status.previous_reverts.drain(..status.previous_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
 }
 
-/// Returns the UUID of the snapshot, or why the request is rejected.
-fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
+/// Returns the UUID of the snapshot and the binding of the request, or why the request is rejected.
+fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), String> {
     if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
         return Err(format!("the request expired at {} (notAfter); submit it again", until.0));
     }
@@ -124,7 +130,11 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
         return Err("the volume is served by upstream SPDK, which does not support snapshots".to_owned());
     }
     no_host(pass)?;
-    Ok(status.uuid.clone())
+    // A revert that undoes a restore is valid only as long as that restore is.
+    let undone = restore.filter(|_| pass.old.is_restoring());
+    let binding = undone.map_or_else(|| Binding::revert(&request.id, config), |restore| restore.binding());
+    pass.new.check_binding(&binding).map_err(|refusal| refusal.to_string())?;
+    Ok((status.uuid.clone(), binding))
 }
 
 fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
@@ -217,6 +227,10 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
         }
         return None;
     }
+    if let Some(refusal) = revert.accepted.as_deref().and_then(|binding| pass.new.check_binding(binding).err()) {
+        end(pass, revert, RevertPhase::Failed, &refusal.to_string());
+        return None;
+    }
     let began = revert.started_at.clone().map_or(pass.now, |time| time.0);
     let due = patch::after(began, WITHIN_SECONDS);
     if due <= pass.now {
@@ -266,7 +280,7 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     let snapshot = pass.observed.snapshots.get(&revert.snapshot).and_then(|found| found.status.as_ref());
     let holders = snapshot.map(|status| status.replicas.keys().cloned().collect()).unwrap_or_default();
     let (volume, snapshot, head) = (pass.name.to_owned(), revert.snapshot_uuid.clone(), revert.head.clone());
-    let call = AgentCall::RevertVolume(Revert { volume, snapshot, head, holders });
+    let call = AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted: revert.accepted.clone() });
     Some(Action::Agent { node: agent.0, call })
 }
 

@@ -1,0 +1,67 @@
+//! Determines the facts of a volume that is being opened (irreversible facts, rule 30).
+//!
+//! *Invariants.* Every in-sync replica has all facts on which an engine has acted, so the newest copy among them is
+//! current, even if some of them were rolled back. Only a forced open makes a replica in sync that has missed facts.
+//! The first engine of a new lineage therefore adds what the Volume's status still knows.
+//!
+//! *Failures.* [`AgentError::Unavailable`]. The open is retried.
+
+use addax_api::facts::VolumeFacts;
+use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
+use futures::future::join_all;
+use mirror_core::Config;
+
+use super::EngineContext;
+use crate::error::AgentError;
+use crate::membership_store::MembershipStore;
+use crate::state::DesiredEngine;
+
+/// Returns the facts of the engine in `config`, given the copies on the in-sync replicas.
+pub(super) async fn merge(
+    membership_store: &dyn MembershipStore,
+    volume: &str,
+    config: &Config,
+    copies: Vec<VolumeFacts>,
+) -> Result<VolumeFacts, AgentError> {
+    let mut facts = copies.into_iter().max_by_key(VolumeFacts::version).unwrap_or_default();
+    let mut was_forced = false;
+    if facts.lineage != config.lineage.as_str() && config.epoch.0 > 1 {
+        let history = membership_store.read_history(volume).await;
+        let history = history
+            .map_err(|error| AgentError::Unavailable(format!("cannot read the volume's recovery history: {error}")))?;
+        let is_new_forced_open = |entry: &RecoveryHistoryEntry| {
+            entry.action == RecoveryAction::ForceOpen
+                && entry.outcome == RecoveryOutcome::Done
+                && entry.to.as_ref().is_some_and(|to| to.epoch > facts.epoch)
+        };
+        was_forced = history.accounts.iter().any(is_new_forced_open);
+        if let Some(known) = &history.facts {
+            facts.inherit(known);
+        }
+    }
+    let head = config.tree.head.as_ref().map(|head| head.id.to_string()).unwrap_or_default();
+    facts.opened(config.lineage.as_str(), config.epoch.0, &head);
+    if was_forced {
+        facts.raise_generation();
+    }
+    Ok(facts)
+}
+
+/// Returns the facts of a running mirror that the agent adopts after a restart.
+pub(super) async fn of_adopted(
+    context: &EngineContext,
+    desired: &DesiredEngine,
+    config: &Config,
+) -> Result<VolumeFacts, AgentError> {
+    if desired.facts.epoch == config.epoch.0 && desired.facts.lineage == config.lineage.as_str() {
+        return Ok(desired.facts.clone());
+    }
+    let members = config.in_sync.iter().filter_map(|replica| desired.members.get(replica.as_str()));
+    let found = join_all(members.map(|member| context.peers.replica(member))).await;
+    let replicas = found.into_iter().filter_map(|found| found.ok().flatten());
+    let copies: Vec<_> = replicas.map(|replica| VolumeFacts::parse(&replica.facts).unwrap_or_default()).collect();
+    if copies.is_empty() {
+        return Err(AgentError::Unavailable("no agent of an in-sync replica reports the volume's facts".to_owned()));
+    }
+    merge(&*context.membership_store, &desired.volume, config, copies).await
+}

@@ -1,0 +1,91 @@
+//! Records the facts of an open volume on its replicas (irreversible facts, rule 30).
+//!
+//! *Invariants.*
+//! - The owner acts on a change only when every replica that has a leg has confirmed it. Any other replica can take
+//!   part again only through `connect_leg`, which gives it the facts first.
+//! - A change is in the desired state before any replica has it, and is never taken back. After a failure or a restart,
+//!   the owner completes the change before it admits a host.
+//!
+//! *Failures.* The change is retried. A replica whose agent has not confirmed it for [`EJECT_AFTER`] is removed from
+//! the mirror if the in-sync set may shrink, as it would be during an open.
+
+use std::time::Duration;
+
+use addax_api::facts::{Refusal, VolumeFacts};
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::{Owner, Phase, REMOVE_DEADLINE};
+use crate::error::AgentError;
+use crate::rpc::LegState;
+use crate::state::DesiredEngine;
+
+/// Time for which a replica may fail to store the facts before the volume continues without it.
+const EJECT_AFTER: Duration = Duration::from_secs(3);
+
+impl Owner {
+    /// Records the facts that must be durable before the allow-list is applied.
+    pub(super) async fn settle_facts(&mut self) -> Result<(), AgentError> {
+        let has_hosts = !self.desired.allowed_hosts.is_empty();
+        self.record_facts(|facts| if has_hosts { facts.admit_hosts() } else { Ok(()) }).await
+    }
+
+    /// Changes the facts, and returns once they are durable on the replicas. A change that is refused must leave the
+    /// facts as they are.
+    pub(super) async fn record_facts(
+        &mut self,
+        change: impl FnOnce(&mut VolumeFacts) -> Result<(), Refusal>,
+    ) -> Result<(), AgentError> {
+        if !matches!(self.phase, Phase::Open(_)) {
+            return Err(self.not_open());
+        }
+        let mut facts = self.desired.facts.clone();
+        let verdict = change(&mut facts);
+        if facts != self.desired.facts {
+            facts.sequence += 1;
+            let desired = DesiredEngine { facts, facts_recorded: false, ..self.desired.clone() };
+            self.requests.put(&desired).await?;
+            self.desired = desired;
+        }
+        if !self.desired.facts_recorded {
+            self.write_facts().await.inspect_err(|_| self.schedule_repair())?;
+            self.desired.facts_recorded = true;
+            if let Err(error) = self.requests.put(&self.desired).await {
+                // A restarted agent writes the same facts again.
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot persist that the facts are recorded");
+            }
+        }
+        Ok(verdict?)
+    }
+
+    async fn write_facts(&mut self) -> Result<(), AgentError> {
+        let Phase::Open(open) = &self.phase else { return Err(self.not_open()) };
+        let mirror = open.device.get().await?.ok_or_else(|| self.not_open())?;
+        let legs: Vec<_> = mirror.legs.iter().filter(|leg| leg.state != LegState::Out).collect();
+        let writes = legs.iter().map(|leg| {
+            let member = self.desired.members.get(&leg.replica);
+            let peers = &self.context.peers;
+            let facts = &self.desired.facts;
+            let instance = &open.identity.instance;
+            async move {
+                let member = member.ok_or_else(|| AgentError::Internal("the replica's agent is unknown".to_owned()))?;
+                peers.record_facts(member, instance, facts).await
+            }
+        });
+        let results = join_all(writes).await;
+        let is_on_in_sync_replica =
+            legs.iter().zip(&results).any(|(leg, result)| leg.state == LegState::InSync && result.is_ok());
+        let failure = legs.iter().zip(results).find_map(|(leg, result)| Some((&leg.replica, result.err()?)));
+        let Phase::Open(open) = &mut self.phase else { return Ok(()) };
+        let Some((replica, error)) = failure else {
+            open.facts_failing_since = None;
+            return Ok(());
+        };
+        let since = *open.facts_failing_since.get_or_insert_with(Instant::now);
+        if is_on_in_sync_replica && since.elapsed() >= EJECT_AFTER && !matches!(error, AgentError::Superseded(_)) {
+            tracing::warn!(volume = %self.desired.volume, replica, %error, "removing a replica that does not store the facts");
+            open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
+        }
+        Err(AgentError::Unavailable(format!("replica '{replica}' has not stored the volume's facts yet: {error}")))
+    }
+}

@@ -1,0 +1,107 @@
+//! Corrects `status.restore` when the facts on the replicas contradict it (irreversible facts, rule 30).
+//!
+//! A status contradicts the facts after it was lost or rolled back. The agent refuses whatever such a status asks for,
+//! so the data is safe without this module, which makes the volume usable again.
+//!
+//! *Invariants.* `status.facts` may be behind the replicas. That a volume is sealed or a request is void stays true, so
+//! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
+
+use addax_api::facts::{Binding, PartialRestore, Refusal, VolumeFacts};
+use addax_api::restore::{RestorePhase, RestoreStatus};
+use addax_plan::model::action::Severity;
+
+use super::Pass;
+
+impl Pass<'_, '_> {
+    /// Makes one correction. Returns false if the status agrees with the facts.
+    pub(super) fn follow_facts(&mut self) -> bool {
+        let old = self.old;
+        let awaits_source = old.spec.from_backup.is_some() && !self.status.initialized;
+        let is_active = awaits_source || self.status.incomplete || self.status.phase == RestorePhase::Restoring;
+        if is_active && let Err(refusal) = old.check_binding(&self.status.binding()) {
+            self.abandon(&refusal);
+            return true;
+        }
+        let Some(facts) = old.facts_after_restore() else { return false };
+        match &facts.partial {
+            Some(partial) if !self.status.incomplete => self.resume(facts, partial),
+            None if awaits_source && self.has_missed(&facts.backup) => self.accept(facts),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Ends a restore that may no longer write.
+    fn abandon(&mut self, refusal: &Refusal) {
+        if self.rollback_request().is_some() {
+            // Remove the request first. Without the restore, it would count as a new request of the user.
+            self.new.spec.revert = None;
+            return;
+        }
+        let initialized = self.old.spec.from_backup.is_some();
+        let settled_epoch = self.status.settled_epoch;
+        if *refusal != Refusal::Sealed {
+            self.status.incomplete = false;
+            self.status.initialized = initialized;
+            return self.fail(refusal.to_string());
+        }
+        self.status =
+            RestoreStatus { phase: RestorePhase::Restored, initialized, settled_epoch, ..RestoreStatus::default() };
+        let message = "the replicas show that the volume has been in use, so it keeps its data and is not restored again";
+        self.events.push((Severity::Warning, "RestoreSkipped", message.to_owned()));
+        if let Some(request) = &self.old.spec.restore {
+            // Nothing shows any longer whether this request was rejected, or which writes have followed it.
+            self.status.id.clone_from(&request.id);
+            self.fail(Refusal::OtherLineage(self.status.binding().request).to_string());
+        }
+    }
+
+    /// Takes over a restore that has begun to write, so that it is completed or undone.
+    fn resume(&mut self, facts: &VolumeFacts, partial: &PartialRestore) {
+        let id = partial.request.strip_prefix(Binding::RESTORE).unwrap_or_default();
+        let binding = Binding { request: partial.request.clone(), lineage: facts.lineage.clone(), epoch: facts.epoch };
+        id.clone_into(&mut self.status.id);
+        self.status.accepted = (!id.is_empty()).then_some(binding);
+        self.status.initialized = !id.is_empty() && self.old.spec.from_backup.is_some();
+        self.status.phase = RestorePhase::Restoring;
+        self.status.incomplete = true;
+        self.status.backup.clone_from(&partial.backup);
+        self.status.snapshot.clone_from(&partial.snapshot);
+        self.set_restored_backup(&facts.backup);
+        let message = format!("the replicas hold a partial restore of backup {}; hosts wait for it", partial.backup);
+        self.events.push((Severity::Warning, "RestoreDelayed", message));
+    }
+
+    /// Whether the volume holds a backup that the status does not name, and that no step of the restore will record.
+    fn has_missed(&self, backup: &str) -> bool {
+        let has_lost_point = !self.status.restored_backup.is_empty() && self.point().is_none();
+        let is_idle = !self.status.incomplete || self.status.phase == RestorePhase::Failed || has_lost_point;
+        is_idle && !backup.is_empty() && backup != self.status.restored_backup
+    }
+
+    /// Records the backup that the replicas hold, which the store need not have any longer.
+    fn accept(&mut self, facts: &VolumeFacts) {
+        self.set_restored_backup(&facts.backup);
+        self.status.snapshot.clear();
+        self.status.error.clear();
+        self.status.progress = 100;
+        self.settle();
+        match self.old.spec.standby {
+            Some(_) => self.status.phase = RestorePhase::Standby,
+            None => self.finish(),
+        }
+    }
+
+    fn set_restored_backup(&mut self, backup: &str) {
+        if !backup.is_empty() && self.status.restored_backup != backup {
+            backup.clone_into(&mut self.status.restored_backup);
+            self.status.restored_at = None;
+        }
+    }
+
+    /// Records that the volume's contents are complete, which older facts cannot contradict.
+    pub(super) fn settle(&mut self) {
+        self.status.incomplete = false;
+        self.status.settled_epoch = self.config().map_or(0, |config| config.epoch);
+    }
+}
