@@ -82,6 +82,20 @@ impl Objects {
         }
     }
 
+    /// Deletes a volume and confirms the deletion, which is otherwise pending if the volume is not fully detached yet.
+    pub async fn erase(&self, volume: &addax_api::Volume) -> Result<()> {
+        let name = volume.name_any();
+        let params = DeleteParams::default().preconditions(Preconditions { resource_version: None, uid: volume.uid() });
+        let erased = async {
+            let deleted = ask(self.api::<addax_api::Volume>().delete(&name, &params)).await?;
+            match deleted.left().and_then(|deleted| deleted.confirm_deletion_patch()) {
+                Some(patch) => self.patch::<addax_api::Volume>(&name, patch).await.map(drop),
+                None => Ok(()),
+            }
+        };
+        erased.await.or_else(|status| if status.code() == Code::NotFound { Ok(()) } else { Err(status) })
+    }
+
     /// Requests the deletion of an object, unless it has changed since it was read.
     pub async fn delete_if_unchanged<K: Kind>(&self, object: &K) -> Result<()> {
         let seen = Preconditions { resource_version: object.resource_version(), uid: object.uid() };

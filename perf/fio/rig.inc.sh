@@ -54,7 +54,7 @@ volume() {
 		# /tmp is often in memory.
 		ADDAX_DIR=$(mktemp -d "${DATA_DIR:-/var/tmp}/addax-fio.XXXXXX")
 		export ADDAX_DIR
-		at_end 'cp -r "$ADDAX_DIR/log" "$out"; (cli down --delete >/dev/null); rmdir "$ADDAX_DIR"'
+		at_end 'cp -r "$ADDAX_DIR/log" "$out"; (cli down --delete --yes >/dev/null); rmdir "$ADDAX_DIR"'
 		cli up --nodes "${REPLICAS:-3}" ${ADDRESS:+--address "$ADDRESS"} ${UP:-} >/dev/null
 	fi
 	[ -z "${NODE:-}" ] || at_end "cli volume detach $name --yes >/dev/null; cli volume rm $name --yes >/dev/null"

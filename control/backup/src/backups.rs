@@ -102,7 +102,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         plan.hold(snapshot, false);
     }
     prune_snapshots(plan, volume, &requests);
-    if let Some(volume) = observed.volumes.get(volume).filter(|volume| !is_deleted(*volume)) {
+    if let Some(volume) = observed.volumes.get(volume).filter(|volume| !volume.is_being_erased()) {
         summarize(plan, volume);
     }
 }
@@ -151,7 +151,7 @@ impl<'a> Source<'a> {
         };
         let volume =
             observed.volumes.get(&spec.volume).ok_or_else(|| missing(plan, format!("volume {}", spec.volume)))?;
-        if is_deleted(volume) {
+        if volume.is_being_erased() {
             return Err(Obstacle::Failed(format!("volume {} is being deleted", spec.volume)));
         }
         let Some(target) = observed.target(&spec.backup_target) else {

@@ -20,7 +20,7 @@ use tonic::Code;
 
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::job::{Job, State};
-use crate::observed::{is_deleted, name, uid};
+use crate::observed::{name, uid};
 use crate::plan::{Plan, after, hashed_name, signed};
 
 /// Errors of a job that another attempt would repeat.
@@ -167,7 +167,7 @@ impl<'a> Import<'_, 'a> {
 
     /// Requests an attachment without hosts on the import's node. Succeeds once the engine runs there.
     fn attach(&mut self, volume: &Volume) -> Option<()> {
-        let old = self.plan.observed.attachments.get(name(volume)).filter(|_| !is_deleted(volume))?;
+        let old = self.plan.observed.attachments.get(name(volume)).filter(|_| !volume.is_being_erased())?;
         let (mut new, node_id) = (old.clone(), self.status.node_id.clone());
         let ticket = Ticket { type_: TicketType::Restore, node_id, parameters: TicketParameters::default() };
         // No host may change the contents, so all other tickets for hosts are removed.

@@ -63,7 +63,7 @@ pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
         Some(status) if !status.id.is_empty() => volume.spec.restore.as_ref().map(|request| &request.from),
         _ => volume.spec.from_backup.as_ref(),
     };
-    source.filter(|_| !is_deleted(volume)).is_some_and(|source| {
+    source.filter(|_| !volume.is_being_erased()).is_some_and(|source| {
         let current = status.map(|status| &status.backup).filter(|current| !current.is_empty());
         (&source.backup_target, &source.volume, current.unwrap_or(&source.backup))
             == (&backup.backup_target, &backup.volume, &backup.backup)
@@ -82,7 +82,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     let mut pass =
         Pass { plan, old, attachment, new: old.clone(), status, node: None, start: None, events: Vec::new() };
     // The volume's owner writes the first status.
-    let is_active = old.status.is_some() && !is_deleted(old) && pass.step();
+    let is_active = old.status.is_some() && !old.is_being_erased() && pass.step();
     let Pass { plan, mut new, status, node, start, events, .. } = pass;
     if is_active {
         new.status.get_or_insert_default().restore = Some(status.clone().into());
@@ -250,8 +250,13 @@ impl<'a> Pass<'_, 'a> {
             self.plan.wake_at(after(request.not_after.0, 1));
             return false;
         }
-        self.status =
-            RestoreStatus { id: request.id.clone(), accepted: binding.ok(), initialized: self.status.initialized, settled_epoch: self.status.settled_epoch, ..RestoreStatus::default() };
+        self.status = RestoreStatus {
+            id: request.id.clone(),
+            accepted: binding.ok(),
+            initialized: self.status.initialized,
+            settled_epoch: self.status.settled_epoch,
+            ..RestoreStatus::default()
+        };
         rejection.into_iter().for_each(|why| self.fail(why));
         true
     }
@@ -264,7 +269,10 @@ impl<'a> Pass<'_, 'a> {
             Some(request) if request.id == self.status.id => self.restore(&request.from),
             // Without its restore point, only another restore can make the volume usable again.
             Some(request)
-                if self.status.incomplete && self.point().is_none() && self.plan.now <= request.not_after.0 && self.bind(request).is_ok() =>
+                if self.status.incomplete
+                    && self.point().is_none()
+                    && self.plan.now <= request.not_after.0
+                    && self.bind(request).is_ok() =>
             {
                 self.status.accepted = self.bind(request).ok();
                 (self.status.id, self.status.backup) = (request.id.clone(), String::new());

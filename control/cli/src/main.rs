@@ -105,12 +105,17 @@ enum Command {
         timeout: u64,
     },
     /// Stop the local cluster, and its service if it has one. Its data is kept by default.
-    #[command(after_help = "Example: addax down --delete")]
+    #[command(after_help = "Example: addax down")]
     Down {
         /// Also delete the files that `addax up` created, including its disk files and the volumes on them. Other files,
         /// symbolic links and mount points in the directory are kept.
+        ///
+        /// The command first lists the volumes that have replicas on this machine, and asks for confirmation.
         #[arg(long)]
         delete: bool,
+        /// Skip the confirmation prompt of --delete.
+        #[arg(long, requires = "delete")]
+        yes: bool,
     },
     /// Serve the web UI and print a login link. A local cluster already serves it; see `addax ui link`.
     #[command(after_help = "Example: addax ui --kubeconfig ~/.kube/config")]
@@ -379,8 +384,11 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Leave { timeout } => {
             cluster::join::leave(&layout?, Duration::from_secs(timeout), cli.output, cli.quiet).await
         }
-        Command::Down { delete } => {
+        Command::Down { delete, yes } => {
             let layout = layout?;
+            if delete {
+                cluster::inventory::confirm_deletion(&layout, yes, cli.quiet)?;
+            }
             for path in cluster::down(&layout, delete, cli.quiet).await? {
                 println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
             }

@@ -16,8 +16,8 @@ use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::model::observed::Tabled;
 use crate::model::patch::some;
+use crate::model::predicates::FINALIZER_FOREGROUND;
 use crate::recurring::schedule::Schedule;
 
 /// A creation, change or deletion of an object of `addax.io/v1alpha1`.
@@ -40,7 +40,8 @@ impl Request<'_> {
     pub fn needs(&self) -> Option<(&'static str, &str)> {
         match (text(&self.old["kind"]), text(&self.new["kind"])) {
             ("", "Volume") => Some(("snapshots", self.new["spec"]["source"]["snapshot"].as_str()?)),
-            ("Replica", "") => Some(("volumes", self.old["spec"]["volumeName"].as_str()?)),
+            ("Replica" | "Engine", "") => Some(("volumes", self.old["spec"]["volumeName"].as_str()?)),
+            ("VolumeAttachment" | "ShareManager", "") => Some(("volumes", self.old["metadata"]["name"].as_str()?)),
             _ => None,
         }
     }
@@ -151,17 +152,30 @@ fn bad_disks(node: &Node) -> Vec<String> {
     faults
 }
 
+/// Whether the garbage collector is deleting the dependents of a volume that must keep operating (deletion, rule 32).
+fn is_collected_in_use(volume: &Value) -> bool {
+    Volume::deserialize(volume).is_ok_and(|volume| {
+        volume.is_deletion_pending()
+            && volume.metadata.finalizers.iter().flatten().any(|name| name == FINALIZER_FOREGROUND)
+    })
+}
+
 /// Returns the reason for rejecting the deletion of an object that is still needed.
 fn loss(object: &Value, other: &Value) -> Option<String> {
     let name = text(&object["metadata"]["name"]);
     match text(&object["kind"]) {
         _ if object["metadata"].get("deletionTimestamp").is_some() => None,
-        "Replica" => {
-            let volume = Volume::deserialize(other).ok().filter(|volume| !volume.is_deleting())?;
+        "Replica" | "Engine" | "VolumeAttachment" | "ShareManager" if is_collected_in_use(other) => {
             let of = text(&other["metadata"]["name"]);
-            (volume.status?.config?.in_sync == [name]).then(|| {
-                format!("{name} is the last in-sync replica of volume {of}; delete the volume, or evict the disk")
-            })
+            Some(format!(
+                "volume {of} still needs {name}, because its deletion is pending; see `addax volume show {of}`"
+            ))
+        }
+        "Replica" => {
+            let volume = Volume::deserialize(other).ok().filter(|volume| !volume.is_being_erased())?;
+            let of = text(&other["metadata"]["name"]);
+            (volume.status?.config?.in_sync == [name])
+                .then(|| format!("{name} is the last in-sync replica of volume {of}; evict its disk to move it"))
         }
         "Node" => {
             let status = Node::deserialize(object)
@@ -229,6 +243,24 @@ mod tests {
         let cases =
             [volume("v", &["x"]), volume("v", &["x", "y"]), volume("v", &["x"]).deleting(), volume("w", &["x"])];
         assert_eq!(cases.map(is_refused), [true, false, false, false]);
+    }
+
+    #[test]
+    fn the_garbage_collector_may_not_delete_what_a_pending_volume_needs() {
+        for kind in ["Engine", "Replica", "ShareManager", "VolumeAttachment"] {
+            let request =
+                Request { old: &object(kind, json!({"volumeName": "x"})), new: &Value::Null, field_manager: "" };
+            assert_eq!(request.needs(), Some(("volumes", "x")));
+            let is_refused = |(finalizer, in_use): (&str, bool)| {
+                let mut volume = object("Volume", json!({"size": 1 << 20}));
+                volume["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z");
+                volume["metadata"]["finalizers"] = json!([finalizer]);
+                volume["status"] = json!({"inUse": in_use});
+                request.refusal(&volume).is_some()
+            };
+            let cases = [(FINALIZER_FOREGROUND, true), (FINALIZER_FOREGROUND, false), (addax_api::FINALIZER, true)];
+            assert_eq!(cases.map(is_refused), [true, false, false], "{kind}");
+        }
     }
 
     #[test]

@@ -60,7 +60,7 @@ fn fail_over(
     let lost =
         &tickets().find(|ticket| ticket.parameters.failover && !observed.is_alive(&ticket.node_id, now))?.node_id;
     let is_pinned = tickets().any(|ticket| ticket.node_id == *lost && !ticket.parameters.failover);
-    if is_pinned || volume.spec.frontend.is_local() || volume.is_deleting() {
+    if is_pinned || volume.spec.frontend.is_local() || volume.is_being_erased() {
         return None;
     }
     let config = observed.config_of(&attachment.spec.volume)?;
@@ -110,7 +110,7 @@ fn desired_node<'a>(
 /// Only a fully detached volume can be attached.
 fn can_attach(observed: &Observed, volume: &Volume) -> bool {
     let detached = state(volume) == VolumeState::Detached && held(volume).is_none();
-    detached && !volume.is_deleting() && observed.engine_of(&volume.reference().name).is_none()
+    detached && !volume.is_being_erased() && observed.engine_of(&volume.reference().name).is_none()
 }
 
 fn state(volume: &Volume) -> VolumeState {
@@ -180,7 +180,7 @@ fn ticket_status(
         }
         VolumeState::Creating => waiting("the volume is still being created"),
         VolumeState::Deleting => refused("the volume is being deleted".to_owned()),
-        _ if volume.is_deleting() && node.is_empty() => refused("the volume is being deleted".to_owned()),
+        _ if volume.is_being_erased() && node.is_empty() => refused("the volume is being deleted".to_owned()),
         VolumeState::Detaching => waiting("the volume is still being detached"),
         _ => waiting("the volume is being attached"),
     }

@@ -30,7 +30,8 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let name = replica.name_any();
     let seen = agent.replicas.get(&name).filter(|seen| seen.state == InstanceState::Running)?;
     let (stored, lvols) = (&seen.label.as_ref()?.description, seen.snapshots.as_ref()?);
-    let volume = observed.volumes.get(&replica.spec.volume_name).filter(|v| !v.is_deleting() && held(v).is_none())?;
+    let volume =
+        observed.volumes.get(&replica.spec.volume_name).filter(|v| !v.is_being_erased() && held(v).is_none())?;
     let status = volume.status.as_ref()?;
     let config = status.config.as_ref().filter(|config| config.names(&name))?;
 
@@ -90,7 +91,8 @@ pub(crate) fn restore_snapshots(
     now: Timestamp,
 ) -> Vec<Action> {
     let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
-    let is_settled = observed.volumes.get(volume).is_some_and(|volume| !volume.is_deleting() && held(volume).is_none());
+    let is_settled =
+        observed.volumes.get(volume).is_some_and(|volume| !volume.is_being_erased() && held(volume).is_none());
     let is_member = observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name));
     let seen =
         agent.replicas.get(&name).filter(|_| is_settled && is_member && !health::is_rolled_back(observed, replica));

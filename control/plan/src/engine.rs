@@ -224,7 +224,7 @@ impl<'a> Pass<'a> {
     /// the call fails, the engine is closed anyway.
     fn remove_detached_hosts(&self, seen: &AgentEngine) -> Option<AgentCall> {
         let volume = self.observed.volumes.get(self.volume);
-        let wanted = volume.is_some_and(|volume| !volume.spec.node_id.is_empty() && !volume.is_deleting());
+        let wanted = volume.is_some_and(|volume| !volume.spec.node_id.is_empty() && !volume.is_being_erased());
         let failed = self.failure(&CallTarget::Engine(self.volume.to_owned())).is_some();
         let mut allowed_hosts = seen.allowed_hosts.clone();
         allowed_hosts.retain(|host| !self.has_detached(seen, host));

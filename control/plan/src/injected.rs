@@ -11,6 +11,8 @@ pub(crate) enum Bug {
     NoReservationLimit,
     /// A replica that ran out of space is deleted like a partial rebuild (rule 27).
     DeleteFullReplica,
+    /// A pending deletion proceeds once the volume is detached (rule 32).
+    DetachConfirmsDeletion,
 }
 
 #[cfg(test)]

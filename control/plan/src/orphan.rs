@@ -167,21 +167,18 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
             "the orphan may be all that is left of volume {of}; run `addax volume adopt {of}` to recreate \
              the volume"
         );
-        return Retention::Keep("NoMembershipRecord", format!("{adopt}, or {by_hand}"));
+        return Retention::Keep("NoMembershipRecord", adopt);
     }
     if is_of_other || uuid == Some("") {
         let is = if is_of_other { "belongs" } else { "may belong" };
         let adopt = format!("run `addax volume adopt {of}` to recreate that volume once the name is free");
-        return Retention::Keep(
-            "OtherVolume",
-            format!("the orphan {is} to an earlier volume named {of}; {adopt}, or {by_hand}"),
-        );
+        return Retention::Keep("OtherVolume", format!("the orphan {is} to an earlier volume named {of}; {adopt}"));
     }
     let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, authorizing_record(volume, &name)?))) else {
         return Retention::Keep(
             "NoMembershipRecord",
-            format!("the orphan may be all that is left of volume {of}; {by_hand}"),
+            format!("the orphan may be all that is left of volume {of}; see `addax volume show {of}`"),
         );
     };
     let settings = observed.settings_in_force();

@@ -197,7 +197,7 @@ impl Pass<'_> {
 
     /// Whether the volume was deleted with `--cascade=orphan`, which removes the owner references of its replicas.
     fn is_spared(&self) -> bool {
-        self.volume().is_some_and(Tabled::is_deleting) && self.replica.owner_references().is_empty()
+        self.volume().is_some_and(Volume::is_being_erased) && self.replica.owner_references().is_empty()
     }
 
     /// The error with which the agent rejected the copy of a snapshot that the replica still lacks.

@@ -56,7 +56,7 @@ export class Cluster {
 
   async stop() {
     this.children.forEach((child) => child.kill("SIGKILL"));
-    await this.addax("down", "--delete");
+    await this.addax("down", "--delete", "--yes");
     rmSync(this.root, { recursive: true, force: true });
   }
 }

@@ -56,7 +56,7 @@ pub fn overhead_of(volume: &Volume) -> i64 {
 
 /// Whether the volume is visible through CSI.
 pub fn is_live(volume: &Volume) -> bool {
-    !is_deleting(volume) && !volume.labels().contains_key(names::RETIRED)
+    !volume.is_being_erased() && !volume.labels().contains_key(names::RETIRED)
 }
 
 /// Returns the size that hosts see, in bytes, or `None` until the volume is initialized.
@@ -227,7 +227,7 @@ impl Controller {
 
     pub(crate) async fn delete(&self, id: &str) -> Result<pb::DeleteVolumeResponse> {
         let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
-        if let Some(volume) = self.objects.find::<Volume>(id).await?.filter(|found| !is_deleting(found)) {
+        if let Some(volume) = self.objects.find::<Volume>(id).await?.filter(|found| !found.is_being_erased()) {
             super::shares::require_inactive(&self.objects, id).await?;
             if let Some(node) = self.objects.find(id).await?.as_ref().and_then(tickets::user) {
                 return Err(Status::failed_precondition(format!(
@@ -243,15 +243,17 @@ impl Controller {
         Ok(pb::DeleteVolumeResponse {})
     }
 
-    /// Deletes a volume if it is retired and holds no snapshots of the driver.
+    /// Deletes a volume if it is retired, unpublished, and holds no snapshots of the driver.
     pub(super) async fn reap(&self, name: &str) -> Result<()> {
         let found = self.objects.find::<Volume>(name).await?;
-        if !found.is_some_and(|found| found.labels().contains_key(names::RETIRED)) {
+        let Some(volume) = found.filter(|found| found.labels().contains_key(names::RETIRED)) else {
             return Ok(());
-        }
+        };
         let ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name},{}", names::PURPOSE)).await?;
-        if ours.iter().all(is_deleting) {
-            self.objects.delete::<Volume>(name).await?;
+        // An operator may have attached the volume since it was retired.
+        let is_unused = self.objects.find(name).await?.as_ref().and_then(tickets::user).is_none();
+        if is_unused && ours.iter().all(is_deleting) {
+            self.objects.erase(&volume).await?;
         }
         Ok(())
     }

@@ -513,7 +513,7 @@ impl Drop for LocalCluster {
         for pid in self.processes() {
             let _ = kill(pid, Signal::SIGCONT);
         }
-        if let Ok(mut down) = self.command(&["down", "--delete"]) {
+        if let Ok(mut down) = self.command(&["down", "--delete", "--yes"]) {
             let _ = down.output();
         }
         let _ = self.kill_all(|_| {});

@@ -113,7 +113,7 @@ fn follow(plan: &mut Plan, job: &RecurringJob, volume: &Volume, run: &JobRun) ->
         return failed("the job's task was changed during the run".to_owned());
     }
     let Some(backup) = plan.observed.backups.get(&run.backup) else {
-        if is_deleted(volume) || volume.is_restoring() {
+        if volume.is_being_erased() || volume.is_restoring() {
             return Some((JobPhase::Skipped, "the volume is being deleted or restored".to_owned()));
         }
         if let Some(why) = unwritable(plan.observed, target_of(job)) {

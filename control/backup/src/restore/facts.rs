@@ -47,7 +47,8 @@ impl Pass<'_, '_> {
         }
         self.status =
             RestoreStatus { phase: RestorePhase::Restored, initialized, settled_epoch, ..RestoreStatus::default() };
-        let message = "the replicas show that the volume has been in use, so it keeps its data and is not restored again";
+        let message =
+            "the replicas show that the volume has been in use, so it keeps its data and is not restored again";
         self.events.push((Severity::Warning, "RestoreSkipped", message.to_owned()));
         if let Some(request) = &self.old.spec.restore {
             // Nothing shows any longer whether this request was rejected, or which writes have followed it.

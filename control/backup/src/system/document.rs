@@ -61,10 +61,9 @@ pub struct Document {
 pub fn volumes(observed: &Observed) -> impl Iterator<Item = &Volume> {
     let is_retired =
         |volume: &Volume| volume.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_RETIRED));
-    observed
-        .volumes
-        .iter()
-        .filter(move |volume| !is_deleted(*volume) && !is_retired(volume) && crate::import::image_of(volume).is_none())
+    observed.volumes.iter().filter(move |volume| {
+        !volume.is_being_erased() && !is_retired(volume) && crate::import::image_of(volume).is_none()
+    })
 }
 
 /// The backing images that belong in a system backup.

@@ -386,7 +386,7 @@ pub fn woken_by_backup(observed: &Observed, _: &Backup) -> Vec<Key> {
 pub fn woken_by_volume(observed: &Observed, old: Option<&Volume>, new: Option<&Volume>) -> Vec<Key> {
     let summary = |volume: &Volume| {
         let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
-        (is_deleted(volume), volume.is_restoring(), restore.map(|restore| (restore.phase, restore.error.clone())))
+        (volume.is_being_erased(), volume.is_restoring(), restore.map(|restore| (restore.phase, restore.error.clone())))
     };
     if old.map(summary) == new.map(summary) { Vec::new() } else { unfinished(observed) }
 }

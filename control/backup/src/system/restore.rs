@@ -83,7 +83,7 @@ fn create_objects(plan: &mut Plan, restore: &SystemRestore) -> Step {
 fn follow_volumes(plan: &mut Plan, restore: &SystemRestore, status: &mut SystemRestoreStatus) -> Step {
     let is_ours = |volume: &&Volume| volume.labels().get(LABEL_SYSTEM_BACKUP) == Some(&restore.spec.system_backup);
     let (mut restored, mut waiting, mut failed, mut error) = (0, Vec::new(), Vec::new(), String::new());
-    for volume in plan.observed.volumes.iter().filter(is_ours).filter(|volume| !is_deleted(*volume)) {
+    for volume in plan.observed.volumes.iter().filter(is_ours).filter(|volume| !volume.is_being_erased()) {
         match volume.status.as_ref().and_then(|status| status.restore.as_ref()) {
             Some(state) if state.initialized || !state.restored_backup.is_empty() => restored += 1,
             state => {

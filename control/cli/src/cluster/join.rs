@@ -12,7 +12,7 @@
 //! A renewal needs no authentication, because a certificate is useless without its key. It therefore also works after
 //! the old certificate has expired.
 //!
-//! *Failures.* An interrupted join needs `addax down --delete` and a new token. `addax leave` can be repeated.
+//! *Failures.* An interrupted join needs another directory and a new token. `addax leave` can be repeated.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -99,8 +99,8 @@ pub async fn create_token(layout: &Layout, node: &str, lifetime_seconds: u64) ->
     let cluster = layout.require()?;
     ensure!(!cluster.is_joined, "only the API host can create join tokens; run this command there");
     let api = cluster.api_host.context(
-        "this cluster listens only on loopback; delete it and all its volumes with `addax down --delete`, and create \
-         another one with `addax up --address IP`",
+        "this cluster listens only on loopback; create another one with `addax up --address IP --dir DIR`, and move \
+         the volumes there with backups or `addax disk import`",
     )?;
     super::require_running(layout)?;
     check_new(&super::client(layout).await?, &cluster, node).await?;
@@ -199,8 +199,8 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
     let is_unused = || {
         ensure!(
             layout.load()?.is_none() && !layout.pki().exists(),
-            "{dir} already has a cluster or certificates; start it with `addax up`, delete it and all its volumes with \
-             `addax down --delete`, or choose another --dir"
+            "{dir} already has a cluster or certificates; start it with `addax up`, or join with another --dir. Its disks may \
+             hold the last replicas of volumes, which `addax disk import` and `addax volume adopt` bring into the new cluster"
         );
         Ok(())
     };
@@ -274,10 +274,7 @@ pub async fn leave(layout: &Layout, limit: Duration, format: Format, quiet: bool
     let cluster = layout.require()?;
     ensure!(cluster.is_joined, "this machine is the API host, which cannot leave; to stop it, run `addax down`");
     let node = &cluster.nodes.first().context("cluster.json has no node")?.name;
-    ensure!(
-        layout.kubeconfig().exists(),
-        "node {node} has already left; to delete its files, run `addax down --delete`"
-    );
+    ensure!(layout.kubeconfig().exists(), "node {node} has already left its cluster");
     let client = super::client(layout).await?;
     if node_exists(&client, node).await? {
         commands::node::vacate(&client, node, limit, quiet).await?;

@@ -13,6 +13,7 @@
 //! *Failures.* If a process fails to start, the error names it and includes the tail of its log.
 
 mod directory;
+pub mod inventory;
 pub mod join;
 pub mod layout;
 pub mod pki;
@@ -106,7 +107,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
                 ensure!(
                     wanted == first,
                     "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster; \
-                     `addax down --delete` deletes it and all its volumes"
+                     omit --address to start it, or choose another --dir"
                 );
             }
             if let Some((wanted, node)) = options.storage_address.zip(cluster.nodes.first()) {

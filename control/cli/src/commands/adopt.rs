@@ -35,7 +35,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 const SEARCH_MIN: Duration = Duration::from_secs(3);
 const SEARCH_POLL: Duration = Duration::from_millis(250);
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct AdoptArgs {
     /// Name of the volume.
     name: Option<String>,
@@ -63,6 +63,13 @@ pub struct AdoptArgs {
     /// Maximum time to wait for each volume, in seconds.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
     timeout: u64,
+}
+
+impl AdoptArgs {
+    /// The arguments that recreate this volume from its replicas.
+    pub(super) fn of(volume: &Volume, timeout: u64) -> Self {
+        Self { name: Some(volume.name_any()), uuid: Some(volume.uuid().to_owned()), timeout, ..Self::default() }
+    }
 }
 
 fn parse_lvol(text: &str) -> Result<LvolReference, String> {

@@ -46,7 +46,7 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
 
 /// Rejects a size that would not expand the volume.
 fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
-    if volume.metadata.deletion_timestamp.is_some() {
+    if volume.is_being_erased() {
         bail!("volume {name} is being removed");
     }
     let Some(config) = volume.status.as_ref().and_then(|status| status.config.as_ref()) else {

@@ -8,6 +8,7 @@ pub mod backup;
 mod capacity;
 mod clone;
 pub mod connect;
+mod deletion;
 pub mod disk;
 pub mod engine_image;
 pub mod events;
@@ -89,7 +90,7 @@ fn with_reason(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
 
 /// Prompts on standard error, because a script may be reading standard output, and returns the line that the user
 /// types.
-fn prompt(question: &str) -> Result<String> {
+pub(crate) fn prompt(question: &str) -> Result<String> {
     eprint!("{question}");
     std::io::stderr().flush()?;
     let mut line = String::new();

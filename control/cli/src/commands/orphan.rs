@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use addax_api::Orphan;
 use addax_api::orphan::CONDITION_RETAINED;
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
 use serde_json::json;
 
-use super::{api, api_error, given, patch_spec, reason_and_message, wait_until, with_reason};
+use super::{api, api_error, given, patch_spec, prompt, reason_and_message, wait_until, with_reason};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -18,10 +18,13 @@ pub enum OrphanCommand {
     #[command(after_help = "Example: addax orphan ls")]
     Ls,
     /// Permanently delete an orphan's data.
-    #[command(after_help = "Example: addax orphan delete data-r-0a1b2c3d")]
+    #[command(after_help = "Example: addax orphan delete data-r-0a1b2c3d --yes")]
     Delete {
         /// Name of the orphan.
         name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -29,7 +32,14 @@ pub async fn run(client: &Client, command: OrphanCommand, format: Format) -> Res
     let orphans = api::<Orphan>(client);
     let kept =
         |orphan: &Orphan| reason_and_message(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
-    if let OrphanCommand::Delete { name } = command {
+    if let OrphanCommand::Delete { name, yes } = command {
+        if !yes {
+            let orphan = orphans.get(&name).await.map_err(api_error)?;
+            let size = output::bytes(orphan.status.as_ref().map_or(0, |status| status.size));
+            let what = format!("{size} of volume {} on node {}", orphan.spec.volume_name, orphan.spec.node_id);
+            let question = format!("Orphan {name} ({what}): {}. Delete its data? Type its name: ", kept(&orphan).1);
+            ensure!(prompt(&output::printable(&question))? == name, "{name}: not deleted");
+        }
         patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
         let mut last = None;
         let answer = |orphan: Option<&Orphan>| {

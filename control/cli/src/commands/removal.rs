@@ -94,8 +94,9 @@ impl Removal {
             self.losses.iter().filter(|loss| loss.replicas.iter().any(|replica| self.is_last(loss, replica)));
         let advice = |Loss { volume, .. }: &Loss| {
             format!(
-                "volume {volume} has no other in-sync replica: delete it with `addax volume rm {volume}`, or continue from an \
-                 out-of-sync replica with `addax volume force-open {volume} --replica REPLICA`"
+                "volume {volume} has no other in-sync replica: if the disk is intact, import it with `addax disk import`; otherwise, \
+                 continue from an out-of-sync replica with `addax volume force-open {volume} --replica REPLICA`, or delete the \
+                 volume with `addax volume rm {volume}`"
             )
         };
         stranded.map(advice).collect()

@@ -168,7 +168,7 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
         bail!("--description: {length} characters; at most {DESCRIPTION_MAX} are allowed");
     }
     let found = require_volume(client, volume).await?;
-    if found.metadata.deletion_timestamp.is_some() {
+    if found.is_being_erased() {
         bail!("volume {volume} is being removed");
     }
     let mut object =

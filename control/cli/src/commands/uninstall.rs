@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use addax_api::backup::{self, DeletionPolicy};
 use addax_api::kubernetes::WEBHOOK;
-use addax_api::{FINALIZER, GROUP, LABEL_NODE, NAMESPACE};
+use addax_api::{FINALIZER, GROUP, LABEL_NODE, NAMESPACE, Volume};
 use anyhow::{Result, ensure};
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
@@ -67,8 +67,9 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     let volumes = objects(client, &["volumes"]).await?;
     ensure!(
         args.delete_all_data,
-        "this deletes {} volumes with all their data; pass --delete-all-data to confirm",
-        volumes.len()
+        "this deletes {} volumes with all their data ({}); pass --delete-all-data to confirm",
+        volumes.len(),
+        output::list(&volumes.iter().map(|(_, volume)| volume.name_any()).collect::<Vec<_>>())
     );
     let attached = volumes
         .iter()
@@ -85,9 +86,13 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     }
     let bar = progress(quiet, "deleting volumes".to_owned());
     for (api, object) in
-        objects(client, &["backingimages", "recurringjobs", "supportbundles", "systemrestores", "volumes"]).await?
+        objects(client, &["backingimages", "recurringjobs", "supportbundles", "systemrestores"]).await?
     {
         ignore_not_found(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
+    }
+    let volumes = ignore_not_found(super::api::<Volume>(client).list(&ListParams::default()).await)?;
+    for volume in volumes.into_iter().flatten() {
+        super::deletion::erase(client, &volume).await?;
     }
     for (api, object) in objects(client, &["backups", "backupbackingimages", "systembackups"]).await? {
         if object.data["spec"]["deletionPolicy"] == DeletionPolicy::Delete.as_str() {

@@ -7,16 +7,13 @@ use std::time::Duration;
 use addax_api::access::Transport;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::restore::Standby;
-use addax_api::volume::{
-    CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource,
-    VolumeState,
-};
+use addax_api::volume::{CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource, VolumeState};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_plan::model::predicates::attachment_obstacle;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
 use super::backup::restore::{self, RestoreArgs, Source};
@@ -376,7 +373,19 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Remove a detached volume, its data and the keys that `attach` generated for it.
+    /// Cancel the pending deletion of a detached volume.
+    ///
+    /// Kubernetes cannot withdraw a deletion, so the command removes the volume's objects, leaves its data and snapshots on the
+    /// disks, and adopts them. If a GitOps tool has pruned the volume, restore its manifest first, or the tool deletes it again.
+    #[command(after_help = "Example: addax volume keep data")]
+    Keep {
+        /// Name of the volume.
+        name: String,
+        /// Maximum time to wait for each step, in seconds.
+        #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        timeout: u64,
+    },
+    /// Remove a detached volume, its data and the keys that `attach` generated for it. This also confirms a pending deletion.
     #[command(after_help = "Example: addax volume rm data --yes")]
     Rm {
         /// Name of the volume.
@@ -571,13 +580,9 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::Purge, timeout) };
             recovery::run(client, ask, yes_i_lose_data, format, quiet).await
         }
+        VolumeCommand::Keep { name, timeout } => super::deletion::keep(client, &name, timeout, format, quiet).await,
         VolumeCommand::Rm { name, yes, keys, timeout } => {
-            if !yes && !confirm(&name)? {
-                bail!("{name}: not removed");
-            }
-            let bar = progress(quiet, format!("{name}: removing the volume and its data"));
-            remove(client, &name, Duration::from_secs(timeout)).await?;
-            bar.finish_and_clear();
+            super::deletion::remove(client, &name, yes, Duration::from_secs(timeout), quiet).await?;
             keys.remove(&name)
         }
     }
@@ -637,7 +642,7 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     require_node(client, node, &found).await?;
-    if found.metadata.deletion_timestamp.is_some() {
+    if found.is_being_erased() {
         bail!("volume {volume} is being removed");
     }
     restore::require_usable(&found, "attach")?;
@@ -733,7 +738,7 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     tickets::withdraw(client, volume).await?;
     let mut why = None;
     let waited = wait_until(&volumes, volume, limit, "detached", |found| {
-        // A volume that was deleted while attached disappears as soon as it is detached.
+        // A volume whose deletion is confirmed disappears as soon as it is detached.
         let Some(found) = found else { return Some(()) };
         why = attachment_obstacle(found).map(str::to_owned);
         let status = found.status.as_ref()?;
@@ -751,36 +756,6 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
         )
     });
     Err(with_reason(error, holder.or(why).as_deref()))
-}
-
-/// Deletes a detached volume and waits until it is gone.
-pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()> {
-    let volumes = api::<Volume>(client);
-    let found = volumes.get_opt(volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
-    let state = found.status.as_ref().map(|s| s.state).unwrap_or_default();
-    let is_attached = !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching);
-    if is_attached
-        && is_held(client, volume, |type_| !matches!(type_, TicketType::Maintenance | TicketType::Restore)).await?
-    {
-        bail!(
-            "volume {volume} is attached to {}: detach it first with `addax volume detach {volume}`",
-            found.spec.node_id
-        );
-    }
-    volumes.delete(volume, &DeleteParams::default()).await.map_err(api_error)?;
-    let mut reason = None;
-    let waited = wait_until(&volumes, volume, limit, "gone", |found| {
-        let conditions = found.and_then(|found| found.status.as_ref()).map_or(&[][..], |status| &status.conditions);
-        reason = condition::get(conditions, CONDITION_DELETION_BLOCKED).map(|blocked| blocked.message.clone());
-        found.is_none().then_some(())
-    });
-    let waited = waited.await;
-    waited.map_err(|error| with_reason(error, reason.as_deref()))
-}
-
-fn confirm(volume: &str) -> Result<bool> {
-    Ok(crate::commands::prompt(&format!("Remove volume {volume} and all its data? Type its name: "))? == volume)
 }
 
 const HEADER: [&str; 10] =
@@ -805,9 +780,10 @@ fn row(volume: &Volume) -> Vec<String> {
     };
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     let state = if status.maintenance { "maintenance" } else { status.state.as_str() };
+    let state = restore::state(volume).unwrap_or_else(|| state.to_owned());
     vec![
         volume.name_any(),
-        restore::state(volume).unwrap_or_else(|| state.to_owned()),
+        if volume.is_deletion_pending() { format!("{state},deletion-pending") } else { state },
         status.robustness.as_str().to_owned(),
         size(volume),
         output::bytes(status.used_bytes),

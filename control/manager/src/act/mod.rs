@@ -4,6 +4,9 @@
 //! conditional on the version that the plan saw, or that an earlier write of the same reconcile returned. The API
 //! server's responses are in the datastore before the reconcile ends.
 //!
+//! *Invariant.* No replica or snapshot is erased while the namespace or its CRD is being deleted. Kubernetes then deletes all
+//! objects in an arbitrary order, which plans cannot tell from the requests of a user (deletion, rule 32).
+//!
 //! *Failures.* A conflict means that the cache is stale. The object is read again, so the retry does not depend on the
 //! watch's latency. If the outcome of a write is unknown (a timeout or a server error), the object is read before the
 //! next reconcile of the same key, so no plan runs on a cache that is older than its own writes.
@@ -16,11 +19,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_api::{GROUP, VERSION};
+use addax_api::{GROUP, Replica, Snapshot, VERSION, Volume};
 use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -65,6 +68,9 @@ pub(crate) enum ActError {
         /// The object.
         name: String,
     },
+    /// The namespace or a CRD is being deleted, which must not erase data.
+    #[error("no data is erased while the namespace or the CRDs of Addax are being deleted: {0}")]
+    Uninstalling(Box<ActError>),
     /// A call to an agent failed.
     #[error(transparent)]
     Agent(#[from] CallError),
@@ -297,10 +303,36 @@ impl Actor {
     }
 
     async fn call_agent(&self, node: &str, call: &AgentCall) -> Result<(), ActError> {
+        match call {
+            AgentCall::DeleteReplica { .. } => {
+                self.require_installed::<Volume>().await?;
+                self.require_installed::<Replica>().await?;
+            }
+            AgentCall::DeleteReplicaSnapshot { .. } => self.require_installed::<Snapshot>().await?,
+            _ => {}
+        }
         self.check_alive()?;
         self.agents.call(node, call).await?;
         tracing::info!(node, ?call, "done");
         Ok(())
+    }
+
+    /// Fails while the namespace or the kind's CRD is being deleted. The API server rejects every creation then, before it
+    /// validates the object. A dry run with an invalid object therefore needs no further permission and involves no cache.
+    async fn require_installed<K: Stored>(&self) -> Result<(), ActError> {
+        let name = "installation-check";
+        let params = PostParams { dry_run: true, field_manager: Some(FIELD_MANAGER.to_owned()) };
+        let resource = ApiResource::erase::<K>(&());
+        let api = Api::<DynamicObject>::namespaced_with(self.client.clone(), &self.namespace, &resource);
+        let call = Call { doing: "create (dry run)", kind: K::KIND, name };
+        let Err(error) = self.ask(call, api.create(&params, &DynamicObject::new(name, &resource))).await else {
+            return Ok(());
+        };
+        match code(&error) {
+            Some(400 | 409 | 422) => Ok(()),
+            Some(403..=405) => Err(ActError::Uninstalling(Box::new(error))),
+            _ => Err(error),
+        }
     }
 
     /// Reads an object into the cache.

@@ -233,3 +233,25 @@ async fn the_earliest_of_several_times_counts() {
     let times = [30, 10, 20].map(|second| Action::RequeueAt(at(second)));
     assert_eq!(world.act(times.to_vec()).await.unwrap(), Some(at(10)));
 }
+
+#[tokio::test]
+async fn nothing_is_erased_while_the_namespace_is_being_deleted() {
+    let world = world().await;
+    let client = world.actor.client.clone();
+    let namespaces = Api::<k8s_openapi::api::core::v1::Namespace>::all(client.clone());
+    let namespace = json!({"metadata": {"name": "other", "finalizers": ["example.com/hold"]}});
+    namespaces.create(&PostParams::default(), &serde_json::from_value(namespace).unwrap()).await.unwrap();
+    let actor = Actor::new(world.store.clone(), world.actor.agents.clone(), client, "other".to_owned());
+    let calls = [
+        AgentCall::DeleteReplica { name: "r".to_owned(), disk: "d".to_owned(), record: None },
+        AgentCall::DeleteReplicaSnapshot { replica: "r".to_owned(), uuid: "u".to_owned() },
+    ];
+    // The lease is checked next, and this manager has none.
+    for call in &calls {
+        assert!(matches!(actor.call_agent("n1", call).await, Err(ActError::NotAlive)));
+    }
+    namespaces.delete("other", &DeleteParams::default()).await.unwrap();
+    for call in &calls {
+        assert!(matches!(actor.call_agent("n1", call).await, Err(ActError::Uninstalling(_))));
+    }
+}

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use addax_api::volume::VolumeState;
+use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, VolumeState};
 use addax_api::{ObjectMeta, Volume};
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::Observed;
@@ -31,7 +31,9 @@ fn version(meta: &ObjectMeta) -> u64 {
 /// stripped fields are not lost.
 fn slim<K: Stored>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
-    (meta.managed_fields, meta.annotations) = (None, None);
+    meta.managed_fields = None;
+    let confirmation = meta.annotations.take().and_then(|mut all| all.remove_entry(ANNOTATION_CONFIRM_DELETION));
+    meta.annotations = confirmation.map(|entry| [entry].into());
     if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {
         meta.labels = None;
     }

@@ -80,7 +80,7 @@ fn missed<'a>(
 /// Returns the membership record, unless the volume is being reverted or deleted.
 fn serving(volume: &Volume) -> Option<&VolumeConfig> {
     let status = volume.status.as_ref().filter(|status| status.reverting().is_none())?;
-    status.config.as_ref().filter(|_| !volume.is_deleting())
+    status.config.as_ref().filter(|_| !volume.is_being_erased())
 }
 
 /// Returns a base snapshot that the replica shares with the sources (empty if none), and the sources.

@@ -199,7 +199,7 @@ impl Pass<'_> {
     /// Requests the snapshot of the source volume, if there is one. Returns what the image is waiting for.
     fn request_snapshot(&mut self, name: &str) -> String {
         let volume = &self.old.spec.source.volume;
-        match self.observed.volumes.get(volume).filter(|found| !found.is_deleting()) {
+        match self.observed.volumes.get(volume).filter(|found| !found.is_being_erased()) {
             _ if volume.is_empty() => format!("snapshot {name} does not exist; see `addax snapshot list`"),
             None => format!("volume {volume} does not exist; see `addax volume ls`"),
             Some(found) if found.is_restoring() => format!("waiting for the restore of volume {volume} to finish"),

@@ -10,6 +10,9 @@ use addax_api::volume::{
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, VolumeStatus, condition};
 
+/// The finalizer with which Kubernetes marks a foreground cascading deletion.
+pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
+
 /// The current state of a replica.
 pub(crate) fn state_of(replica: &Replica) -> InstanceState {
     replica.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state)
@@ -25,7 +28,7 @@ pub fn held(volume: &Volume) -> Option<&str> {
 /// Whether the ticket may attach the volume. Hosts wait for a restore, and a restore does not delay a deletion.
 pub(crate) fn is_eligible(volume: &Volume, ticket: &Ticket) -> bool {
     match ticket.type_ {
-        TicketType::Restore => volume.metadata.deletion_timestamp.is_none(),
+        TicketType::Restore => !volume.is_being_erased(),
         type_ => !(type_.is_for_hosts() && volume.is_restoring()),
     }
 }

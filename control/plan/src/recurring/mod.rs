@@ -27,12 +27,11 @@ pub mod schedule;
 use addax_api::recurring_job::{
     DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
 };
-use addax_api::volume::VolumeState;
 use addax_api::{ResourceExt, Volume};
 use jiff::Timestamp;
 
 use crate::model::action::{Key, Kind};
-use crate::model::observed::{Observed, Tabled};
+use crate::model::observed::Observed;
 use crate::model::patch;
 
 pub use job::plan;
@@ -75,10 +74,8 @@ pub fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
             let made = volume.creation_timestamp().map(|time| time.0);
             // A volume that was created after the run started does not take part.
             let there = begun.is_some_and(|begun| made.is_none_or(|made| made <= begun));
-            let deleting = volume.status.as_ref().is_some_and(|status| status.state == VolumeState::Deleting);
             there
-                && !deleting
-                && !volume.is_deleting()
+                && !volume.is_being_erased()
                 && !volume.is_restoring()
                 && is_for(job, volume)
                 && can_record(job, volume)

@@ -271,8 +271,8 @@ impl<'a> Pass<'a> {
         } else if let Some(first) = clones.first() {
             let clones = clones.join(", ");
             format!(
-                "the snapshot backs the volumes {clones}, and is deleted after them; `addax volume rm \
-                 {first}` deletes a volume, and `addax volume flatten {first}` makes it independent"
+                "the snapshot backs the volumes {clones}, and is deleted after them; `addax volume \
+                 flatten {first}` makes a volume independent"
             )
         } else if left.is_empty() {
             "waiting for the agents to report any data left by an attempt".to_owned()

@@ -15,7 +15,7 @@ use jiff::Timestamp;
 
 use crate::health;
 use crate::model::action::{Action, AgentCall, CallTarget, Key, Kind};
-use crate::model::observed::{AgentView, Observed, Tabled};
+use crate::model::observed::{AgentView, Observed};
 use crate::volume::Pass;
 
 fn progress(replica: &Replica) -> Option<&FlattenProgress> {
@@ -66,7 +66,7 @@ pub(crate) fn step(
     let agent = agent?;
     let seen = agent.replicas.get(&name).filter(|_| status.current_state == InstanceState::Running)?;
     let volume = observed.volumes.get(&new.spec.volume_name)?;
-    let is_requested = volume.spec.flatten && !volume.is_deleting();
+    let is_requested = volume.spec.flatten && !volume.is_being_erased();
     if seen.flatten.is_some() || !was_flattened {
         let failure = agent.failures.get(&CallTarget::Flatten(name.clone())).filter(|_| is_requested);
         let failed = failure.map(|failure| FlattenProgress { message: failure.message.clone(), ..Default::default() });

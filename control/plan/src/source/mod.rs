@@ -259,8 +259,8 @@ pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
             one.spec.volume_name
         )),
         [first, ..] => Some(format!(
-            "its snapshots back the replicas {}, and can be merged into only one of them; remove the other clones, as with \
-             `addax volume rm {}`, or make them independent with `addax volume flatten`",
+            "its snapshots back the replicas {}, and can be merged into only one of them; make the clones \
+             independent, as with `addax volume flatten {}`",
             names.join(" and "),
             first.spec.volume_name
         )),

@@ -9,7 +9,8 @@
 //!
 //! *Invariants.* A replica that the membership record names stays in the engine's list unless its object is being
 //! deleted and healthy in-sync replicas remain. An engine that was started for maintenance never admits hosts: it is
-//! replaced when a host's ticket arrives. `status.idleAfterEpoch` is cleared before an engine for hosts is created.
+//! replaced when a host's ticket arrives. `status.idleAfterEpoch` is cleared, and `status.inUse` is set, before an
+//! engine for hosts is created.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +47,7 @@ const OPEN_FAILED: &str = "OpenFailed";
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let wanted = pass.new.spec.node_id.clone();
     match pass.engine {
-        None if wanted.is_empty() => detached(pass),
+        None if wanted.is_empty() || pass.old.is_being_erased() => detached(pass),
         None => start(pass, config, &wanted),
         Some(engine) if engine.is_deleting() || engine.spec.node_id != wanted => detach(pass, engine),
         Some(engine) if has_moved_replica(pass, config, engine) || must_be_replaced(pass, engine) => {
@@ -179,6 +180,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     }
     let status = pass.status();
     status.maintenance = maintenance;
+    status.in_use |= !maintenance;
     // A restore changes the data, as hosts do.
     status.idle_after_epoch = (maintenance && !is_restoring).then(|| status.idle_after_epoch.unwrap_or(config.epoch));
     status.state = VolumeState::Attaching;
@@ -257,7 +259,7 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
 /// Updates the engine's spec, and copies its state into the Volume status.
 fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let mut addresses = kept_addresses(pass, config, engine);
-    if members::serving(pass) && !pass.old.is_deleting() {
+    if members::serving(pass) && !pass.old.is_being_erased() {
         replenish::choose_rebuild(pass, config, &mut addresses);
     }
     let hosts = hosts::kept(pass, engine);

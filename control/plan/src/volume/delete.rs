@@ -1,35 +1,125 @@
-//! Volume deletion. It is blocked while the volume is attached. The volume then enters the final state `deleting`, its
-//! replicas, their data and its snapshots are deleted, and finally the finalizer is removed.
+//! Volume deletion (rule 32, ADR 57). A volume that is deleted while it is in use keeps operating until the deletion is confirmed
+//! and its hosts have detached. The volume then enters the final state `deleting`, its replicas, their data and its snapshots are
+//! deleted, and finally the finalizer is removed.
 //!
-//! *Invariant.* Data is deleted only after the state `deleting` has been persisted. That write is conditional on the
-//! resourceVersion at which the Volume was observed to be detached. A concurrent attachment makes that write fail.
+//! *Invariants.*
+//! - `status.inUse` is set before an engine for hosts is created. Every write of it is conditional on the Volume's
+//!   resourceVersion, so it is ordered with the deletion: a manager that sees the deletion late still knows that the volume was
+//!   in use. After the deletion, the field is cleared only if the deletion is confirmed or erases nothing.
+//! - Data is deleted only after the state `deleting` has been persisted. That write is conditional on the versions at which the
+//!   Volume was observed to be detached and its VolumeAttachment to have no request of a host.
 
-use addax_api::volume::{CONDITION_DELETION_BLOCKED, VolumeState};
-use addax_api::{ResourceExt, condition, replica};
+use addax_api::volume::{CONDITION_DELETION_BLOCKED, REASON_DELETION_PENDING, VolumeState};
+use addax_api::volume_attachment::Ticket;
+use addax_api::{Replica, ResourceExt, condition, replica};
 
 use super::Pass;
+use crate::injected::Bug;
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
+use crate::model::predicates::{FINALIZER_FOREGROUND, attachment_obstacle, is_eligible};
 
-/// Advances the deletion. Returns false while the volume must keep operating.
+/// Time in seconds after which a pending foreground deletion becomes a background deletion. Admission rejects the garbage
+/// collector's requests only until then, so its first requests must have been answered.
+const FOREGROUND_SECONDS: i64 = 3;
+
+/// Records whether the volume is in use, and advances its deletion. Returns whether the reconcile ends here.
 pub(super) fn step(pass: &mut Pass<'_>) -> bool {
-    if pass.state() != VolumeState::Deleting {
-        if let Some(message) = blocked(pass) {
-            pass.set_condition(CONDITION_DELETION_BLOCKED, true, "Attached", &message);
-            return false;
-        }
-        let status = pass.status();
-        status.state = VolumeState::Deleting;
-        status.current_node_id = String::new();
-        status.endpoint = None;
-        condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
+    if pass.state() == VolumeState::Deleting {
+        erase(pass);
         return true;
     }
+    let is_in_use = is_in_use(pass);
+    pass.status().in_use = is_in_use;
+    if !pass.old.is_deleting() {
+        return false;
+    }
+    if is_in_use {
+        keep_pending(pass);
+        // The other steps read the stored object, which must show the pending deletion first.
+        return !pass.old.is_deletion_pending();
+    }
+    if !pass.old.spec.node_id.is_empty() || pass.engine.is_some() {
+        pass.set_condition(CONDITION_DELETION_BLOCKED, true, "Attached", &detaching(pass));
+        return pass.old.is_deletion_pending();
+    }
+    let attachment = pass.observed.attachments.get(pass.name);
+    pass.preconditions.extend(attachment.map(|attachment| Action::Confirm { object: attachment.reference() }));
+    let status = pass.status();
+    status.state = VolumeState::Deleting;
+    status.current_node_id = String::new();
+    status.endpoint = None;
+    condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
+    true
+}
+
+/// The value of `status.inUse`.
+fn is_in_use(pass: &Pass<'_>) -> bool {
+    let is_open = pass.engine.is_some_and(|engine| !engine.spec.maintenance);
+    if is_open || host_ticket(pass).is_some() {
+        return true;
+    }
+    if !pass.old.is_deleting() || pass.old.is_deletion_confirmed() || erases_nothing(pass) {
+        return false;
+    }
+    // The field is lost together with the membership record, so a volume that was ever opened may have been in use.
+    let was_opened = |replica: &Replica| replica.status.as_ref().is_some_and(|status| status.fresh == Some(false));
+    let has_lost_status = pass.config().is_none() && pass.replicas.values().any(was_opened);
+    (pass.old.is_deletion_pending() || has_lost_status) && !Bug::DetachConfirmsDeletion.is_enabled()
+}
+
+/// A host's request for an attachment. A request that waits for a restore does not delay a confirmed deletion.
+fn host_ticket<'a>(pass: &Pass<'a>) -> Option<(&'a String, &'a Ticket)> {
+    let is_confirmed = pass.old.is_deletion_confirmed();
+    let mut tickets = pass.observed.attachments.get(pass.name)?.spec.tickets.iter();
+    tickets.find(|(_, ticket)| ticket.type_.is_for_hosts() && (!is_confirmed || is_eligible(pass.old, ticket)))
+}
+
+/// Whether the deletion leaves all data on the disks: the volume is still being adopted, or was deleted with orphan propagation.
+fn erases_nothing(pass: &Pass<'_>) -> bool {
+    let knows_replicas = !pass.replicas.is_empty() || pass.config().is_none();
+    pass.old.is_adopting()
+        || (knows_replicas && pass.replicas.values().all(|replica| replica.owner_references().is_empty()))
+}
+
+/// Reports the pending deletion, and stops the garbage collector from deleting the objects that the volume needs.
+fn keep_pending(pass: &mut Pass<'_>) {
+    let name = pass.name;
+    let message = match host_ticket(pass) {
+        _ if !pass.old.is_deletion_confirmed() && !erases_nothing(pass) => format!(
+            "the volume was deleted while it was in use, so it keeps working and nothing is erased; once it is detached, \
+             `addax volume keep {name}` cancels the deletion, and `addax volume rm {name}` confirms it"
+        ),
+        Some((id, ticket)) => format!(
+            "the deletion continues when ticket {id} no longer requests node {}; to detach the volume, {}",
+            ticket.node_id,
+            crate::attachment::release(name, id, ticket)
+        ),
+        None => detaching(pass),
+    };
+    pass.set_condition(CONDITION_DELETION_BLOCKED, true, REASON_DELETION_PENDING, &message);
+    if pass.old.finalizers().iter().any(|finalizer| finalizer == FINALIZER_FOREGROUND) {
+        let due = patch::after(pass.since(CONDITION_DELETION_BLOCKED), FOREGROUND_SECONDS);
+        if pass.now < due {
+            pass.actions.push(Action::RequeueAt(due));
+        } else {
+            pass.new.finalizers_mut().retain(|finalizer| finalizer != FINALIZER_FOREGROUND);
+        }
+    }
+}
+
+fn detaching(pass: &Pass<'_>) -> String {
+    let why = attachment_obstacle(pass.old).map(|why| format!(": {why}")).unwrap_or_default();
+    format!("the volume is being detached{why}")
+}
+
+/// Deletes the objects of a volume in the state `deleting`, and then releases the Volume.
+fn erase(pass: &mut Pass<'_>) {
     // The volume is being deleted with orphan propagation. Wait until the garbage collector has removed the replicas'
     // owner references, because a replica without one keeps its data.
     if pass.old.finalizers().iter().any(|finalizer| finalizer == "orphan") {
-        return true;
+        return;
     }
     let mut left = Vec::new();
     for replica in pass.observed.replicas.of_volume(pass.name) {
@@ -63,19 +153,4 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
         let message = format!("waiting for replica {} to be removed{}", left.join(", "), why.unwrap_or_default());
         pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingReplicas", &message);
     }
-    true
-}
-
-/// Why the deletion is blocked.
-fn blocked(pass: &Pass<'_>) -> Option<String> {
-    let attachment = pass.observed.attachments.get(pass.name);
-    let tickets = attachment.into_iter().flat_map(|found| &found.spec.tickets);
-    let mut tickets = tickets.filter(|(_, ticket)| ticket.type_.is_for_hosts() && !pass.old.is_restoring());
-    let node = pass.old.spec.node_id.as_str();
-    if let Some((name, ticket)) = tickets.next().filter(|_| !node.is_empty()) {
-        let remedy = crate::attachment::release(pass.name, name, ticket);
-        return Some(format!("the volume is attached to node {node} for ticket {name}; to detach it first, {remedy}"));
-    }
-    let why = crate::model::predicates::attachment_obstacle(pass.old).map(|why| format!(": {why}")).unwrap_or_default();
-    (!node.is_empty() || pass.engine.is_some()).then(|| format!("the volume is being detached{why}"))
 }

@@ -1,7 +1,8 @@
 //! Volume events, derived from the transition from the stored status to the new one.
 
 use addax_api::volume::{
-    CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT, CONDITION_SCHEDULED, Robustness,
+    CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT,
+    CONDITION_SCHEDULED, REASON_DELETION_PENDING, Robustness,
 };
 use addax_api::{Condition, ConditionStatus, Replica, VolumeStatus, condition};
 
@@ -55,6 +56,9 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         }
         _ => {}
     }
+    if let (None, Some(why)) = (pending_deletion(before), pending_deletion(after)) {
+        events.push(patch::event(pass.old, Severity::Warning, "DeletionPending", why.message.clone()));
+    }
     events.extend(revert::event(pass.old, &pass.new));
     events.extend(integrity::event(pass.old, &pass.new));
     events
@@ -62,6 +66,11 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
 
 fn unscheduled(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_SCHEDULED).filter(|found| found.status == ConditionStatus::False)
+}
+
+fn pending_deletion(status: &VolumeStatus) -> Option<&Condition> {
+    condition::get(&status.conditions, CONDITION_DELETION_BLOCKED)
+        .filter(|found| found.reason == REASON_DELETION_PENDING)
 }
 
 fn hold(status: &VolumeStatus) -> Option<&Condition> {

@@ -38,7 +38,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         is_eligible(pass.old, ticket) && (ticket.node_id == pass.old.spec.node_id || pass.is_node_up(&ticket.node_id))
     };
     let others = || old.spec.tickets.values().filter(|ticket| !is_own(ticket)).filter(is_viable);
-    let is_idle = others().next().is_none() && !pass.old.is_deleting();
+    let is_idle = others().next().is_none() && !pass.old.is_being_erased();
     let has_hosts = others().any(|ticket| ticket.type_.is_for_hosts());
     // Maintenance begins only on a detached volume, so an engine that served hosts must close first.
     let may_begin = present.is_some() || pass.state() == VolumeState::Detached;

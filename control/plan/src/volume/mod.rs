@@ -8,13 +8,13 @@
 //!                       engine object is gone  │                                  ▼
 //!                                           detaching ◀─────────────────────── attached
 //!                                                     spec.nodeID empty or changed
-//! detached ──▶ deleting   when the object is deleted and no ticket attaches it; this state is final
+//! detached ──▶ deleting   when the object is deleted while unused, or the deletion is confirmed; this state is final
 //! ```
 //!
 //! *Flow of one reconcile.* The steps below edit drafts of the volume, its replicas and its engine. The differences are
 //! then written in this order: replicas, engine, volume. Other actions and the volume's events follow.
-//! 1. `delete` runs if the object is being deleted, `facts` copies what the replicas store, and `revert` accepts or
-//!    rejects a new request.
+//! 1. `delete` records whether the volume is in use and advances a deletion, `facts` copies what the replicas store, and `revert`
+//!    accepts or rejects a new request.
 //! 2. `adopt` recovers the membership record of a volume that is created from existing data. For any other
 //!    volume, `sectors` waits until the sector size is known.
 //! 3. `recovery` ends the reconcile if the record is stale, missing or being replaced.
@@ -108,6 +108,8 @@ pub(crate) struct Pass<'a> {
     pub(crate) engine: Option<&'a Engine>,
     /// The engine's draft.
     pub(crate) engine_new: Option<Engine>,
+    /// Confirmations of other objects, which must succeed before any draft is written.
+    pub(crate) preconditions: Vec<Action>,
     /// Actions other than the drafts' patches: creations, deletions, agent calls and requeues.
     pub(crate) actions: Vec<Action>,
 }
@@ -126,17 +128,20 @@ impl<'a> Pass<'a> {
             replicas: replicas.collect(),
             engine,
             engine_new: engine.cloned(),
+            preconditions: Vec::new(),
             actions: Vec::new(),
         }
     }
 
     fn run(&mut self) {
         self.status();
-        if self.old.is_deleting() && delete::step(self) {
+        if delete::step(self) {
             return;
         }
         if !self.old.is_deleting() {
             patch::hold(&mut self.new.metadata);
+        }
+        if !self.old.is_being_erased() {
             self.attachment();
             self.status().kubernetes = self.observed.kubernetes.workload(self.old);
         }
@@ -155,7 +160,7 @@ impl<'a> Pass<'a> {
             return;
         }
         match self.config().cloned() {
-            None if self.old.is_deleting() => {}
+            None if self.old.is_being_erased() => {}
             None => create::step(self),
             Some(config) => {
                 self.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
@@ -176,7 +181,7 @@ impl<'a> Pass<'a> {
                 integrity::step(self, &config);
                 // `replenish` measures its wait from the `Redundant` condition that this step sets.
                 report::health(self, &config);
-                if !self.old.is_deleting() {
+                if !self.old.is_being_erased() {
                     replenish::step(self, &config);
                 }
                 balance::judge(self, &config);
@@ -189,7 +194,7 @@ impl<'a> Pass<'a> {
 
     /// Converts the drafts to patches, in the order that the module documentation specifies.
     pub(crate) fn finish(mut self) -> Vec<Action> {
-        let mut actions = Vec::new();
+        let mut actions = std::mem::take(&mut self.preconditions);
         for (name, draft) in &self.replicas {
             if let Some(old) = self.observed.replicas.get(name) {
                 actions.extend(patch::patches(old, draft));

@@ -127,7 +127,7 @@ pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Res
     if request.confirm != pass.name {
         return Err(format!("confirm must be the volume name {:?}, but is {:?}", pass.name, request.confirm));
     }
-    if pass.old.is_deleting() {
+    if pass.old.is_being_erased() {
         return Err("the volume is being removed".to_owned());
     }
     Ok(())

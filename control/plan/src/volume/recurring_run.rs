@@ -19,7 +19,7 @@ const DELETIONS_PER_RECONCILE: usize = 16;
 
 /// One step of every recurring job on the volume.
 pub(crate) fn step(pass: &mut Pass<'_>) {
-    if pass.old.is_deleting() {
+    if pass.old.is_being_erased() {
         return;
     }
     let jobs = &pass.observed.recurring_jobs;

@@ -467,17 +467,16 @@ fn missing_replicas_are_rebuilt_concurrently_within_the_node_limit() {
 }
 
 #[test]
-fn a_deletion_waits_while_the_volume_is_attached() {
+fn a_deletion_of_an_attached_volume_is_pending_and_reported_once() {
     let tickets = attachment("v").ticket("cli", TicketType::Api, "n1");
     let seen = attached().with(tickets).with(volume("v").in_sync(&["a", "b", "c"]).attached_to("n1").deleting());
     let (actions, after) = step(seen, 0);
     assert_eq!(deleted(&actions), Vec::<String>::new());
+    assert!(actions.iter().any(|action| matches!(action, Action::Event { reason, .. } if reason == "DeletionPending")));
+    assert!(message(&after, CONDITION_DELETION_BLOCKED).contains("`addax volume keep v`"));
+    let (_, after) = step(after, 1);
     assert_eq!(status(&after).state, VolumeState::Attached);
-    assert_eq!(
-        message(&after, CONDITION_DELETION_BLOCKED),
-        "the volume is attached to node n1 for ticket cli; to detach it first, run `addax volume detach v`"
-    );
-    assert_eq!(step(after, 1).0, []);
+    assert_eq!(step(after, 2).0, []);
 }
 
 #[test]

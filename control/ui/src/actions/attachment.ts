@@ -8,7 +8,7 @@ import { create, find, get, ignoring, ownedBy, patch, patchSpec } from "../api/o
 import type { Attachment, Volume } from "../api/types";
 import { parseList } from "../model/format";
 import { nameOf } from "../model/objects";
-import { LOCAL_HOST, allowedHosts, connectedHosts, isRestoring } from "../model/volume";
+import { LOCAL_HOST, allowedHosts, connectedHosts, isBeingErased, isRestoring } from "../model/volume";
 import { type Action, type Field, type Values, addax, ensure, flagsOf, objectsOf } from "./action";
 
 const TICKETS = Array.from({ length: 32 }, (_, index) => (index ? `cli-${index + 1}` : "cli"));
@@ -21,7 +21,7 @@ export const ticketsOf = async (volume: string) =>
 /** Reads a volume, and fails if a deletion or a restore prevents its use. */
 export async function usableVolume(name: string) {
   const volume = await get("Volume", name);
-  ensure(!volume.metadata.deletionTimestamp, `Volume ${name} is being deleted.`);
+  ensure(!isBeingErased(volume), `Volume ${name} is being deleted.`);
   ensure(
     !isRestoring(volume),
     `Volume ${name} is a standby volume or is being restored. Activate it, or wait for the restore.`,

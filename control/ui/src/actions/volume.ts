@@ -1,11 +1,11 @@
 // The actions that create, change and delete volumes and their snapshots.
 import { messageOf } from "../api/http";
-import { create, find, get, patch, patchSpec, remove } from "../api/objects";
+import { create, find, get, ignoring, patch, patchSpec, remove } from "../api/objects";
 import { waitFor } from "../api/store";
 import type { Backup, Snapshot, Volume } from "../api/types";
 import { MIB, bytes, parseList, parseSize } from "../model/format";
 import { condition, isTrue, nameOf } from "../model/objects";
-import { GROUP_LABEL, JOB_LABEL, isAttached, isRestoring, isStandby, sizeOf } from "../model/volume";
+import { GROUP_LABEL, JOB_LABEL, isAttached, isBeingErased, isRestoring, isStandby, sizeOf } from "../model/volume";
 import {
   type Action,
   type Actions,
@@ -197,7 +197,7 @@ const cloneSnapshot = (volume: Volume, snapshot: Snapshot) =>
 
 /** Creates a snapshot and waits until it is ready. A snapshot for which a disk lacks space is withdrawn. */
 async function snapshotOf(volume: string, description: string, name = `${volume}-s-${randomHex(4)}`) {
-  ensure(!(await get("Volume", volume)).metadata.deletionTimestamp, `Volume ${volume} is being deleted.`);
+  ensure(!isBeingErased(await get("Volume", volume)), `Volume ${volume} is being deleted.`);
   await create("Snapshot", name, { spec: { volume, description } }, { labels: { "addax.io/volume": volume } });
   const snapshot = await waitFor(
     "Snapshot",
@@ -280,7 +280,7 @@ function expand(volume: Volume): Action {
     command: ({ size }) => addax("volume expand", name, size),
     async run(values) {
       const [size, found] = [parseSize(values.size), await get("Volume", name)];
-      ensure(!found.metadata.deletionTimestamp && found.status?.config, `Volume ${name} is being created or deleted.`);
+      ensure(!isBeingErased(found) && found.status?.config, `Volume ${name} is being created or deleted.`);
       // The current size is accepted if it cancels a pending expansion.
       const cancels = size === sizeOf(found) && size !== parseSize(found.spec.size);
       ensure(size > sizeOf(found) || cancels, `Volume ${name} has ${bytes(sizeOf(found))}. Enter a larger size.`);
@@ -365,10 +365,21 @@ export function deleteVolume(volume: Volume): Action {
     async run() {
       const holder = (await ticketsOf(name)).find(([, { type }]) => type !== "maintenance" && type !== "restore");
       ensure(!holder, `Volume ${name} is attached to ${holder?.[1].nodeID}. Detach it first.`);
-      return remove("Volume", volume);
+      const { uid, deletionTimestamp } = (await remove("Volume", volume)).metadata ?? {};
+      if (!deletionTimestamp) return;
+      // Without the confirmation, the deletion of a volume that was in use stays pending.
+      const annotations = { "addax.io/confirm-deletion": `${uid}/${deletionTimestamp}` };
+      await ignoring(404, patch("Volume", name, { metadata: { uid, annotations } }));
     },
   };
 }
+
+const keep = (name: string): Action => ({
+  label: "Keep",
+  title: `Keep volume ${name}`,
+  description: "The pending deletion is cancelled. The volume must be detached first.",
+  command: () => addax("volume keep", name),
+});
 
 const forceOpen = (name: string): Action => ({
   label: "Force open",
@@ -412,6 +423,7 @@ export function volumeActions(volume: Volume): Actions {
     assignJobs(volume),
     assignJobs(volume, false),
     status?.robustness === "faulted" && forceOpen(name),
+    !!volume.metadata.deletionTimestamp && !isBeingErased(volume) && keep(name),
     deleteVolume(volume),
   ];
 }

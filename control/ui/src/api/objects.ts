@@ -32,7 +32,7 @@ export const patchSpec = <K extends Kind>(kind: K, name: string, spec: object) =
 
 /** Deletes the object that the user saw, and never a later one with the same name. */
 export const remove = (kind: Kind, { metadata: { name, uid } }: Named) =>
-  json<object>("DELETE", path(kind, name), { apiVersion: "v1", kind: "DeleteOptions", preconditions: { uid } });
+  json<Partial<Named>>("DELETE", path(kind, name), { apiVersion: "v1", kind: "DeleteOptions", preconditions: { uid } });
 
 /** Returns the metadata with which the API server deletes an object together with its owner. */
 export const ownedBy = (kind: Kind, { metadata: { name, uid } }: Named) => ({

@@ -53,6 +53,7 @@ interface VolumeStatus {
   state: string;
   robustness: string;
   maintenance: boolean;
+  inUse: boolean;
   currentNodeID: string;
   usedBytes: number;
   config: {

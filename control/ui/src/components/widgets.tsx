@@ -31,6 +31,7 @@ const TONES = {
     "reconnecting",
     "no authentication",
     "low space",
+    "deletion pending",
   ],
   bad: ["faulted", "critical", "failed", "lost", "error", "unavailable", "restore failed", "rejected", "not ready"],
   busy: [

@@ -30,7 +30,7 @@ const VOLUME_CONDITIONS: [type: string, status: string, severity: Problem["sever
     "warning",
     "If the expansion does not finish, add space. To cancel it, expand to the current size.",
   ],
-  ["DeletionBlocked", "True", "warning", "The deletion continues when this cause is resolved."],
+  ["DeletionBlocked", "True", "warning", "Resolve this cause, or confirm or cancel a pending deletion."],
 ];
 
 export function volumeProblems(volume: Volume): Problem[] {

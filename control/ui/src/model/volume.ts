@@ -17,9 +17,12 @@ export function isRestoring({ spec, status }: Volume) {
   return !!((spec.fromBackup && !restore?.initialized) || restore?.incomplete || restore?.phase === "restoring");
 }
 
+/** Whether the volume's deletion proceeds. A volume that was deleted while in use keeps working until that is confirmed. */
+export const isBeingErased = ({ metadata, status }: Volume) => !!metadata.deletionTimestamp && !status?.inUse;
+
 export function stateOf(volume: Volume) {
   const { metadata, status } = volume;
-  if (metadata.deletionTimestamp) return "deleting";
+  if (metadata.deletionTimestamp) return isBeingErased(volume) ? "deleting" : "deletion pending";
   if (isRestoring(volume)) {
     return status?.restore?.phase === "failed"
       ? "restore failed"

@@ -50,6 +50,7 @@ const STATES = [
   "restoring",
   "restore failed",
   "standby",
+  "deletion pending",
   "deleting",
 ];
 

@@ -37,7 +37,7 @@ use crate::controller::tickets::{self, PublishMode};
 use crate::node::host::Change;
 use crate::node::record;
 use crate::node::steps::{Passphrases, Stage};
-use crate::objects::{Backoff, is_deleting};
+use crate::objects::Backoff;
 use crate::{Abilities, Map, Result};
 
 /// Directory in the root of the volume that holds the recovery state.
@@ -272,7 +272,7 @@ impl Worker {
     async fn attach(&self) -> Result<()> {
         let (Context { objects, node, steps, .. }, name) = (&*self.context, self.volume.as_str());
         let volume = objects.get::<Volume>(name).await?;
-        if is_deleting(&volume) {
+        if volume.is_being_erased() || volume.is_deletion_confirmed() {
             return Err(Status::failed_precondition(format!("volume {name} is being deleted")));
         }
         let keeps_rdma = volume.spec.frontend == Frontend::Rdma && steps.can.frontend == Frontend::Nvmf;

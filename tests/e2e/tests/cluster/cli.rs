@@ -106,7 +106,13 @@ fn a_cluster_comes_again_as_it_was() {
     let kept = cluster.volume("kept").unwrap();
     assert_eq!(kept["status"]["state"], "detached");
     cluster.cli(&["volume", "attach", "kept", "--node", "node-1"]).unwrap();
-    cluster.cli(&["down", "--delete"]).unwrap();
+    let refused = format!("{:#}", cluster.cli(&["down", "--delete"]).unwrap_err());
+    assert!(
+        refused.contains("kept ") && refused.contains("node-1/") && refused.contains("neither stopped"),
+        "{refused}"
+    );
+    assert_eq!(cluster.volume("kept").unwrap()["status"]["state"], "attached");
+    cluster.cli(&["down", "--delete", "--yes"]).unwrap();
     assert_eq!(running(&cluster), BTreeSet::new());
     assert!(!cluster.dir().exists());
 }

@@ -132,7 +132,7 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
     // The snapshot remains as long as a clone is backed by it.
     assert!(cluster.cli(&["snapshot", "tree", VOLUME]).unwrap().contains("(volume copy)"));
     let delete = || cluster.cli(&["snapshot", "delete", "base", "--yes", "--timeout", "3"]).unwrap_err().to_string();
-    wait(delete, |blocked| blocked.contains("`addax volume rm copy`"));
+    wait(delete, |blocked| blocked.contains("`addax volume flatten copy`"));
     cluster.cli(&["volume", "detach", CLONE]).unwrap();
     let images = cluster.images(CLONE, &[]).unwrap();
     assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of the clone differ");

@@ -12,7 +12,7 @@ const MIB: usize = 1 << 20;
 const IMAGE_MIB: usize = 8;
 const NODES: [&str; 2] = ["node-1", "node-2"];
 
-fn connect(cluster: &LocalCluster) -> Objects {
+pub fn connect(cluster: &LocalCluster) -> Objects {
     Objects::of(&cluster.dir().join("kubeconfig")).unwrap()
 }
 

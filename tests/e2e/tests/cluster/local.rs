@@ -27,7 +27,9 @@ fn a_directory_that_is_not_a_cluster_is_not_changed() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("kubeconfig");
     fs::write(&file, "of another cluster").unwrap();
-    for (args, words) in [(&["down", "--delete"][..], "nothing was deleted"), (&["up"], "Addax did not create")] {
+    for (args, words) in
+        [(&["down", "--delete", "--yes"][..], "nothing was deleted"), (&["up"], "Addax did not create")]
+    {
         let output = addax(dir.path(), args);
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(words), "{output:?}");
     }
@@ -40,7 +42,7 @@ fn commands_take_turns_and_act_only_on_their_own_cluster() {
     let cluster = LocalCluster::up(1).unwrap();
     let running = || cluster.processes().into_iter().collect::<BTreeSet<_>>();
     let up: &[&str] = &["up", "--nodes", "1"];
-    race(&cluster, &[&["down", "--delete"], up, up]);
+    race(&cluster, &[&["down", "--delete", "--yes"], up, up]);
     race(&cluster, &[up, &["down"], up]);
     race(&cluster, &[up, up]);
     let before = running();
@@ -49,7 +51,7 @@ fn commands_take_turns_and_act_only_on_their_own_cluster() {
     // A copy of the directory has PID files that name the original's processes.
     let copy = cluster.dir().with_file_name("d");
     assert!(Command::new("cp").arg("-a").args([cluster.dir(), copy.clone()]).status().unwrap().success());
-    assert!(addax(&copy, &["down", "--delete"]).status.success() && !copy.exists());
+    assert!(addax(&copy, &["down", "--delete", "--yes"]).status.success() && !copy.exists());
     fs::remove_file(cluster.dir().join("run/node-1-agent.pid")).unwrap();
     race(&cluster, &[up]);
     assert_eq!(running(), before);
@@ -71,7 +73,7 @@ fn commands_take_turns_and_act_only_on_their_own_cluster() {
     let processes = cluster.processes();
     LocalCluster::signal(&processes, Signal::SIGSTOP).unwrap();
     fs::rename(cluster.dir(), &copy).unwrap();
-    let output = addax(&copy, &["down", "--delete"]);
+    let output = addax(&copy, &["down", "--delete", "--yes"]);
     assert!(running().is_empty(), "{output:?}");
     let expected = format!("Kept {}, which `addax up` did not create.\n", copy.join(own).display());
     assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");

@@ -10,6 +10,7 @@ mod chains;
 mod cli;
 mod clone;
 mod data_planes;
+mod deletion;
 mod demo;
 mod disk_moves;
 mod disks;

@@ -182,6 +182,6 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
     let name = objects.list("orphans", &json!({}))[0]["metadata"]["name"].as_str().unwrap().to_owned();
     assert_eq!(cluster.json(&["uninstall", "--delete-all-data"]).unwrap().as_array().unwrap().len(), 3);
     objects.says(&format!("orphans/{name}"), "Retained", "NoMembershipRecord", "");
-    cluster.cli(&["orphan", "delete", &name]).unwrap();
+    cluster.cli(&["orphan", "delete", &name, "--yes"]).unwrap();
     assert_eq!(cluster.images("data", &[]).unwrap().len(), 2);
 }

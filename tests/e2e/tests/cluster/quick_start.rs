@@ -70,7 +70,7 @@ fn the_quick_start_is_private_and_requires_keys() {
     let exposed: Vec<String> = exposed.map(|path| format!("{:o} {}", mode(&path), path.display())).collect();
     assert!(exposed.is_empty(), "other users have access to {exposed:#?}");
 
-    let printed = run(&cluster, "addax down --delete");
+    let printed = run(&cluster, "addax down --delete --yes");
     assert!(!cluster.dir().exists(), "{printed}");
 }
 

@@ -381,6 +381,8 @@ fn a_restored_cluster_holds_its_volumes(c: &mut Cluster) {
     c.stays(A, json!({"status": {"tickets": {"t": {"satisfied": false}}}}));
     c.status("settings/recovery-generation", json!({"applied": false}));
     c.delete(V);
+    crate::volumes::confirm_deletion(c);
+    c.edit(A, json!({"tickets": null}));
     c.until(V, GONE);
 }
 

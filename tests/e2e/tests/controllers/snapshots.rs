@@ -129,7 +129,7 @@ fn a_clone_lies_beside_its_snapshot_and_keeps_it(c: &mut Cluster) {
     c.status("volumes/w", json!({"state": "detached"}));
     c.data("2233");
     c.delete(S);
-    c.says(S, "DeletionBlocked", "RemovingReplicas", "`addax volume rm w`");
+    c.says(S, "DeletionBlocked", "RemovingReplicas", "`addax volume flatten w`");
     c.delete("volumes/w");
     c.until(S, GONE);
 }

@@ -154,14 +154,22 @@ fn a_deleted_volume_takes_its_data_with_it(c: &mut Cluster) {
     c.data("");
 }
 
-fn an_attached_volume_is_deleted_only_when_it_is_detached(c: &mut Cluster) {
+fn an_attached_volume_is_erased_only_when_its_deletion_is_confirmed(c: &mut Cluster) {
     c.serve("12");
     c.delete(V);
-    c.says(V, "DeletionBlocked", "Attached", "ticket t");
+    c.says(V, "DeletionBlocked", "DeletionPending", "`addax volume rm v`");
+    c.detach();
+    c.stays(V, json!({"status": {"state": "detached", "inUse": true}}));
     c.data("12");
-    c.edit(A, json!({"tickets": null}));
+    confirm_deletion(c);
     c.until(V, GONE);
     c.data("");
+}
+
+/// Confirms the pending deletion of the volume.
+pub fn confirm_deletion(c: &mut Cluster) {
+    let volume: addax_api::Volume = serde_json::from_value(c.get(V)).unwrap();
+    c.patch(V, volume.confirm_deletion_patch().unwrap());
 }
 
 fn it_is_deleting_until_the_data_is_gone(c: &mut Cluster) {
@@ -340,7 +348,7 @@ scenarios![
     a_frontend_of_the_node_has_the_node_as_its_host,
     checksums_and_write_through_reach_the_engine,
     a_deleted_volume_takes_its_data_with_it,
-    an_attached_volume_is_deleted_only_when_it_is_detached,
+    an_attached_volume_is_erased_only_when_its_deletion_is_confirmed,
     it_is_deleting_until_the_data_is_gone,
     a_volume_that_is_still_being_made_can_be_deleted,
     a_deletion_in_the_foreground_ends_too,

@@ -117,6 +117,10 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     let (a, b) = (of.create("a", 16, "", &[]), of.create("b", 16, "", &[]));
     one.start(&a);
     two.start(&b);
+    // The deletion of a published volume stays pending through a restart of its pod, until DeleteVolume confirms it.
+    of.objects.delete("volumes/b");
+    two.stop(&b);
+    two.start(&b);
     assert_eq!(of.attach(&a, "node-2").unwrap_err().code(), Code::FailedPrecondition);
     assert_eq!(two.stage(&a).unwrap_err().code(), Code::FailedPrecondition);
     assert_eq!(of.delete("a").unwrap_err().code(), Code::FailedPrecondition);

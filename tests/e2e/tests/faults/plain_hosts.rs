@@ -79,7 +79,7 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     hosts.run(3, "leave --timeout 120").unwrap();
     assert!(!hosts.run(1, "node ls").unwrap().contains("node-3"));
     hosts.fails(3, "up", "has left");
-    assert_eq!(hosts.run(3, "down --delete").unwrap(), "");
+    assert_eq!(hosts.run(3, "down --delete --yes").unwrap(), "");
     hosts.wait_healthy(2);
     target.check(&log, &[]).unwrap();
 

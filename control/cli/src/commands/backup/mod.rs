@@ -195,7 +195,7 @@ async fn create(client: &Client, args: CreateArgs, quiet: bool) -> Result<Backup
     let name = name.unwrap_or_else(|| generate_name("backup"));
     name::validate_label("backup name", &name, name::MAX_LABEL)?;
     let found = snapshot::require_volume(client, &volume).await?;
-    ensure!(found.metadata.deletion_timestamp.is_none(), "volume {volume} is being removed");
+    ensure!(!found.is_being_erased(), "volume {volume} is being removed");
     restore::require_usable(&found, "back up")?;
     target::require_writable(client, &target).await?;
     if let Some(snapshot) = &snapshot {

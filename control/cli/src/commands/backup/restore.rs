@@ -315,7 +315,7 @@ async fn print(client: &Client, name: &str, format: Format) -> Result<()> {
 
 /// Returns the state to show for a volume that hosts cannot use because of a restore.
 pub fn state(volume: &Volume) -> Option<String> {
-    if !volume.is_restoring() || volume.metadata.deletion_timestamp.is_some() {
+    if !volume.is_restoring() || volume.is_being_erased() {
         return None;
     }
     let status = status(volume).cloned().unwrap_or_default();

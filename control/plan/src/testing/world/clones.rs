@@ -157,7 +157,7 @@ fn what_cannot_be_cloned_is_rebuilt_and_the_source_may_go_when_one_clone_is_left
     world.settle();
     let status = world.status("v");
     let blocked = condition::get(&status.conditions, CONDITION_DELETION_BLOCKED).unwrap();
-    assert!(blocked.message.contains("`addax volume rm c`"), "{blocked:?}");
+    assert!(blocked.message.contains("`addax volume flatten c`"), "{blocked:?}");
     world.delete(Kind::Volume, "c");
     world.settle();
     assert!(world.truth.volumes.get("v").is_none(), "{:?}", world.status("v"));
@@ -241,7 +241,7 @@ proptest! {
         world.settle();
         for volume in world.truth.volumes.iter().filter(|volume| volume.spec.source.is_some()) {
             let status = volume.status.clone().unwrap_or_default();
-            if volume.is_deleting() {
+            if volume.is_being_erased() {
                 continue;
             }
             match status.config {

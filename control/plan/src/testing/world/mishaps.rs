@@ -105,7 +105,7 @@ impl World {
         }
         for snapshot in self.truth.snapshots.iter().filter(|snapshot| !snapshot.is_deleting()) {
             let (status, volume) = (snapshot.status.clone().unwrap_or_default(), &snapshot.spec.volume);
-            let is_kept = self.truth.volumes.get(volume).is_some_and(|volume| !volume.is_deleting());
+            let is_kept = self.truth.volumes.get(volume).is_some_and(|volume| !volume.is_being_erased());
             let mut others = self.data.values().flat_map(BTreeMap::keys).filter(|other| *other != replica);
             let is_last = self.snapshots.has(replica, &status.uuid)
                 && !others.any(|other| self.snapshots.has(other, &status.uuid));
@@ -115,7 +115,7 @@ impl World {
 
     /// Rule 26, in steady state: robustness matches the state of the disks.
     fn assert_health_is_truthful(&self) {
-        for volume in self.truth.volumes.iter().filter(|volume| !volume.is_deleting()) {
+        for volume in self.truth.volumes.iter().filter(|volume| !volume.is_being_erased()) {
             let status = volume.status.clone().unwrap_or_default();
             let is_sound = |name: &&String| {
                 let node = self.truth.replicas.get(name).map(|replica| replica.spec.node_id.as_str());
@@ -153,7 +153,7 @@ impl World {
                 explains(format!("snapshot {name}"), &says);
             }
         }
-        for (name, volume) in self.truth.volumes.entries().filter(|(_, volume)| !volume.is_deleting()) {
+        for (name, volume) in self.truth.volumes.entries().filter(|(_, volume)| !volume.is_being_erased()) {
             let tickets =
                 self.truth.attachments.get(name).and_then(|found| found.status.clone()).unwrap_or_default().tickets;
             for (id, ticket) in tickets.iter().filter(|(_, ticket)| !ticket.satisfied) {

@@ -8,6 +8,7 @@
 //! Every step checks that no data named by a record is deleted, that no plan overwrites an existing record, and that
 //! every in-sync replica has its data. The final check is that plans converge once all nodes are up. `mishaps` adds
 //! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
+//! `deletion` adds pending deletions and the invariant of rule 32.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::related;
 use crate::testing::builders::{agent, apply, at, member, observed, setting, volume};
 
 mod clones;
+mod deletion;
 mod expansion;
 mod images;
 mod kubernetes;
@@ -69,6 +71,8 @@ struct World {
     mishaps: mishaps::Mishaps,
     /// Disk space usage.
     space: space::Space,
+    /// Volumes that were deleted while they were in use, and whose deletion has not been confirmed.
+    unconfirmed: BTreeSet<String>,
 }
 
 impl World {
@@ -90,6 +94,7 @@ impl World {
             clones: clones::Clones::default(),
             mishaps: mishaps::Mishaps::default(),
             space: space::Space::default(),
+            unconfirmed: BTreeSet::new(),
         };
         world.tick();
         world
@@ -531,6 +536,7 @@ impl World {
         }
         self.check_snapshots();
         self.check_clones();
+        self.check_unconfirmed_deletions();
     }
 
     fn remove_disk(&mut self, node: &str, disk: &str) -> Result<(), &'static str> {
@@ -575,9 +581,13 @@ impl World {
             object.spec.tickets.insert("cli".to_owned(), ticket);
         }
         self.truth.attachments.put(Arc::new(object));
+        self.forget_unnoticed_request(name);
     }
 
     fn delete(&mut self, kind: Kind, name: &str) {
+        if kind == Kind::Volume {
+            self.note_deletion(name);
+        }
         let object = crate::with_kind!(kind, K => K::table(&self.truth).get(name).map(Tabled::reference));
         if let Some(object) = object {
             apply(&mut self.truth, &Action::Delete { object }, at(self.second));

@@ -7,7 +7,7 @@ use crate::model::action::{Key, ObjectRef};
 impl World {
     /// Lets a manager reconcile everything from stale objects. As in a real manager, a reconcile ends at the first
     /// write or confirmation whose version differs from the API server's.
-    fn manage_by(&mut self, node: &str, past: &[Observed], ages: &[usize]) {
+    pub(super) fn manage_by(&mut self, node: &str, past: &[Observed], ages: &[usize]) {
         let mut seen = self.seen_by(node);
         for (kind, age) in Kind::ALL.into_iter().zip(ages) {
             let then = &past[past.len().saturating_sub(1 + age)];

@@ -46,7 +46,7 @@ pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
 struct Pending(&'static str, String);
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    if pass.old.is_deleting() {
+    if pass.old.is_being_erased() {
         return;
     }
     let is_kept = |replica: &&Replica| !replica.is_deleting() && !pass.is_discarded(&replica.name_any());

@@ -18,14 +18,14 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::{Pass, members, revert};
 use crate::model::action::{Action, AgentCall, CallTarget, Severity};
-use crate::model::observed::{AgentIntegrity, Tabled};
+use crate::model::observed::AgentIntegrity;
 use crate::model::{hash, patch};
 
 /// Number of steps in which progress is written to the status.
 const STEPS: i64 = 20;
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    if pass.old.is_deleting() {
+    if pass.old.is_being_erased() {
         return;
     }
     let before = pass.old.status.as_ref().and_then(|status| status.integrity.clone());

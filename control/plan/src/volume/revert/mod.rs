@@ -29,7 +29,7 @@ use addax_api::facts::Binding;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
-use addax_api::volume::{VolumeConfig, VolumeState, VolumeStatus};
+use addax_api::volume::{VolumeConfig, VolumeStatus};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
 
@@ -94,7 +94,7 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
     if pass.old.status.as_ref().is_some_and(|status| status.previous_reverts.contains(&request.id)) {
         return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
     }
-    if pass.old.is_deleting() {
+    if pass.old.is_being_erased() {
         return Err("the volume is being removed".to_owned());
     }
     let Some(config) = pass.config() else {
@@ -297,7 +297,7 @@ fn ticket(pass: &mut Pass<'_>) {
         return;
     };
     let present = old.spec.tickets.get(TICKET);
-    let wanted = is_under_way(pass) && !pass.old.is_deleting() && pass.state() != VolumeState::Deleting;
+    let wanted = is_under_way(pass) && !pass.old.is_being_erased();
     let ticket = wanted.then(|| {
         let own = &pass.observed.this_node.name;
         let places = [present.map(|ticket| &ticket.node_id), Some(&pass.old.spec.node_id), Some(own)];

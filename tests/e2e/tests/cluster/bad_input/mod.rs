@@ -249,20 +249,21 @@ fn what_cannot_be_now_waits_with_a_reason() {
     assert_eq!(told, format!("the volume is {advice}"));
     api.patch(&attachment, &json!({ "spec": { "tickets": { "other": null } } }));
 
-    // A volume that is deleted while attached keeps serving until it is detached.
+    // A volume that is deleted while attached keeps serving, and is erased only after a confirmation.
     api.delete(&format!("{volumes}/{VOLUME}"));
     let blocked = cluster.wait(VOLUME, "told of", |v| condition(v, "DeletionBlocked")["status"] == "True").unwrap();
     let message = condition(&blocked, "DeletionBlocked")["message"].to_string();
-    assert!(message.contains(advice), "{message}");
+    assert!(message.contains("`addax volume keep data`"), "{message}");
     assert_eq!(blocked["status"]["state"], "attached");
-    assert_refused(&cluster, &["volume", "attach", VOLUME, "--node", "node-1"], "volume data is being removed");
+    assert_refused(&cluster, &["volume", "keep", VOLUME], "detach it first");
     assert!(load.is_running(), "the load has ended");
     load.signal(Signal::SIGTERM).unwrap();
     let done = load.finish().unwrap();
     assert_eq!((done.code, &done.report["write"]["errors"]), (Some(0), &json!(0)), "{done:#?}");
     target.check(&log, &[]).unwrap();
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-    wait_for(|| (cluster.json(&["volume", "ls"]).unwrap() == json!([])).then_some(()));
+    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    assert_eq!(cluster.json(&["volume", "ls"]).unwrap(), json!([]));
 }
 
 fn condition(volume: &Value, kind: &str) -> Value {

@@ -1,0 +1,106 @@
+//! Lists what `addax down --delete` would erase, and asks for confirmation (deletion, rule 32).
+//!
+//! The list comes from the records that the agents keep of the replicas on their disks. It therefore needs neither a running
+//! cluster nor its API server, and includes orphans.
+//!
+//! *Failures.* The list states it if the records of a node are missing.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use anyhow::{Result, ensure};
+
+use super::layout::{Cluster, Layout};
+use crate::{commands, output};
+
+/// Lists the data of the cluster in `layout`, and fails unless `yes` is set or the user confirms its deletion.
+pub fn confirm_deletion(layout: &Layout, yes: bool, quiet: bool) -> Result<()> {
+    // Nothing is deleted from a directory without a cluster.
+    let Some(cluster) = layout.load()? else { return Ok(()) };
+    if !yes || !quiet {
+        eprintln!("{}", describe(layout, &cluster));
+    }
+    let dir = layout.dir().display();
+    ensure!(
+        yes || commands::prompt(&format!("Delete the cluster in {dir} permanently? Type \"delete\": "))? == "delete",
+        "the cluster in {dir} was neither stopped nor deleted; `addax down` stops it and keeps its data, and --yes skips the prompt"
+    );
+    Ok(())
+}
+
+fn describe(layout: &Layout, cluster: &Cluster) -> String {
+    let mut volumes: BTreeMap<String, (u64, Vec<String>)> = BTreeMap::new();
+    let mut notes = Vec::new();
+    for node in cluster.nodes.iter().map(|node| &node.name) {
+        let records = layout.node_dir(node).join("agent/replicas");
+        for record in addax_agent::state::cached_replicas(&records) {
+            let (size, disks) = volumes.entry(output::printable(&record.volume)).or_default();
+            *size = record.size.max(*size);
+            disks.push(format!("{node}/{}", output::printable(&record.disk)));
+        }
+        let file = layout.disk_file(node);
+        let is_own = file.strip_prefix(layout.dir()).is_ok_and(|path| !cluster.preexisting.contains(path));
+        if let Some(found) = fs::symlink_metadata(&file).ok().filter(|found| found.is_file() && is_own) {
+            let unlisted = if records.is_dir() {
+                ""
+            } else {
+                " Its volumes cannot be listed, because the agent's state is missing."
+            };
+            let used = bytes(found.blocks().saturating_mul(512));
+            notes.push(format!("The disk file {} ({used} allocated) will be deleted.{unlisted}", file.display()));
+        }
+    }
+    notes.push("Other disks keep their data.".to_owned());
+    if cluster.is_joined {
+        notes
+            .push("These may be the last replicas of the volumes. `addax leave` moves them to other nodes.".to_owned());
+    } else if cluster.api_host.is_some() {
+        notes.push(
+            "The API objects and the CA will be deleted too, including those that other machines use.".to_owned(),
+        );
+    }
+    let notes = notes.join("\n");
+    if volumes.is_empty() {
+        return format!("No replicas are recorded on this machine.\n{notes}");
+    }
+    let rows = volumes.into_iter().map(|(volume, (size, disks))| vec![volume, bytes(size), disks.join(", ")]);
+    format!("{}\n{notes}", output::table(&["volume", "size", "replicas on this machine"], rows))
+}
+
+fn bytes(count: u64) -> String {
+    output::bytes(i64::try_from(count).unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_agent::state::{ReplicaRecord, cache_replica};
+
+    use super::*;
+
+    #[test]
+    fn volumes_are_listed_without_a_running_cluster_and_missing_records_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
+        let cluster = Cluster::plan([127, 0, 0, 1].into(), 2, 14420, 1 << 30).unwrap();
+        for file in ["node-1", "node-2"].map(|node| layout.disk_file(node)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "data").unwrap();
+        }
+        let record = ReplicaRecord {
+            replica: "ledger-r-1".to_owned(),
+            volume: "ledger".to_owned(),
+            size: 1 << 20,
+            disk: "disk-1".to_owned(),
+            ..ReplicaRecord::default()
+        };
+        cache_replica(&layout.node_dir("node-1").join("agent/replicas"), &record).unwrap();
+
+        let text = describe(&layout, &cluster);
+        let line = |part: &str| text.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{text}"));
+        assert!(line("ledger").contains("node-1/disk-1"), "{text}");
+        assert!(
+            !line("node-1/disks").contains("cannot be listed") && line("node-2/disks").contains("cannot be listed")
+        );
+    }
+}

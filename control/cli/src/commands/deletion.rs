@@ -1,0 +1,129 @@
+//! `addax volume rm|keep`: confirms or cancels the deletion of a volume (rule 32).
+//!
+//! *Invariants.* Both commands act only on the Volume that they have read, never on a later one of the same name. `keep` erases
+//! nothing.
+//!
+//! *Failures.* An interrupted `rm` can be repeated. If `keep` is interrupted after the Volume has disappeared, `addax volume adopt`
+//! completes it.
+
+use std::time::Duration;
+
+use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, CONDITION_DELETION_BLOCKED};
+use addax_api::volume_attachment::{Ticket, TicketType};
+use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume, VolumeAttachment, condition};
+use anyhow::{Context, Result, bail, ensure};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::{Client, ResourceExt};
+use serde_json::json;
+
+use super::adopt::{self, AdoptArgs};
+use super::{api, api_error, ignore_not_found, progress, prompt, wait_until, with_reason};
+use crate::output::{self, Format};
+
+async fn get(client: &Client, name: &str) -> Result<Volume> {
+    let found = api::<Volume>(client).get_opt(name).await.map_err(api_error)?;
+    found.with_context(|| format!("volume {name:?} does not exist"))
+}
+
+fn only(volume: &Volume) -> Preconditions {
+    Preconditions { uid: volume.uid(), resource_version: None }
+}
+
+/// Fails if a ticket for which `holds` is true requests the volume.
+async fn require_detached(client: &Client, name: &str, holds: impl Fn(&Ticket) -> bool) -> Result<()> {
+    let attachment = api::<VolumeAttachment>(client).get_opt(name).await.map_err(api_error)?;
+    let tickets = attachment.map(|found| found.spec.tickets).unwrap_or_default();
+    match tickets.iter().find(|(_, ticket)| holds(ticket)) {
+        None => Ok(()),
+        Some((id, ticket)) => {
+            let remedy = addax_plan::attachment::release(name, id, ticket);
+            bail!("volume {name} is attached to {}: detach it first; {remedy}", ticket.node_id)
+        }
+    }
+}
+
+/// Deletes the volume and confirms the deletion.
+pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<()> {
+    let volumes = api::<Volume>(client);
+    let name = volume.name_any();
+    let deleted = ignore_not_found(volumes.delete(&name, &DeleteParams::default().preconditions(only(volume))).await)?;
+    if let Some(patch) = deleted.and_then(|deleted| deleted.left()?.confirm_deletion_patch()) {
+        ignore_not_found(volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)?;
+    }
+    Ok(())
+}
+
+async fn wait_gone(client: &Client, volume: &Volume, limit: Duration) -> Result<()> {
+    let mut reason = None;
+    let waited = wait_until(&api::<Volume>(client), &volume.name_any(), limit, "gone", |found| {
+        let found = found.filter(|found| found.uid() == volume.uid());
+        let conditions = found.and_then(|found| found.status.as_ref()).map_or(&[][..], |status| &status.conditions);
+        reason = condition::get(conditions, CONDITION_DELETION_BLOCKED).map(|blocked| blocked.message.clone());
+        found.is_none().then_some(())
+    })
+    .await;
+    waited.map_err(|error| with_reason(error, reason.as_deref()))
+}
+
+/// Asks for confirmation unless `yes` is set, erases a detached volume, and waits until it is gone.
+pub(super) async fn remove(client: &Client, name: &str, yes: bool, limit: Duration, quiet: bool) -> Result<()> {
+    let volume = get(client, name).await?;
+    if !yes {
+        let snapshots = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?;
+        let own: Vec<String> =
+            snapshots.iter().filter(|one| one.spec.volume == name).map(ResourceExt::name_any).collect();
+        let with = if own.is_empty() { String::new() } else { format!(", including the snapshots {}", own.join(", ")) };
+        let size = output::bytes(volume.spec.size);
+        let typed = prompt(&format!("Remove volume {name} ({size}) and all its data{with}? Type its name: "))?;
+        ensure!(typed == name, "{name}: not removed");
+    }
+    // The request of a host has no effect while a restore is incomplete.
+    let holds = |ticket: &Ticket| {
+        ticket.type_ == TicketType::SnapshotRevert || (ticket.type_.is_for_hosts() && !volume.is_restoring())
+    };
+    require_detached(client, name, holds).await?;
+    let bar = progress(quiet, format!("{name}: removing the volume and its data"));
+    erase(client, &volume).await?;
+    wait_gone(client, &volume, limit).await?;
+    bar.finish_and_clear();
+    Ok(())
+}
+
+/// Replaces a volume whose deletion is pending with one that adopts its data. `timeout` is in seconds.
+pub(super) async fn keep(client: &Client, name: &str, timeout: u64, format: Format, quiet: bool) -> Result<()> {
+    let volumes = api::<Volume>(client);
+    let volume = get(client, name).await?;
+    ensure!(!volume.is_being_erased(), "volume {name} cannot be kept, because it is already being erased");
+    ensure!(volume.is_deletion_pending(), "volume {name} has no pending deletion");
+    ensure!(
+        !volume.is_deletion_confirmed(),
+        "the deletion of volume {name} is confirmed; before you detach the volume, remove its annotation \
+         {ANNOTATION_CONFIRM_DELETION}, and then run this command again"
+    );
+    require_detached(client, name, |ticket| ticket.type_.is_for_hosts()).await?;
+    // The adoption must read every in-sync replica. Until it can, the pending volume is more useful than its orphans.
+    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
+    for replica in config.into_iter().flat_map(|config| &config.in_sync) {
+        let status = api::<Replica>(client).get_opt(replica).await.map_err(api_error)?.and_then(|found| found.status);
+        ensure!(
+            status.is_some_and(|status| status.current_state == InstanceState::Running),
+            "volume {name} was not changed, because its replica {replica} is not running; see `addax volume show {name}`"
+        );
+    }
+    let bar = progress(quiet, format!("{name}: removing the objects and keeping the data"));
+    volumes.delete(name, &DeleteParams::orphan().preconditions(only(&volume))).await.map_err(api_error)?;
+    let resume =
+        || format!("the data of volume {name} is kept; to recreate the volume, run `addax volume adopt {name}`");
+    wait_gone(client, &volume, Duration::from_secs(timeout)).await.with_context(resume)?;
+    bar.finish_and_clear();
+    adopt::run(client, AdoptArgs::of(&volume, timeout), format, quiet).await.with_context(resume)?;
+    // The disks do not store these fields. The annotations of other tools could have the volume pruned again.
+    let mut annotations = volume.annotations().clone();
+    annotations.retain(|key, _| key.starts_with(GROUP) && key != ANNOTATION_CONFIRM_DELETION);
+    // An empty map would count as set, which the frontends without authentication reject.
+    let secrets = Some(&volume.spec.host_secrets).filter(|secrets| !secrets.is_empty());
+    let spec = json!({"allowedHosts": volume.spec.allowed_hosts, "hostSecrets": secrets});
+    let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}, "spec": spec}));
+    let patched = volumes.patch(name, &PatchParams::default(), &patch).await.map_err(api_error);
+    patched.map(drop).with_context(|| format!("volume {name} was kept, but its allowed hosts were not restored"))
+}
