@@ -84,7 +84,7 @@ mount_clients() {
 	mount_nfs a "$1" /mnt/a
 	mount_nfs b "$1" /mnt/b
 	if mount_nfs c "$1" /mnt/c; then fail "a removed client mounted the share"; fi
-	[ -z "$(ls /mnt/a/.addax-nfs)" ] || fail "clients can see the recovery state"
+	[ ! -e /mnt/a/.addax-nfs ] || fail "the recovery state is in the export"
 }
 
 is_expanded() { [ $(($(stat -f -c '%b * %S' /mnt/a))) -gt $((128 << 20)) ]; }
@@ -139,7 +139,7 @@ kill_node() {
 	/sbin/ip link set "to-$1" down
 	echo "$processes" | xargs kill -KILL || true
 	for controller in /sys/class/nvme/*; do echo 1 >"$controller/delete_controller"; done
-	for path in root recovery; do /sbin/umount -n -c -l "/run/$1/data/$path"; done
+	/sbin/umount -n -c -l "/run/$1/data/root"
 }
 
 check_recovery() {

@@ -1,7 +1,8 @@
 //! BackupTarget: a server or directory that holds a backup store in Longhorn's format.
 //!
 //! The backup controller lists the store periodically, and creates a BackupVolume, Backup or SystemBackup for
-//! everything that it finds. A listing never causes stored data to be deleted, and neither does deleting the target.
+//! everything that it finds, up to `spec.importLimit`. A listing never causes stored data to be deleted, and neither does
+//! deleting the target.
 
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
@@ -18,6 +19,68 @@ pub const DEFAULT: &str = "default";
 pub const LABEL_TARGET: &str = "addax.io/backup-target";
 /// Condition: whether the latest listing of the store succeeded.
 pub const CONDITION_AVAILABLE: &str = "Available";
+/// Condition: whether the latest listing omitted something because of a limit. It is absent otherwise.
+pub const CONDITION_LIMITED: &str = "Limited";
+/// Default of `spec.importLimit`.
+pub const DEFAULT_IMPORT_LIMIT: u32 = 5000;
+
+/// Returns the keys of the credential Secret that a target with this URL needs. Agents receive no other key. All except
+/// `AWS_SESSION_TOKEN` and `AWS_REGION` are Longhorn's.
+pub fn credential_keys(url: &str) -> &'static [&'static str] {
+    match url.split_once("://") {
+        Some(("s3", _)) => &[
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SECRET_ACCESS_KEY",
+            "AWS_SESSION_TOKEN",
+            "AWS_IAM_ROLE_ARN",
+            "AWS_REGION",
+            "AWS_ENDPOINTS",
+            "AWS_CERT",
+            "VIRTUAL_HOSTED_STYLE",
+            "HTTP_PROXY",
+            "HTTPS_PROXY",
+            "NO_PROXY",
+        ],
+        Some(("azblob", _)) => &[
+            "AZBLOB_ACCOUNT_NAME",
+            "AZBLOB_ACCOUNT_KEY",
+            "AZBLOB_ENDPOINT",
+            "AZBLOB_CERT",
+            "HTTP_PROXY",
+            "HTTPS_PROXY",
+            "NO_PROXY",
+        ],
+        _ => &[],
+    }
+}
+
+/// Returns the message of an operation that a suspended target blocks.
+pub fn suspended_message(name: &str) -> String {
+    format!(
+        "backup target {name} is suspended; check its URL and Secret with `addax backup-target show {name}`, and then \
+         run `addax backup-target resume {name}`"
+    )
+}
+
+/// The maximum numbers of entries that listings import from one store. The cluster's own backups do not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ImportLimits {
+    /// Backups of all volumes.
+    pub backups: u32,
+    /// Backups of one volume.
+    pub backups_per_volume: u32,
+    /// Volumes.
+    pub volumes: u32,
+    /// System backups, and separately backing images. A listing downloads each of them again.
+    pub others: u32,
+}
+
+impl ImportLimits {
+    /// Returns the limits for a value of `spec.importLimit`.
+    pub fn new(limit: u32) -> Self {
+        Self { backups: limit, backups_per_volume: limit / 5, volumes: limit / 5, others: limit / 20 }
+    }
+}
 
 /// Location of the backup store, and settings for new backups.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -61,6 +124,18 @@ pub struct BackupTargetSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
 
+    /// Whether the target is suspended. The cluster then neither accesses the store nor reads the Secret, and operations
+    /// that need the target wait. A system restore creates targets in this state.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub suspend: bool,
+
+    /// Maximum number of backups that listings import from the store. The cluster's own backups do not count. A fifth of
+    /// the value limits the volumes and the backups of each volume, and a twentieth limits the system backups and the
+    /// backing images. Defaults to 5000.
+    #[serde(default = "default_import_limit")]
+    #[schemars(range(min = 20, max = 100000))]
+    pub import_limit: u32,
+
     /// Compression of blocks. The first backup of a volume determines the method for all later ones. Defaults to `lz4`.
     #[serde(default)]
     pub compression: Compression,
@@ -75,6 +150,10 @@ pub struct BackupTargetSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub sync: String,
+}
+
+fn default_import_limit() -> u32 {
+    DEFAULT_IMPORT_LIMIT
 }
 
 fn default_poll_interval() -> u32 {
@@ -94,6 +173,8 @@ impl BackupTargetSpec {
             credential_secret: String::new(),
             poll_interval_seconds: default_poll_interval(),
             read_only: false,
+            suspend: false,
+            import_limit: DEFAULT_IMPORT_LIMIT,
             compression: Compression::default(),
             mib_per_second: 0,
             sync: String::new(),

@@ -12,6 +12,8 @@ use crate::types::is_default;
 
 /// Condition: whether all objects and volumes are restored. If they are not, the message explains why.
 pub const CONDITION_READY: &str = "Ready";
+/// Reason of the `Ready` condition while all remaining volumes wait for a suspended backup target.
+pub const REASON_TARGET_SUSPENDED: &str = "TargetSuspended";
 
 /// The system backup to restore.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -80,6 +82,12 @@ pub struct SystemRestoreStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100))]
     pub skipped: Vec<String>,
+
+    /// Up to 100 items that an administrator should review, such as the backup targets and recurring jobs that were
+    /// created suspended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100))]
+    pub review: Vec<String>,
 
     /// Conditions of the system restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

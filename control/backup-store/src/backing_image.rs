@@ -94,6 +94,7 @@ struct ImageCfg {
 
 impl ImageCfg {
     fn parse(file: &[u8]) -> Result<Self, String> {
+        crate::format::check_density(file)?;
         let mut cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
         if cfg.complete_time.is_empty() {
             return Ok(cfg);

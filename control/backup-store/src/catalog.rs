@@ -4,12 +4,14 @@
 //! result; but a target can answer with an empty or incomplete listing, so callers must not delete data because of one.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use jiff::Timestamp;
 
 use crate::block::{Checksum, Compression};
 use crate::format::{BackupCfg, Labels, VolumeCfg, parse_time};
 use crate::layout::{self, VolumeDir, check_name, file_name, is_name};
+use crate::target::check_count;
 use crate::transfer::concurrently;
 use crate::{Error, Result, Store};
 
@@ -156,7 +158,12 @@ impl Store {
     pub(crate) async fn descend(&self, root: &str, depth: usize) -> Result<Vec<String>> {
         let mut level = vec![root.to_owned()];
         for _ in 0..depth {
-            let list = |directory: String| async move { Ok(self.list(&directory).await?.directories) };
+            let total = &AtomicUsize::new(0);
+            let list = |directory: String| async move {
+                let found = self.list(&directory).await?.directories;
+                check_count(root, total.fetch_add(found.len(), Ordering::Relaxed) + found.len(), false)?;
+                Ok(found)
+            };
             level = concurrently(level, self.options.concurrency, list).await?.concat();
         }
         Ok(level)
@@ -194,6 +201,13 @@ impl Store {
         }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
+    }
+
+    /// Returns the entry that [`list_backups`](Self::list_backups) would return for a backup, if the backup exists.
+    pub async fn backup_entry(&self, volume: &str, backup: &str) -> Result<Option<BackupEntry>> {
+        check_name("backup", backup)?;
+        let found = self.head(&VolumeDir::new(volume)?.backup(backup)).await?;
+        Ok(found.map(|object| BackupEntry { name: backup.to_owned(), modified: object.modified, size: object.size }))
     }
 
     /// Describes a backup, which can be in progress.

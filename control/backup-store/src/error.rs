@@ -95,7 +95,7 @@ impl Error {
     /// credentials. Other errors are permanent: the arguments or the stored data must change first.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Target(error) => !matches!(error, TargetError::Invalid(_)),
+            Self::Target(error) => !matches!(error, TargetError::Invalid(_) | TargetError::TooManyEntries(_)),
             Self::InProgress { .. }
             | Self::Locked { .. }
             | Self::LockLost { .. }

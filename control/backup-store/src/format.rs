@@ -144,6 +144,7 @@ pub(crate) struct BackupCfg {
 
 impl BackupCfg {
     pub fn parse(file: &[u8]) -> Result<Self, String> {
+        check_density(file)?;
         let cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
         if !cfg.is_complete() {
             return Ok(cfg);
@@ -205,6 +206,16 @@ pub(crate) fn map_checksum(size: u64, block_size: u64, blocks: &[Entry]) -> Chec
         context.update(&entry.checksum.0);
     }
     Checksum::from_digest(context.finish())
+}
+
+/// Rejects a large file of tiny strings, which would take many times its size in memory. An entry of a block map has six
+/// quotation marks in more than 72 bytes, and the allowance covers all other fields.
+pub(crate) fn check_density(file: &[u8]) -> Result<(), String> {
+    const ALLOWANCE: usize = 1 << 19;
+    if file.len() > ALLOWANCE && file.iter().filter(|byte| **byte == b'"').count() > file.len() / 12 + ALLOWANCE {
+        return Err("it has too many labels or other strings".to_owned());
+    }
+    Ok(())
 }
 
 pub(crate) fn check_block_size(size: u64) -> Result<u64, String> {
@@ -349,6 +360,13 @@ mod tests {
             assert!(BackupCfg::parse(&to_json(&backup(offsets, false)).expect("encode")).is_err(), "{offsets:?}");
         }
         assert!(BackupCfg::parse(&to_json(&backup(&[10 << 20], true)).expect("encode")).is_err());
+    }
+
+    #[test]
+    fn a_large_map_is_accepted_but_a_flood_of_strings_is_not() {
+        let entry = to_json(&backup(&[0], false).blocks).expect("encode");
+        assert_eq!(check_density(&entry.repeat(100_000)), Ok(()));
+        assert!(check_density(&br#""a":"","#.repeat(200_000)).is_err());
     }
 
     #[test]

@@ -19,6 +19,8 @@ use crate::{Error, Result};
 
 /// The limit in bytes on a backup's configuration file, which is enough for 10 million blocks.
 const BACKUP_CFG_LIMIT: u64 = 1 << 30;
+/// The limit in bytes on `volume.cfg`, whose unknown fields take many times their size in memory.
+const VOLUME_CFG_LIMIT: u64 = 2 << 20;
 /// The limit in bytes on other metadata files.
 pub(crate) const METADATA_LIMIT: u64 = 64 << 20;
 /// A recursive listing consists of many requests, so its deadline is this multiple of the request deadline.
@@ -206,7 +208,7 @@ impl Store {
 
     pub(crate) async fn volume_cfg(&self, dir: &VolumeDir) -> Result<Option<VolumeCfg>> {
         let key = dir.cfg();
-        let fetched = self.fetch_parsed(&key, METADATA_LIMIT, VolumeCfg::parse).await?;
+        let fetched = self.fetch_parsed(&key, VOLUME_CFG_LIMIT, VolumeCfg::parse).await?;
         fetched.or_error(|reason| Error::BadVolumeCfg { key, reason })
     }
 

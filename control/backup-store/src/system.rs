@@ -18,6 +18,8 @@ use crate::{Error, Result, Store};
 
 /// The limit in bytes on the uncompressed content of a system backup.
 const CONTENT_LIMIT: u64 = 128 << 20;
+/// The limit in bytes on the line with the metadata.
+const HEADER_LIMIT: usize = 64 << 10;
 
 /// The metadata of a system backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +53,7 @@ fn parse(file: &[u8]) -> Result<(SystemBackupInfo, Vec<u8>), String> {
     let mut content = Vec::new();
     let mut decoder = flate2::bufread::GzDecoder::new(file).take(CONTENT_LIMIT + 1);
     decoder.read_to_end(&mut content).map_err(|error| format!("it cannot be decompressed: {error}"))?;
-    let end = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
+    let end = content.iter().take(HEADER_LIMIT).position(|byte| *byte == b'\n').ok_or("it has no header")?;
     let header: Header = serde_json::from_slice(&content[..end]).map_err(|error| error.to_string())?;
     content.drain(..=end);
     if Checksum::of(&content) != header.checksum {

@@ -162,6 +162,9 @@ impl<'a> Source<'a> {
         if target.spec.read_only {
             return Err(Obstacle::Failed(format!("backup target {} is read-only", spec.backup_target)));
         }
+        if target.spec.suspend {
+            return Err(Obstacle::Retrying(addax_api::backup_target::suspended_message(&spec.backup_target)));
+        }
         let wanted = snapshot_name(backup);
         let snapshot = observed.snapshots.get(&wanted).filter(|snapshot| snapshot.spec.volume == spec.volume);
         // A backup that has begun reads a snapshot from before the restore.

@@ -186,7 +186,7 @@ impl Catalog<'_> {
             let mut new = (*old).clone();
             match info {
                 Some(info) if info.complete || !has_failed => describe(&mut new, self.target, info, plan.now),
-                None if !has_failed && self.info.is_none_or(|info| info.error.is_empty()) => {
+                None if !has_failed && self.info.is_none_or(|info| info.error.is_empty() || info.is_limited) => {
                     let status = new.status.get_or_insert_default();
                     let ready =
                         condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == MISSING);
@@ -212,7 +212,8 @@ impl Catalog<'_> {
             }
         }
         unknown.retain(|backup, _| !backup.is_empty() && backup.len() <= 253 && self.is_current(plan, backup));
-        for info in unknown.values().take(IMPORTS_MAX) {
+        let free = if unknown.is_empty() { 0 } else { crate::scope::free_imports(plan.observed, self.target) };
+        for info in unknown.values().take(IMPORTS_MAX.min(free)) {
             let is_free = is_legal_name(&info.name) && plan.observed.backups.get(&info.name).is_none();
             let hashed = || hashed_name(&info.name, &[name(self.target), self.volume, &info.name]);
             let spec = BackupSpec { stored_name: info.name.clone(), ..BackupSpec::new(self.volume, name(self.target)) };
@@ -338,7 +339,7 @@ impl Catalog<'_> {
         if let Some(listing) = self.listing {
             status.owner_id = listing.node.clone();
             let (reason, message) = match self.info {
-                Some(info) if !info.error.is_empty() => ("Unreadable", info.error.as_str()),
+                Some(info) if !info.error.is_empty() && !info.is_limited => ("Unreadable", info.error.as_str()),
                 None if completed.is_empty() => (MISSING, "the volume is not in the store"),
                 _ => ("Listed", ""),
             };

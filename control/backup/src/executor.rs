@@ -233,6 +233,12 @@ impl Executor {
             return;
         };
         let access = found.as_ref().map(access).unwrap_or_default();
+        let scope = found.as_ref().and_then(|target| match &task {
+            Task::List(list) => Some(crate::scope::of(&observed, target, &list.volume)),
+            // A system restore also lists the store.
+            Task::GetSystemBackup(_) => Some(crate::scope::of(&observed, target, "")),
+            _ => None,
+        });
         let job = observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
         let is_retry = job.access == access && job.state != State::Finished;
         let earlier = if is_retry { std::mem::take(job) } else { Job::default() };
@@ -250,7 +256,7 @@ impl Executor {
         self.running().insert((key.clone(), id.clone()), cancelled.clone().drop_guard());
         self.store.queue.add(key.clone());
         let tls = self.config.tls.borrow().clone();
-        let call = Call { client: self.config.client.clone(), tls, node, address, target: found };
+        let call = Call { client: self.config.client.clone(), tls, node, address, target: found, scope };
         let attempt = Attempt { executor: self.clone(), key: key.clone(), id, cancelled: cancelled.clone() };
         tokio::spawn(cancelled.run_until_cancelled_owned(async move {
             let outcome = crate::system::run(&call, &attempt.key, task, |update| attempt.progress(update)).await;

@@ -1,11 +1,13 @@
 //! Jobs: their state as plans see it, and the stream to the agent that runs one.
 //!
 //! *Failures.* A job fails if its agent is unreachable, returns an error, or is silent for [`SILENCE_MAX`], and if the
-//! contents of its target's Secret change. Closing the stream cancels the job on the agent.
+//! contents of its target's Secret change. A job on a suspended target fails before the Secret is read.
+//! Closing the stream cancels the job on the agent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use addax_api::backup_target::{credential_keys, suspended_message};
 use addax_api::{BackupTarget, MIB, NAMESPACE};
 use addax_manager::TlsFiles;
 use addax_proto::backup_v1 as pb;
@@ -38,7 +40,7 @@ pub struct Job {
     /// Name of the BackupTarget.
     pub target: String,
     /// See [`crate::plan::access`].
-    pub access: [String; 3],
+    pub access: [String; 4],
     /// The node whose agent runs the latest attempt.
     pub node: String,
     /// Time at which the latest attempt began.
@@ -117,15 +119,21 @@ pub struct Call {
     pub address: String,
     /// The target, if the job accesses one.
     pub target: Option<BackupTarget>,
+    /// The scope of the job's listings, if it makes any.
+    pub scope: Option<pb::ListScope>,
 }
 
 impl Call {
     /// Runs the task to its end, and reports its progress at most once a second.
     pub async fn run(&self, task: pb::job::Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
         let Some(object) = &self.target else {
-            return self.stream(pb::Job { target: Some(pb::Target::default()), task: Some(task) }, progress).await;
+            let job = pb::Job { target: Some(pb::Target::default()), task: Some(task), scope: None };
+            return self.stream(job, progress).await;
         };
-        let credentials = self.credentials(&object.spec.credential_secret).await?;
+        if object.spec.suspend {
+            return Err(Status::failed_precondition(suspended_message(name(object))));
+        }
+        let credentials = self.credentials(object).await?;
         let target = pb::Target {
             name: name(object).to_owned(),
             url: object.spec.url.clone(),
@@ -135,19 +143,21 @@ impl Call {
         let rotated = async {
             loop {
                 sleep(SECRET_INTERVAL).await;
-                if self.credentials(&object.spec.credential_secret).await.is_ok_and(|current| current != credentials) {
+                if self.credentials(object).await.is_ok_and(|current| current != credentials) {
                     return Status::aborted("the job was restarted because the Secret of the backup target changed");
                 }
             }
         };
         tokio::select! {
-            outcome = self.stream(pb::Job { target: Some(target), task: Some(task) }, progress) => outcome,
+            outcome = self.stream(pb::Job { target: Some(target), task: Some(task), scope: self.scope.clone() }, progress) => outcome,
             status = rotated => Err(status),
         }
     }
 
-    async fn credentials(&self, name: &str) -> Result<BTreeMap<String, String>, Status> {
-        if name.is_empty() {
+    /// Reads the entries of the target's Secret that its URL needs.
+    async fn credentials(&self, target: &BackupTarget) -> Result<BTreeMap<String, String>, Status> {
+        let name = &target.spec.credential_secret;
+        if name.is_empty() || credential_keys(&target.spec.url).is_empty() {
             return Ok(BTreeMap::new());
         }
         let failed = |why: String| Status::unavailable(format!("cannot read Secret {NAMESPACE}/{name}: {why}"));
@@ -158,8 +168,7 @@ impl Call {
             .ok_or_else(|| {
                 failed("it does not exist; create it, or change the target's credentialSecret".to_owned())
             })?;
-        let entries = secret.data.into_iter().flatten();
-        Ok(entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
+        Ok(needed_entries(&target.spec.url, secret))
     }
 
     async fn stream(&self, job: pb::Job, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
@@ -193,5 +202,27 @@ impl Call {
                 progress(update);
             }
         }
+    }
+}
+
+/// The entries of a Secret that an agent may receive for a target. The Secret may also serve other purposes.
+fn needed_entries(url: &str, secret: Secret) -> BTreeMap<String, String> {
+    let entries = secret.data.into_iter().flatten().filter(|(key, _)| credential_keys(url).contains(&key.as_str()));
+    entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_receives_only_the_keys_of_the_targets_scheme() {
+        let data = ["AWS_SECRET_ACCESS_KEY", "AZBLOB_ACCOUNT_KEY", "NO_PROXY", "tls.key"]
+            .map(|key| (key.to_owned(), k8s_openapi::ByteString(b"value".to_vec())));
+        let secret = Secret { data: Some(data.into()), ..Secret::default() };
+        let keys = |url: &str| Vec::from_iter(needed_entries(url, secret.clone()).into_keys()).join(" ");
+        assert_eq!(keys("s3://bucket@region/"), "AWS_SECRET_ACCESS_KEY NO_PROXY");
+        assert_eq!(keys("azblob://container/"), "AZBLOB_ACCOUNT_KEY NO_PROXY");
+        assert_eq!(["nfs://host:/export", "vfs:///directory"].map(keys), ["", ""]);
     }
 }

@@ -26,6 +26,7 @@ mod observed;
 mod plan;
 mod recurring;
 mod restore;
+mod scope;
 mod store;
 mod system;
 mod target;

@@ -4,8 +4,8 @@
 //! if the object has not changed since it was observed. The key is planned again once the cache shows the writes.
 //!
 //! *Jobs.* A job belongs to the key whose plan started it. It is kept for as long as every plan of that key asks for it
-//! with [`Plan::job`], and is cancelled or forgotten otherwise. It is also cancelled when its target is deleted or gets
-//! another URL or Secret.
+//! with [`Plan::job`], and is cancelled or forgotten otherwise. It is also cancelled when its target is deleted,
+//! suspended or resumed, or gets another URL or Secret.
 
 use std::collections::BTreeSet;
 
@@ -238,9 +238,10 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// What a job depends on in its target: the UID, the URL and the name of the Secret.
-pub fn access(target: &BackupTarget) -> [String; 3] {
-    [uid(target).to_owned(), target.spec.url.clone(), target.spec.credential_secret.clone()]
+/// What a job depends on in its target: the UID, the URL, the name of the Secret, and whether it is suspended.
+pub fn access(target: &BackupTarget) -> [String; 4] {
+    let spec = &target.spec;
+    [uid(target).to_owned(), spec.url.clone(), spec.credential_secret.clone(), spec.suspend.to_string()]
 }
 
 /// Whether the object has the finalizer of the backup controller.

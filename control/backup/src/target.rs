@@ -1,15 +1,15 @@
 //! BackupTarget: lists the store, and reports whether it is available.
 //!
 //! *Rules.* The store is listed when the controller starts, when the spec changes and at the poll interval. A failed
-//! listing is retried through another agent, and leaves the previous listing in place.
+//! listing is retried through another agent, and leaves the previous listing in place. A suspended target is not listed.
 
-use addax_api::backup_target::CONDITION_AVAILABLE;
+use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, suspended_message};
 use addax_api::{BackupTarget, ConditionStatus, Time, condition};
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1::ListTask;
 use addax_proto::backup_v1::job::Task;
 
-use crate::job::State;
+use crate::job::{Job, State};
 use crate::observed::{ABSENT_LISTINGS, Listing, Observed, name};
 use crate::plan::{Key, Plan, after};
 use crate::store::everything;
@@ -17,6 +17,9 @@ use crate::store::everything;
 /// Plans the listings and the status of a target.
 pub fn plan(plan: &mut Plan, target: &str) {
     let Some(old) = plan.observed.target(target) else { return };
+    if old.spec.suspend {
+        return report_suspended(plan, old);
+    }
     let id = format!("list/{}", old.metadata.generation.unwrap_or_default());
     let job = plan.job(&id);
     let mut is_due = plan.is_due(&id);
@@ -39,15 +42,24 @@ pub fn plan(plan: &mut Plan, target: &str) {
     };
     let has_no_agent = is_due && plan.observed.ready_nodes().is_empty();
     if let Some(outcome) = if has_no_agent { Some(Err("no node is ready")) } else { outcome } {
-        report(plan, old, outcome.map(|job| (job.node.as_str(), Time(job.began))));
+        report(plan, old, outcome);
     }
     if is_due {
         plan.start_anywhere(&id, target, Task::List(ListTask::default()));
     }
 }
 
-/// Writes the outcome of a listing: its node and start time, or its error.
-fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<(&str, Time), &str>) {
+fn report_suspended(plan: &mut Plan, old: &BackupTarget) {
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    status.observed_generation = old.metadata.generation.unwrap_or_default();
+    let message = suspended_message(name(old));
+    condition::set(&mut status.conditions, CONDITION_AVAILABLE, false, "Suspended", &message, plan.now);
+    plan.update(old, &new);
+}
+
+/// Writes the outcome of a listing: its finished job, or its error.
+fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<&Job, &str>) {
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
     let before = condition::get(&status.conditions, CONDITION_AVAILABLE).map(|available| available.status);
@@ -58,8 +70,23 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<(&str, Time), &st
     let reason = if outcome.is_ok() { "Listed" } else { "ListingFailed" };
     let text = message.as_deref().unwrap_or_default();
     condition::set(&mut status.conditions, CONDITION_AVAILABLE, outcome.is_ok(), reason, text, plan.now);
-    if let Ok((node, began)) = outcome {
-        (status.owner_id, status.last_synced_at) = (node.to_owned(), Some(began));
+    if let Ok(job) = outcome {
+        status.owner_id.clone_from(&job.node);
+        status.last_synced_at = Some(Time(job.began));
+        let is_full = crate::scope::free_imports(plan.observed, old) == 0;
+        let mut omissions = job.update.omissions.clone();
+        omissions.extend(is_full.then(|| "the number of imported backups has reached spec.importLimit".to_owned()));
+        if omissions.is_empty() {
+            condition::remove(&mut status.conditions, CONDITION_LIMITED);
+        } else {
+            let message = format!(
+                "{}; check who writes to the store. To import more entries, run `addax backup-target set {} \
+                 --import-limit COUNT`",
+                omissions.join("; "),
+                name(old)
+            );
+            condition::set(&mut status.conditions, CONDITION_LIMITED, true, "LimitReached", &message, plan.now);
+        }
     }
     plan.update(old, &new);
     match (message, before == Some(ConditionStatus::False)) {
@@ -72,9 +99,8 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<(&str, Time), &st
 /// Makes the result of the target's finished job its current listing. Returns the keys to plan.
 pub fn record_listing(observed: &mut Observed, target: &str, id: &str) -> Vec<Key> {
     let job = observed.jobs.get_mut(&Key::Target(target.to_owned())).and_then(|jobs| jobs.get_mut(id));
-    let is_current = |job: &&mut crate::job::Job| {
-        observed.targets.get(target).map(crate::plan::access).as_ref() == Some(&job.access)
-    };
+    let is_current =
+        |job: &&mut Job| observed.targets.get(target).map(crate::plan::access).as_ref() == Some(&job.access);
     let Some(job) = job.filter(is_current) else { return Vec::new() };
     let mut listing = Listing {
         began: job.began,

@@ -1,18 +1,19 @@
 //! Listings of a store, and system backups.
 //!
-//! *Invariants.* A listing omits only what the store reports as absent. Anything that cannot be read is listed with its
-//! error, or fails the job. The configuration file of a complete backup is downloaded again only if its modification
-//! time or size has changed.
+//! *Invariants.* A listing omits only what the store reports as absent, and what exceeds its [limits](super::limits).
+//! Anything that cannot be read is listed with its error, or fails the job. The configuration file of a complete backup
+//! is downloaded again only if its modification time or size has changed.
 
 use std::collections::HashMap;
 
-use addax_backup_store::{BackupEntry, BackupInfo, BackupState, Error, SystemBackupInfo};
+use addax_backup_store::{BackupEntry, BackupInfo, BackupState, Error, SystemBackupInfo, TargetError, check_name};
 use addax_proto::backup_v1 as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::limits::{Limit, Limits, bound_backup, check_size, labels_omission, shorten, smallest_labels};
 use super::{Job, locked, store_error};
 
 const BACKUPS_PER_UPDATE: usize = 256;
@@ -23,50 +24,80 @@ const CONCURRENCY: usize = 8;
 /// Total size in KiB of the configuration files that a listing reads concurrently. A larger file is read alone.
 const READING_KIB_MAX: u32 = 8 << 10;
 
-/// Complete backups by volume and name, each with the modification time and size of its configuration file.
+/// Complete backups by volume and name, each with the modification time and size of its configuration file, and
+/// with whether labels were omitted.
 pub(super) type Cache = HashMap<String, CachedBackups>;
-type CachedBackups = HashMap<String, ((Timestamp, u64), pb::BackupInfo)>;
+type CachedBackups = HashMap<String, ((Timestamp, u64), (pb::BackupInfo, bool))>;
 
 impl Job<'_> {
     /// Lists one volume, or the whole store if `only` is empty.
-    pub(super) async fn list(&self, only: &str) -> Result<pb::JobUpdate, Status> {
+    pub(super) async fn list(&self, only: &str, limits: &Limits) -> Result<pb::JobUpdate, Status> {
         let memory = &Semaphore::new(READING_KIB_MAX as usize);
         if !only.is_empty() {
-            return self.report_volume(only.to_owned(), memory).await.map(|()| pb::JobUpdate::default());
+            return self.report_volume(only.to_owned(), limits, memory).await.map(|()| pb::JobUpdate::default());
         }
-        let mut volumes = self.store.list_volumes().await.map_err(store_error)?;
+        let mut volumes = or_known(self.store.list_volumes().await, limits.scope.volumes.keys(), limits)?;
         volumes.sort_unstable();
         locked(&self.client.cache).retain(|volume, _| volumes.binary_search(volume).is_ok());
-        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, memory));
+        // Known volumes have the first claim on the allowance.
+        volumes.sort_by_key(|volume| !limits.scope.volumes.contains_key(volume));
+        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, limits, memory));
         reports.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        let names = or_known(self.store.list_system_backups().await, &limits.scope.system_backups, limits)?;
         let mut system_backups = Vec::new();
-        for name in self.store.list_system_backups().await.map_err(store_error)? {
+        for name in limits.admit_system_backups(names) {
             match self.store.system_backup_info(&name).await {
                 Ok(info) => system_backups.push(describe_system_backup(info)),
                 Err(Error::NotFound(_)) => {}
                 Err(error) if error.is_transient() => return Err(store_error(error)),
                 Err(error) => {
-                    system_backups.push(pb::SystemBackupInfo { name, error: error.to_string(), ..Default::default() });
+                    system_backups.push(pb::SystemBackupInfo { name, error: shorten(&error), ..Default::default() });
                 }
             }
         }
-        let image_backups = self.list_image_backups().await?;
-        Ok(pb::JobUpdate { system_backups, image_backups, ..Default::default() })
+        let image_backups = self.list_image_backups(limits).await?;
+        Ok(pb::JobUpdate { system_backups, image_backups, omissions: limits.omissions(), ..Default::default() })
     }
 
-    /// Sends the updates for one volume, unless the volume does not exist.
-    async fn report_volume(&self, name: String, memory: &Semaphore) -> Result<(), Status> {
+    /// Sends the updates for one volume, unless the volume does not exist or exceeds the limits.
+    async fn report_volume(&self, name: String, limits: &Limits, memory: &Semaphore) -> Result<(), Status> {
+        if !limits.may_admit_volume(&name) {
+            return Ok(());
+        }
         let mut volume = pb::VolumeInfo { name, ..Default::default() };
         let found = self.store.volume(&volume.name).await;
-        let mut backups = Vec::new();
-        let listed = self.read_backups(&volume.name, &mut backups, memory).await;
-        match found {
-            Ok(info) => (volume.size_bytes, volume.last_backup) = (info.size, info.last_backup.unwrap_or_default()),
-            Err(Error::NotFound(_)) if listed.is_ok() && backups.is_empty() => return Ok(()),
-            Err(error) => volume.error = error.to_string(),
+        let entries = self.list_entries(&volume.name, limits).await;
+        let has_no_cfg = matches!(found, Err(Error::NotFound(_)));
+        let is_empty = entries.as_ref().is_ok_and(|(entries, is_partial)| entries.is_empty() && !is_partial);
+        if (has_no_cfg && is_empty) || !limits.admit_volume(&volume.name) {
+            return Ok(());
         }
-        if let Err(error) = listed {
-            volume.error = error.to_string();
+        let mut backups = Vec::new();
+        let listed = match entries {
+            Ok((mut entries, is_partial)) => {
+                let is_limited = limits.admit_backups(&volume.name, &mut entries) || is_partial;
+                self.read_backups(&volume.name, entries, &mut backups, limits, memory).await.map(|()| is_limited)
+            }
+            Err(error) => Err(error),
+        };
+        match found {
+            Ok(info) => {
+                volume.size_bytes = info.size;
+                volume.last_backup = shorten(&info.last_backup.unwrap_or_default());
+            }
+            Err(error) => volume.error = shorten(&error),
+        }
+        match listed {
+            Err(error) => volume.error = shorten(&error),
+            // The error keeps a restore from taking the newest of the listed backups for the newest in the store.
+            Ok(true) if volume.error.is_empty() => {
+                volume.is_limited = true;
+                volume.error =
+                    "the store has more backups than a listing may import; remove those that are not needed, \
+                                or raise the limit with `addax backup-target set NAME --import-limit COUNT`"
+                        .to_owned();
+            }
+            Ok(_) => {}
         }
         let mut backups = backups.into_iter();
         loop {
@@ -80,27 +111,51 @@ impl Job<'_> {
         }
     }
 
-    async fn read_backups(&self, volume: &str, all: &mut Vec<pb::BackupInfo>, memory: &Semaphore) -> Result<(), Error> {
-        let entries = self.store.list_backups(volume).await?;
+    /// Lists the backups of a volume. If there are too many, returns only the known ones, and true.
+    async fn list_entries(&self, volume: &str, limits: &Limits) -> Result<(Vec<BackupEntry>, bool), Error> {
+        match self.store.list_backups(volume).await {
+            Err(Error::Target(TargetError::TooManyEntries(message))) => limits.omit(Limit::Directory, &message),
+            listed => return listed.map(|entries| (entries, false)),
+        }
+        let mut entries = Vec::new();
+        for name in limits.scope.volumes.get(volume).map_or(&[][..], |scope| &scope.backups) {
+            if check_name("backup", name).is_ok() {
+                entries.extend(self.store.backup_entry(volume, name).await?);
+            }
+        }
+        Ok((entries, true))
+    }
+
+    async fn read_backups(
+        &self,
+        volume: &str,
+        entries: Vec<BackupEntry>,
+        all: &mut Vec<pb::BackupInfo>,
+        limits: &Limits,
+        memory: &Semaphore,
+    ) -> Result<(), Error> {
         let mut earlier = locked(&self.client.cache).get(volume).cloned().unwrap_or_default();
         let mut current = CachedBackups::new();
         for BackupEntry { name, modified, size } in entries {
-            let info = match earlier.remove(&name).filter(|(version, _)| *version == (modified, size)) {
-                Some((_, info)) => info,
+            let (info, lacks_labels) = match earlier.remove(&name).filter(|(version, _)| *version == (modified, size)) {
+                Some((_, cached)) => cached,
                 None => {
                     let _permit = memory.acquire_many((size >> 10).min(READING_KIB_MAX.into()) as u32).await;
                     match self.store.backup_info(volume, &name).await {
-                        Ok(info) => describe(info),
+                        Ok(info) => bound_backup(describe(info)),
                         Err(Error::NotFound(_)) => continue,
                         Err(error) if error.is_transient() => return Err(error),
                         Err(error) => {
-                            pb::BackupInfo { name: name.clone(), error: error.to_string(), ..Default::default() }
+                            (pb::BackupInfo { name: name.clone(), error: shorten(&error), ..Default::default() }, false)
                         }
                     }
                 }
             };
+            if lacks_labels {
+                limits.omit(Limit::Labels, &labels_omission());
+            }
             if info.complete {
-                current.insert(name, ((modified, size), info.clone()));
+                current.insert(name, ((modified, size), (info.clone(), lacks_labels)));
             }
             all.push(info);
         }
@@ -131,6 +186,17 @@ impl Job<'_> {
     }
 }
 
+/// Returns the listed names. If the directory has too many entries, returns the known names, which may not exist.
+pub(super) fn or_known<'a>(
+    listed: Result<Vec<String>, Error>,
+    known: impl IntoIterator<Item = &'a String>,
+    limits: &Limits,
+) -> Result<Vec<String>, Status> {
+    let Err(Error::Target(TargetError::TooManyEntries(message))) = &listed else { return listed.map_err(store_error) };
+    limits.omit(Limit::Directory, message);
+    Ok(known.into_iter().filter(|name| check_name("entry", name).is_ok()).cloned().collect())
+}
+
 pub(super) fn parse_time(field: &str, unix_ms: i64) -> Result<Timestamp, Status> {
     Timestamp::from_millisecond(unix_ms).map_err(|error| Status::invalid_argument(format!("{field}: {error}")))
 }
@@ -157,6 +223,10 @@ pub(super) fn describe(info: BackupInfo) -> pb::BackupInfo {
 fn describe_system_backup(
     SystemBackupInfo { name, created_at, version, labels }: SystemBackupInfo,
 ) -> pb::SystemBackupInfo {
-    let (created_unix_ms, labels) = (created_at.as_millisecond(), labels.into_iter().collect());
-    pb::SystemBackupInfo { name, created_unix_ms, version, labels, ..Default::default() }
+    let info =
+        pb::SystemBackupInfo { name, created_unix_ms: created_at.as_millisecond(), version, ..Default::default() };
+    match check_size(&info) {
+        Ok(()) => pb::SystemBackupInfo { labels: smallest_labels(labels), ..info },
+        Err(error) => pb::SystemBackupInfo { name: info.name, error, ..Default::default() },
+    }
 }

@@ -8,6 +8,8 @@ use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
 use tonic::Status;
 
+use super::catalog::or_known;
+use super::limits::{Limits, check_size, shorten};
 use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
 use crate::steps;
@@ -35,14 +37,21 @@ impl Job<'_> {
         Ok(info)
     }
 
-    pub(super) async fn list_image_backups(&self) -> Result<Vec<pb::ImageBackupInfo>, Status> {
+    pub(super) async fn list_image_backups(&self, limits: &Limits) -> Result<Vec<pb::ImageBackupInfo>, Status> {
         let mut images = Vec::new();
-        for name in self.store.list_backing_images().await.map_err(store_error)? {
+        let names = or_known(self.store.list_backing_images().await, &limits.scope.image_backups, limits)?;
+        for name in limits.admit_images(names) {
             match self.store.backing_image(&name).await {
-                Ok(file) => images.push(describe(file.info().clone())),
+                Ok(file) => {
+                    let info = describe(file.info().clone());
+                    images.push(match check_size(&info) {
+                        Ok(()) => info,
+                        Err(error) => pb::ImageBackupInfo { name, error, ..Default::default() },
+                    });
+                }
                 Err(Error::NotFound(_)) => {}
-                Err(error @ Error::Target(_)) => return Err(store_error(error)),
-                Err(error) => images.push(pb::ImageBackupInfo { name, error: error.to_string(), ..Default::default() }),
+                Err(error @ Error::Target(_)) if error.is_transient() => return Err(store_error(error)),
+                Err(error) => images.push(pb::ImageBackupInfo { name, error: shorten(&error), ..Default::default() }),
             }
         }
         Ok(images)

@@ -17,6 +17,7 @@ mod catalog;
 mod export;
 mod image_backup;
 mod import;
+mod limits;
 mod read;
 mod restore;
 mod source;
@@ -145,7 +146,7 @@ impl pb::backups_server::Backups for Backups {
     }
 
     async fn run_job(&self, request: Request<pb::Job>) -> Result<Response<Self::RunJobStream>, Status> {
-        let pb::Job { target: Some(target), task: Some(task) } = request.into_inner() else {
+        let pb::Job { target: Some(target), task: Some(task), scope } = request.into_inner() else {
             return Err(Status::invalid_argument("a job needs a target and a task"));
         };
         let runtime =
@@ -159,7 +160,7 @@ impl pb::backups_server::Backups for Backups {
             earlier.cancel();
         }
         runtime.spawn(async move {
-            shared.supervise(target, task, &updates, &cancel).await;
+            shared.supervise(target, task, scope, &updates, &cancel).await;
             cancel.cancel();
             if object.is_some() {
                 locked(&shared.latest).retain(|_, token| !token.is_cancelled());
@@ -183,7 +184,14 @@ fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
 
 impl Shared {
     /// Runs a job and reports its progress, until it ends, is cancelled or loses its caller.
-    async fn supervise(&self, target: pb::Target, task: Task, updates: &Updates, cancel: &CancellationToken) {
+    async fn supervise(
+        &self,
+        target: pb::Target,
+        task: Task,
+        scope: Option<pb::ListScope>,
+        updates: &Updates,
+        cancel: &CancellationToken,
+    ) {
         let transfer = Transfer { bandwidth: Some(target.bytes_per_second), ..Transfer::default() };
         let (progress, name) = (transfer.progress.clone(), target.name.clone());
         let report = async {
@@ -192,7 +200,7 @@ impl Shared {
             }
         };
         let outcome = tokio::select! {
-            outcome = Box::pin(self.run(target, task, transfer, updates)) => outcome,
+            outcome = Box::pin(self.run(target, task, scope, transfer, updates)) => outcome,
             () = cancel.cancelled() => Err(Status::aborted("the job was replaced, or the agent is shutting down")),
             () = updates.closed() => return,
             () = report => return,
@@ -210,6 +218,7 @@ impl Shared {
         &self,
         target: pb::Target,
         task: Task,
+        scope: Option<pb::ListScope>,
         transfer: Transfer,
         updates: &Updates,
     ) -> Result<pb::JobUpdate, Status> {
@@ -238,7 +247,7 @@ impl Shared {
         let job = Job { services: &self.services, store: client.store(changes_store), client, transfer, updates };
         match task {
             Task::ImportImage(task) => self.import(&task, Some(&job.store), &job.transfer).await,
-            Task::List(task) => job.list(&task.volume).await,
+            Task::List(task) => job.list(&task.volume, &limits::Limits::new(scope)).await,
             Task::Backup(task) => job.backup(task).await,
             Task::Restore(task) => job.restore(&task).await,
             Task::Verify(task) => job.verify(&task).await,
@@ -287,7 +296,7 @@ fn store_error(error: Error) -> Status {
         _ if error.is_transient() => Code::Unavailable,
         _ => Code::DataLoss,
     };
-    Status::new(code, error.to_string())
+    Status::new(code, limits::shorten(&error))
 }
 
 /// Converts an error of this node. It is never permanent, because it says nothing about the store or other nodes.

@@ -62,9 +62,9 @@ impl Declarations {
             .map(drop)
     }
 
-    /// Fails unless the BackupTarget has the requested URL. Returns whether the target is read-only.
+    /// Fails unless the BackupTarget has the requested URL and is not suspended. Returns whether the target is read-only.
     pub(crate) async fn require_backup_target(&self, name: &str, url: &str) -> Result<bool, AgentError> {
-        let declares = |target: &BackupTarget| target.spec.url == url;
+        let declares = |target: &BackupTarget| target.spec.url == url && !target.spec.suspend;
         Ok(self.require(name, &format!("the URL {}", addax_api::redact::url(url)), declares).await?.spec.read_only)
     }
 

@@ -14,19 +14,25 @@ use futures::TryStreamExt;
 use jiff::Timestamp;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
 use url::Url;
 
 use super::http::Client;
 use super::location::{Bucket, check_key, child, is_name};
-use super::{Credentials, Listing, Object, Target, TargetError, credential, too_large};
+use super::{Credentials, Listing, Object, Target, TargetError, check_count, credential, too_large};
 
 /// How long a listing serves as evidence that the bucket exists.
 const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A client that can also list page by page.
+trait PagedStore: ObjectStore + PaginatedListStore {}
+
+impl<T: ObjectStore + PaginatedListStore> PagedStore for T {}
+
 pub(super) struct BucketTarget {
-    store: Box<dyn ObjectStore>,
+    store: Box<dyn PagedStore>,
     bucket: Bucket,
     /// The values that are removed from errors.
     secrets: Vec<String>,
@@ -169,7 +175,7 @@ fn classify(status: u16, code: &str) -> fn(String) -> TargetError {
 }
 
 impl BucketTarget {
-    fn new(store: impl ObjectStore, bucket: Bucket, credentials: &Credentials) -> Self {
+    fn new(store: impl PagedStore, bucket: Bucket, credentials: &Credentials) -> Self {
         let keys = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AZBLOB_ACCOUNT_KEY"];
         let secrets = keys.iter().filter_map(|key| credential(credentials, key)).map(Into::into).collect();
         Self { store: Box::new(store), bucket, secrets, bucket_seen: Mutex::new(None) }
@@ -291,16 +297,34 @@ impl Target for BucketTarget {
 
     async fn list(&self, directory: &str) -> Result<Listing, TargetError> {
         let path = self.path(directory, true)?;
-        let listed = self.store.list_with_delimiter(Some(&path)).await;
-        let listed = listed.map_err(|error| self.failed("list", directory, &error))?;
-        let directories = listed.common_prefixes.iter().filter_map(|path| self.key(path)).collect();
-        Ok(Listing { objects: self.objects(&path, listed.objects), directories })
+        let prefix = (!path.is_root()).then(|| format!("{path}/"));
+        let mut options = PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
+        let mut listing = Listing::default();
+        loop {
+            let page = self.store.list_paginated(prefix.as_deref(), options.clone()).await;
+            let page = page.map_err(|error| self.failed("list", directory, &error))?;
+            listing.directories.extend(page.result.common_prefixes.iter().filter_map(|path| self.key(path)));
+            listing.objects.extend(self.objects(&path, page.result.objects));
+            check_count(directory, listing.objects.len() + listing.directories.len(), false)?;
+            options.page_token = page.page_token.filter(|token| !token.is_empty());
+            if options.page_token.is_none() {
+                // Two pages can report the same directory.
+                listing.directories.sort_unstable();
+                listing.directories.dedup();
+                return Ok(listing);
+            }
+        }
     }
 
     async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError> {
         let path = self.path(directory, true)?;
-        let listed = self.store.list(Some(&path)).try_collect().await;
-        Ok(self.objects(&path, listed.map_err(|error| self.failed("list", directory, &error))?))
+        let mut entries = self.store.list(Some(&path));
+        let mut listed = Vec::new();
+        while let Some(entry) = entries.try_next().await.map_err(|error| self.failed("list", directory, &error))? {
+            listed.push(entry);
+            check_count(directory, listed.len(), true)?;
+        }
+        Ok(self.objects(&path, listed))
     }
 }
 

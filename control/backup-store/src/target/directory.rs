@@ -6,25 +6,34 @@
 //! An object is written to a temporary file, synced and renamed. Listings include temporary files, so that the store
 //! can delete those that a crash left. Deletion removes the directories that it leaves empty.
 //!
+//! The contents of the root are untrusted. Every key is resolved with `openat2`, which rejects symbolic links, and every
+//! change is made through the descriptor of the directory. Only regular files are read, and no existing file is written
+//! to, so a hard link cannot redirect a write. Listings show links and special files as objects that cannot be read.
+//!
 //! System calls on a hung file system cannot be interrupted. Each call therefore holds permits until its thread
 //! returns, which limits the blocked threads for each root and for the process. A cancelled call that resumes later
 //! does not start its rename or unlink.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, renameat};
+use nix::sys::stat::{Mode, mkdirat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::location::{check_key, child, parents, prunable};
-use super::{CREATE_ATTEMPTS, Listing, Object, Target, TargetError, temporary_name, too_large};
+use super::location::{check_key, child, prunable};
+use super::{CREATE_ATTEMPTS, Listing, Object, Target, TargetError, check_count, temporary_name, too_large};
 
 /// The limit of threads for one root. It is below the limit of the process, so that a hung root leaves some for others.
 const THREADS_PER_ROOT: usize = 32;
@@ -81,8 +90,8 @@ impl Target for Directory {
 
     async fn head(&self, key: &str) -> Result<Object, TargetError> {
         self.run("inspect", key, |call| {
-            let found = fs::metadata(call.path()).and_then(|metadata| object(call.key.clone(), &metadata));
-            found.map_err(|error| call.absent_or_failed(error))
+            let (_, metadata) = call.find().map_err(|error| call.absent_or_failed(error))?;
+            Ok(object(call.key.clone(), &metadata))
         })
         .await
     }
@@ -96,11 +105,11 @@ impl Target for Directory {
     }
 
     async fn list(&self, directory: &str) -> Result<Listing, TargetError> {
-        self.run("list", directory, |call| call.list(false).map_err(|error| call.failed(error))).await
+        self.run("list", directory, |call| call.list(false)).await
     }
 
     async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError> {
-        Ok(self.run("list", directory, |call| call.list(true).map_err(|error| call.failed(error))).await?.objects)
+        Ok(self.run("list", directory, |call| call.list(true)).await?.objects)
     }
 }
 
@@ -113,26 +122,23 @@ struct Call {
 }
 
 impl Call {
-    fn path(&self) -> PathBuf {
-        self.root.join(&self.key)
-    }
-
     fn check_cancelled(&self) -> io::Result<()> {
         if self.cancelled.is_cancelled() { Err(io::Error::other("the request was cancelled")) } else { Ok(()) }
     }
 
-    fn check_root(&self) -> io::Result<()> {
-        match if_present(fs::metadata(&self.root))? {
-            Some(_) => Ok(()),
-            None => Err(io::Error::other(format!(
+    /// Opens the root. Its path is the administrator's, so it may contain links.
+    fn open_root(&self) -> io::Result<File> {
+        let root = File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(&self.root);
+        if_present(root)?.ok_or_else(|| {
+            io::Error::other(format!(
                 "the target directory {} does not exist; mount its file system, or create the directory",
                 self.root.display()
-            ))),
-        }
+            ))
+        })
     }
 
     fn describe(&self, error: &io::Error) -> String {
-        format!("cannot {} {}: {error}", self.verb, self.path().display())
+        format!("cannot {} {}: {error}", self.verb, self.root.join(&self.key).display())
     }
 
     fn failed(&self, error: io::Error) -> TargetError {
@@ -140,6 +146,7 @@ impl Call {
         match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => TargetError::Denied(text),
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => TargetError::Full(text),
+            ErrorKind::InvalidData => TargetError::Invalid(text),
             _ => TargetError::Unavailable(text),
         }
     }
@@ -148,104 +155,152 @@ impl Call {
         if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) {
             return self.failed(error);
         }
-        self.check_root().map_or_else(|error| self.failed(error), |()| TargetError::NotFound(self.describe(&error)))
+        self.open_root().map_or_else(|error| self.failed(error), |_| TargetError::NotFound(self.describe(&error)))
+    }
+
+    /// Returns a path descriptor of the object. Opening a FIFO could block, and opening a device has side effects.
+    fn find(&self) -> io::Result<(File, Metadata)> {
+        let file = open_beneath(&self.open_root()?, &self.key, OFlag::O_PATH)?;
+        match file.metadata()? {
+            metadata if metadata.is_file() => Ok((file, metadata)),
+            metadata if metadata.is_dir() => Err(ErrorKind::IsADirectory.into()),
+            _ => Err(io::Error::new(ErrorKind::InvalidData, "it is not a regular file; remove it from the store")),
+        }
     }
 
     /// Reads the object, or returns `None` if it has more than `limit` bytes.
     fn read(&self, limit: u64) -> io::Result<Option<Bytes>> {
-        let file = File::open(self.path())?;
-        let size = object(String::new(), &file.metadata()?)?.size;
-        if size > limit {
+        let (found, metadata) = self.find()?;
+        if metadata.len() > limit {
             return Ok(None);
         }
         let mut data = Vec::new();
-        data.try_reserve_exact(size as usize)?;
-        file.take(limit.saturating_add(1)).read_to_end(&mut data)?;
+        data.try_reserve_exact(metadata.len() as usize)?;
+        reopen(&found, File::open)?.take(limit.saturating_add(1)).read_to_end(&mut data)?;
         Ok((data.len() as u64 <= limit).then(|| data.into()))
     }
 
     fn write(&self, data: &[u8]) -> io::Result<()> {
-        let temporary = self.root.join(temporary_name(&self.key));
-        let mut created = Vec::new();
-        let mut file = self.create(&temporary, &mut created)?;
-        let written = (|| {
+        let (parent, name) = split(&self.key);
+        let temporary = temporary_name(name);
+        let mut changed = Vec::new();
+        let mut create = || -> io::Result<(File, File)> {
+            let directory = self.create_directory(parent, &mut changed)?;
+            let file = open_beneath(&directory, &temporary, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
+            Ok((directory, file))
+        };
+        let retried = (1..CREATE_ATTEMPTS).find_map(|_| if_present(create()).transpose());
+        let (directory, mut file) = retried.unwrap_or_else(create)?;
+        let written = (|| -> io::Result<()> {
             file.write_all(data)?;
             file.sync_data()?;
             self.check_cancelled()?;
-            fs::rename(&temporary, self.path())
+            Ok(renameat(&directory, temporary.as_str(), &directory, name)?)
         })();
         if written.is_err() {
             // The first error is the one to report. A remaining temporary file only wastes space.
-            let _ = fs::remove_file(&temporary);
+            let _ = unlinkat(&directory, temporary.as_str(), UnlinkatFlags::NoRemoveDir);
         }
         written?;
         // Only the parents of new entries are synced. A directory that a concurrent call created is synced by that call.
-        created.push(self.path());
-        created.iter().rev().try_for_each(|entry| sync_parent(entry))
+        changed.push(directory);
+        changed.iter().rev().try_for_each(sync_directory)
     }
 
-    /// Creates a file and its missing parents below the root, which it adds to `created`.
-    fn create(&self, path: &Path, created: &mut Vec<PathBuf>) -> io::Result<File> {
-        let open = || File::options().write(true).create_new(true).mode(0o660).open(path);
-        for _ in 0..CREATE_ATTEMPTS {
-            if let Some(file) = if_present(open())? {
-                return Ok(file);
-            }
-            self.check_root()?;
-            let missing = parents(&self.key).map(|parent| self.root.join(parent)).take_while(|parent| !parent.exists());
-            for directory in missing.collect::<Vec<_>>().into_iter().rev() {
-                match DirBuilder::new().mode(0o770).create(&directory) {
-                    Ok(()) => created.push(directory),
-                    Err(error) if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound) => {}
-                    Err(error) => return Err(error),
-                }
-            }
+    /// Opens a directory, and creates it if necessary. Adds the parent of each new directory to `changed`.
+    fn create_directory(&self, key: &str, changed: &mut Vec<File>) -> io::Result<File> {
+        let mut directory = self.open_root()?;
+        if let Some(found) = if_present(open_beneath(&directory, key, OFlag::O_DIRECTORY))? {
+            return Ok(found);
         }
-        open()
+        for name in key.split('/') {
+            match mkdirat(&directory, name, Mode::from_bits_truncate(0o770)) {
+                Ok(()) => changed.push(directory.try_clone()?),
+                Err(Errno::EEXIST) => {}
+                Err(error) => return Err(error.into()),
+            }
+            directory = open_beneath(&directory, name, OFlag::O_DIRECTORY)?;
+        }
+        Ok(directory)
     }
 
     fn delete(&self) -> io::Result<()> {
-        let path = self.path();
+        let root = self.open_root()?;
+        let (parent, name) = split(&self.key);
+        let Some(directory) = if_present(open_beneath(&root, parent, OFlag::O_DIRECTORY))? else { return Ok(()) };
         // The lookup comes first, so that a call that was blocked in it can notice its cancellation.
-        if if_present(fs::symlink_metadata(&path))?.is_none() {
-            return self.check_root();
+        if if_present(open_beneath(&directory, name, OFlag::O_PATH | OFlag::O_NOFOLLOW))?.is_none() {
+            return Ok(());
         }
         self.check_cancelled()?;
-        if_present(fs::remove_file(&path))?;
+        if_present(unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir).map_err(io::Error::from))?;
         // A deleted backup must not reappear after a power loss, because its blocks are deleted next.
-        sync_parent(&path)?;
-        // The file system refuses to remove a directory that is not empty.
-        let _ = prunable(&self.key).try_for_each(|directory| fs::remove_dir(self.root.join(directory)));
+        sync_directory(&directory)?;
+        // The file system rejects the removal of a directory that is not empty.
+        let _ = prunable(&self.key).map(split).try_for_each(|(parent, name)| -> io::Result<()> {
+            Ok(unlinkat(open_beneath(&root, parent, OFlag::O_PATH)?, name, UnlinkatFlags::RemoveDir)?)
+        });
         Ok(())
     }
 
-    fn list(&self, recursive: bool) -> io::Result<Listing> {
+    fn list(&self, recursive: bool) -> Result<Listing, TargetError> {
+        let failed = |error: io::Error| self.failed(error);
+        let root = self.open_root().map_err(failed)?;
         let mut listing = Listing::default();
         let mut pending = vec![self.key.clone()];
-        while let Some(directory) = pending.pop() {
-            self.check_cancelled()?;
-            for entry in if_present(fs::read_dir(self.root.join(&directory)))?.into_iter().flatten() {
-                let entry = entry?;
+        let mut count = 0;
+        while let Some(key) = pending.pop() {
+            self.check_cancelled().map_err(failed)?;
+            let directory = if_present(open_beneath(&root, &key, OFlag::O_PATH | OFlag::O_DIRECTORY));
+            let Some(directory) = directory.map_err(failed)? else { continue };
+            for entry in reopen(&directory, fs::read_dir).map_err(failed)? {
+                let entry = entry.map_err(failed)?;
+                count += 1;
+                check_count(&self.key, count, recursive)?;
                 // No key can name a file whose name is not UTF-8.
                 let Ok(name) = entry.file_name().into_string() else { continue };
-                let Some(mut metadata) = if_present(entry.metadata())? else { continue };
-                if metadata.is_symlink() {
-                    metadata = fs::metadata(entry.path()).map_err(|error| {
-                        io::Error::other(format!("cannot follow the link {}: {error}", entry.path().display()))
-                    })?;
-                }
-                let key = child(&directory, &name);
+                // This call describes a link itself.
+                let Some(metadata) = if_present(entry.metadata()).map_err(failed)? else { continue };
+                let key = child(&key, &name);
                 match (metadata.is_dir(), recursive) {
                     (true, true) => pending.push(key),
                     (true, false) => listing.directories.push(key),
-                    (false, _) => listing.objects.push(object(key, &metadata)?),
+                    (false, _) => listing.objects.push(object(key, &metadata)),
                 }
             }
         }
-        // This check comes last, so that it also detects a file system that was unmounted during the listing.
-        self.check_root()?;
+        // The root may have been removed during the listing.
+        self.open_root().map_err(failed)?;
         Ok(listing)
     }
+}
+
+/// Splits a key into its directory, which is empty for the root, and its last segment.
+fn split(key: &str) -> (&str, &str) {
+    key.rsplit_once('/').unwrap_or(("", key))
+}
+
+/// Opens `key` below `directory`. A symbolic link in any segment is an error of the kind `InvalidData`.
+fn open_beneath(directory: &File, key: &str, flags: OFlag) -> io::Result<File> {
+    let mode = Mode::from_bits_truncate(if flags.contains(OFlag::O_CREAT) { 0o660 } else { 0 });
+    let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS;
+    let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve);
+    match openat2(directory, if key.is_empty() { "." } else { key }, how) {
+        Ok(descriptor) => Ok(descriptor.into()),
+        Err(Errno::ELOOP) => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the path contains a symbolic link, which is not allowed in a backup store; remove or replace the link",
+        )),
+        Err(Errno::ENOSYS) => Err(io::Error::other("vfs:// targets need the system call openat2 of Linux 5.6")),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Opens the file behind a path descriptor, even if it has been renamed or replaced.
+fn reopen<T>(file: &File, open: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
+    // A missing /proc must not look like a missing object.
+    if_present(open(format!("/proc/self/fd/{}", file.as_raw_fd())))?
+        .ok_or_else(|| io::Error::other("the file was removed while it was opened, or /proc is not mounted"))
 }
 
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -255,18 +310,13 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn object(key: String, metadata: &Metadata) -> io::Result<Object> {
-    if metadata.is_dir() {
-        return Err(ErrorKind::IsADirectory.into());
-    }
-    let modified = Timestamp::try_from(metadata.modified()?).map_err(io::Error::other)?;
-    Ok(Object { key, size: metadata.len(), modified })
+fn object(key: String, metadata: &Metadata) -> Object {
+    let modified = metadata.modified().ok().and_then(|time| Timestamp::try_from(time).ok());
+    Object { key, size: metadata.len(), modified: modified.unwrap_or(Timestamp::MAX) }
 }
 
-/// Makes the creation or removal of `entry` durable.
-fn sync_parent(entry: &Path) -> io::Result<()> {
-    // A concurrent deletion may have removed the directory.
-    let Some(directory) = if_present(File::open(entry.parent().unwrap_or(entry)))? else { return Ok(()) };
+/// Makes the creation and removal of the directory's entries durable.
+fn sync_directory(directory: &File) -> io::Result<()> {
     match directory.sync_all() {
         // Some network file systems cannot sync directories, because their directory operations are synchronous.
         Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
@@ -316,5 +366,46 @@ mod tests {
         gate.wait();
         drop(target.threads.acquire_many(THREADS_PER_ROOT as u32).await);
         assert_eq!(target.list("").await.ok(), Some(Listing::default()), "a cancelled write took effect");
+    }
+
+    #[tokio::test]
+    async fn links_and_special_files_give_no_access_outside_the_root() -> io::Result<()> {
+        let top = tempfile::tempdir()?;
+        let at = |name: &str| top.path().join(name);
+        fs::create_dir_all(at("root/a"))?;
+        fs::create_dir_all(at("outside/b"))?;
+        fs::write(at("outside/b/file"), "kept")?;
+        std::os::unix::fs::symlink(at("outside"), at("root/a/absolute"))?;
+        std::os::unix::fs::symlink("../../outside", at("root/a/relative"))?;
+        std::os::unix::fs::symlink(at("outside/b/file"), at("root/a/soft"))?;
+        fs::hard_link(at("outside/b/file"), at("root/a/hard"))?;
+        nix::unistd::mkfifo(&at("root/a/fifo"), Mode::S_IRWXU)?;
+        // The path of the root itself may contain a link.
+        std::os::unix::fs::symlink(at("root"), at("alias"))?;
+        let target = Directory::new(at("alias"));
+
+        let mut results = Vec::new();
+        for link in ["a/absolute", "a/relative"] {
+            results.push(target.put(&format!("{link}/b/file"), Bytes::new()).await);
+            results.push(target.put(&format!("{link}/new/file"), Bytes::new()).await);
+            results.push(target.delete(&format!("{link}/b/file")).await);
+            results.push(target.list(link).await.map(drop));
+            results.push(target.list_all(&format!("{link}/b")).await.map(drop));
+        }
+        for key in ["a/absolute/b/file", "a/relative/b/file", "a/soft", "a/fifo", "../outside/b/file"] {
+            results.push(target.get(key, 100).await.map(drop));
+            results.push(target.head(key).await.map(drop));
+        }
+        for result in results {
+            assert!(matches!(result, Err(TargetError::Invalid(_))), "{result:?}");
+        }
+        assert_eq!(target.list_all("").await.expect("a listing").len(), 5);
+        for key in ["a/soft", "a/hard", "a/fifo"] {
+            target.put(key, "new".into()).await.expect("the entry is replaced");
+        }
+        target.delete("a/absolute").await.expect("the link is removed");
+        assert_eq!(fs::read_to_string(at("outside/b/file"))?, "kept");
+        assert_eq!(fs::read_dir(at("outside"))?.count(), 1);
+        Ok(())
     }
 }

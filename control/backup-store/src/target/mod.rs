@@ -59,9 +59,13 @@ pub enum TargetError {
     /// The target has no free space, or a quota is exhausted.
     #[error("{0}")]
     Full(String),
-    /// The URL, the credentials or the request are malformed, or the object exceeds the caller's limit.
+    /// The URL, the credentials or the request are malformed, the object exceeds the caller's limit, or the key leads to
+    /// a link or a special file.
     #[error("{0}")]
     Invalid(String),
+    /// A listing has more entries than the client holds in memory.
+    #[error("{0}")]
+    TooManyEntries(String),
     /// Any other failure. A retry may succeed, and a failed write or deletion may have taken effect.
     #[error("{0}")]
     Unavailable(String),
@@ -111,25 +115,6 @@ pub fn open(url: &str, credentials: &Credentials) -> Result<Arc<dyn Target>, Tar
     })
 }
 
-/// The keys of [`Credentials`] that targets read. All except `AWS_SESSION_TOKEN` and `AWS_REGION` are Longhorn's.
-pub const CREDENTIAL_KEYS: &[&str] = &[
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-    "AWS_IAM_ROLE_ARN",
-    "AWS_REGION",
-    "AWS_ENDPOINTS",
-    "AWS_CERT",
-    "VIRTUAL_HOSTED_STYLE",
-    "AZBLOB_ACCOUNT_NAME",
-    "AZBLOB_ACCOUNT_KEY",
-    "AZBLOB_ENDPOINT",
-    "AZBLOB_CERT",
-    "HTTP_PROXY",
-    "HTTPS_PROXY",
-    "NO_PROXY",
-];
-
 /// Returns a credential unless it is empty. Values in Secrets often end with an accidental newline, which is removed.
 fn credential<'a>(credentials: &'a Credentials, key: &str) -> Option<&'a str> {
     credentials.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
@@ -148,4 +133,20 @@ fn temporary_name(name: &str) -> String {
 
 fn too_large(key: &str, limit: u64) -> TargetError {
     TargetError::Invalid(format!("cannot read {key}: the object is larger than the limit of {limit} bytes"))
+}
+
+/// The maximum number of entries in the listing of one directory.
+const LIST_MAX: usize = 100_000;
+/// The maximum number of entries in a recursive listing, which must hold all blocks of the largest volume.
+const LIST_ALL_MAX: usize = 1 << 24;
+
+/// Fails if a listing of `directory` has grown beyond its limit.
+pub(crate) fn check_count(directory: &str, count: usize, is_recursive: bool) -> Result<(), TargetError> {
+    let limit = if is_recursive { LIST_ALL_MAX } else { LIST_MAX };
+    if count <= limit {
+        return Ok(());
+    }
+    Err(TargetError::TooManyEntries(format!(
+        "cannot list {directory}: it has more than {limit} entries; remove those that do not belong there"
+    )))
 }

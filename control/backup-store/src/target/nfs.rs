@@ -1,6 +1,7 @@
 //! The `nfs://` target: a userspace NFSv4 client (ADR 39).
 //!
 //! Files are laid out and written as in the `vfs://` target. The export must exist. The client caches nothing.
+//! Neither the protocol nor the client follows a symbolic link, and only regular files are read.
 //!
 //! Calls share a [`Connection`]. A call that is cancelled, or that fails in a way that may have damaged the NFS
 //! session, retires the connection, and the next call mounts the export again. Each connection has its own thread and
@@ -21,12 +22,14 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::location::{Export, check_key, child, parents, prunable};
-use super::{CREATE_ATTEMPTS, Listing, Object, Target, TargetError, temporary_name, too_large};
+use super::{CREATE_ATTEMPTS, Listing, Object, Target, TargetError, check_count, temporary_name, too_large};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of directories that a recursive listing reads concurrently.
 const LIST_CONCURRENCY: usize = 16;
+/// The file type `NF4REG`.
+const REGULAR: u32 = 1;
 /// The file type `NF4DIR`.
 const DIRECTORY: u32 = 2;
 
@@ -158,7 +161,11 @@ impl Nfs {
 impl Target for Nfs {
     async fn get(&self, key: &str, limit: u64) -> Result<Bytes, TargetError> {
         let found = self.run("read", key, move |mount, key| async move {
-            let Some((handle, object)) = find(&*mount, key).await? else { return Ok(None) };
+            let (handle, object) = match find(&*mount, key).await? {
+                Some(Ok(found)) => found,
+                Some(Err(error)) => return Ok(Some(Err(error))),
+                None => return Ok(None),
+            };
             if object.size > limit {
                 return Ok(Some(Err(too_large(&object.key, limit))));
             }
@@ -169,7 +176,7 @@ impl Target for Nfs {
 
     async fn head(&self, key: &str) -> Result<Object, TargetError> {
         let found = self.run("inspect", key, |mount, key| async move { find(&*mount, key).await }).await?;
-        found.map(|(_, object)| object).ok_or_else(|| self.absent("inspect", key))
+        found.ok_or_else(|| self.absent("inspect", key))?.map(|(_, object)| object)
     }
 
     async fn put(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
@@ -193,24 +200,32 @@ impl Target for Nfs {
     }
 
     async fn list(&self, directory: &str) -> Result<Listing, TargetError> {
-        self.run("list", directory, |mount, directory| async move { list(&*mount, directory).await }).await
+        self.run("list", directory, |mount, directory| async move { list(&*mount, directory).await }).await?
     }
 
     async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError> {
         self.run("list", directory, |mount, directory| async move {
-            let (mut objects, mut pending, mut running) = (Vec::new(), vec![directory], FuturesUnordered::new());
+            let mut objects = Vec::new();
+            let mut pending = vec![directory.clone()];
+            let mut running = FuturesUnordered::new();
             loop {
                 while running.len() < LIST_CONCURRENCY
                     && let Some(directory) = pending.pop()
                 {
                     running.push(list(&*mount, directory));
                 }
-                let Some(listing) = running.next().await.transpose()? else { return Ok(objects) };
-                objects.extend(listing.objects);
-                pending.extend(listing.directories);
+                let Some(listing) = running.next().await.transpose()? else { return Ok(Ok(objects)) };
+                let added = listing.and_then(|listing| {
+                    objects.extend(listing.objects);
+                    pending.extend(listing.directories);
+                    check_count(&directory, objects.len() + pending.len(), true)
+                });
+                if let Err(error) = added {
+                    return Ok(Err(error));
+                }
             }
         })
-        .await
+        .await?
     }
 }
 
@@ -253,6 +268,7 @@ fn classify(error: &NfsError, text: String) -> TargetError {
             TargetError::Denied(text)
         }
         Some(Code::NFS4ERR_NOSPC | Code::NFS4ERR_DQUOT) => TargetError::Full(text),
+        Some(Code::NFS4ERR_SYMLINK) => TargetError::Invalid(text),
         _ => TargetError::Unavailable(text),
     }
 }
@@ -277,10 +293,14 @@ fn object(key: &str, attributes: Option<Attr>) -> nfs_rs::Result<Option<Object>>
     Ok((attributes.type_ != DIRECTORY).then(|| Object { key: key.to_owned(), size: attributes.filesize, modified }))
 }
 
-/// Returns the handle and the description of a file, if it exists.
-async fn find(mount: &dyn Mount, key: String) -> nfs_rs::Result<Option<(Bytes, Object)>> {
+/// Returns the handle and the description of a file, if it exists. The inner error rejects a link or a special file.
+async fn find(mount: &dyn Mount, key: String) -> nfs_rs::Result<Option<Result<(Bytes, Object), TargetError>>> {
     let Some(found) = if_present(mount.lookup_path(&key).await)? else { return Ok(None) };
-    Ok(object(&key, found.attr)?.map(|object| (found.fh, object)))
+    if found.attr.as_ref().is_some_and(|attributes| ![REGULAR, DIRECTORY].contains(&attributes.type_)) {
+        let text = format!("cannot read {key}: it is not a regular file; remove it from the store");
+        return Ok(Some(Err(TargetError::Invalid(text))));
+    }
+    Ok(object(&key, found.attr)?.map(|object| Ok((found.fh, object))))
 }
 
 /// Reads without opening the file, which saves two round trips and leaves no state on the server.
@@ -347,18 +367,23 @@ async fn create_parents(mount: &dyn Mount, key: &str) -> nfs_rs::Result<Bytes> {
     Ok(handle)
 }
 
-async fn list(mount: &dyn Mount, directory: String) -> nfs_rs::Result<Listing> {
+/// Lists a directory. The inner error reports that it has too many entries.
+async fn list(mount: &dyn Mount, directory: String) -> nfs_rs::Result<Result<Listing, TargetError>> {
     let mut listing = Listing::default();
-    let Some(found) = if_present(mount.lookup_path(&directory).await)? else { return Ok(listing) };
+    let Some(found) = if_present(mount.lookup_path(&directory).await)? else { return Ok(Ok(listing)) };
     let mut entries = mount.readdirplus(found.fh).await;
     while let Some(entry) = entries.try_next().await? {
-        if !matches!(&*entry.file_name, "." | "..") {
+        // A name with a slash would yield a key outside the directory.
+        if !matches!(&*entry.file_name, "" | "." | "..") && !entry.file_name.contains('/') {
             let key = child(&directory, &entry.file_name);
             match object(&key, entry.attr)? {
                 Some(object) => listing.objects.push(object),
                 None => listing.directories.push(key),
             }
         }
+        if let Err(error) = check_count(&directory, listing.objects.len() + listing.directories.len(), false) {
+            return Ok(Err(error));
+        }
     }
-    Ok(listing)
+    Ok(Ok(listing))
 }

@@ -2,10 +2,11 @@
 //!
 //! *Invariants.* A document holds no Secret, no credentials in URLs, no status, and nothing that refers to the nodes of its cluster. It is
 //! untrusted when it is read: every object is sanitized again, and only the Kubernetes objects of the Addax CSI driver
-//! are accepted.
+//! are accepted. Its size and the number of its objects are bounded, and its targets and jobs start suspended.
 
 use std::collections::BTreeMap;
 
+use addax_api::backup_target::DEFAULT_IMPORT_LIMIT;
 use addax_api::kubernetes::CSI_DRIVER;
 use addax_api::restore::{BackupReference, Standby};
 use addax_api::setting::{DEFAULT_ENGINE_IMAGE, RECOVERY_GENERATION};
@@ -16,6 +17,7 @@ use addax_api::{
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::{LABEL_SYSTEM_BACKUP, backup_for};
@@ -30,6 +32,14 @@ const LABEL_RETIRED: &str = "addax.io/csi-retired";
 const STATE_DOMAINS: [&str; 2] = ["addax.io", "kubernetes.io"];
 /// Annotations of these domains that are still needed: to recognize a repeated CSI request, and to delete a volume.
 const KEPT_ANNOTATIONS: [&str; 2] = ["addax.io/csi-origin", "pv.kubernetes.io/provisioned-by"];
+/// Maximum size of a document in bytes.
+const BYTES_MAX: usize = 32 << 20;
+/// Maximum number of JSON values. A parsed value can take hundreds of times its length in memory.
+const VALUES_MAX: usize = 2 << 20;
+/// Maximum number of volumes, of PersistentVolumes and of PersistentVolumeClaims.
+const VOLUMES_MAX: usize = 10_000;
+/// Maximum number of objects of each other kind.
+const OTHERS_MAX: usize = 1000;
 
 /// The contents of a system backup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -124,6 +134,7 @@ impl Document {
                 "the system backup has format {format}, and this release reads only format {FORMAT}; upgrade Addax"
             ));
         }
+        check_limits(bytes)?;
         serde_json::from_slice(bytes).map(Self::sanitized).map_err(corrupt)
     }
 
@@ -148,6 +159,8 @@ impl Document {
             let spec = RecurringJobSpec { run_now: String::new(), ..job.spec.clone() };
             *job = RecurringJob { metadata: portable(&job.metadata), spec, status: None };
         }
+        // A staging volume would pass its contents off as those of a backing image.
+        self.volumes.retain(|volume| crate::import::image_of(volume).is_none());
         for volume in &mut self.volumes {
             *volume = Volume { metadata: portable(&volume.metadata), spec: portable_spec(&volume.spec), status: None };
         }
@@ -179,15 +192,21 @@ impl Document {
     }
 
     /// Adapts the document to a cluster in which its target is named `target`, and labels the volumes with the name of
-    /// the system backup. Other targets become read-only, so that a document cannot send data to another store.
+    /// the system backup. Other targets become read-only, so that a document cannot send data to another store. They and
+    /// the recurring jobs are suspended, so that a document can neither use a Secret nor act on existing volumes.
     pub fn for_cluster(mut self, target: &str, system_backup: &str) -> Self {
         let original = std::mem::replace(&mut self.backup_target, target.to_owned());
         self.backup_targets.retain(|other| name(other) != original);
-        self.backup_targets.iter_mut().for_each(|other| other.spec.read_only = true);
+        for other in &mut self.backup_targets {
+            other.spec.read_only = true;
+            other.spec.suspend = true;
+            other.spec.import_limit = other.spec.import_limit.min(DEFAULT_IMPORT_LIMIT);
+        }
         for from in self.backing_images.iter_mut().filter_map(|image| image.spec.source.backup.as_mut()) {
             target.clone_into(&mut from.backup_target);
         }
         for job in &mut self.recurring_jobs {
+            job.spec.suspend = true;
             if job.spec.task.is_backup() && crate::recurring::target_of(job) == original {
                 target.clone_into(&mut job.spec.backup_target);
             }
@@ -201,6 +220,36 @@ impl Document {
         }
         self
     }
+}
+
+/// Checks the size of a document and the numbers of its objects, without building the objects.
+pub fn check_limits(bytes: &[u8]) -> Result<(), String> {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "camelCase", default)]
+    struct Lists {
+        backup_targets: Vec<IgnoredAny>,
+        recurring_jobs: Vec<IgnoredAny>,
+        backing_images: Vec<IgnoredAny>,
+        storage_classes: Vec<IgnoredAny>,
+        volumes: Vec<IgnoredAny>,
+        persistent_volumes: Vec<IgnoredAny>,
+        persistent_volume_claims: Vec<IgnoredAny>,
+    }
+    let check = |what: &str, count: usize, limit: usize| match count <= limit {
+        true => Ok(()),
+        false => Err(format!("the system backup has {count} {what}, and the limit is {limit}")),
+    };
+    check("bytes", bytes.len(), BYTES_MAX)?;
+    check("values", bytes.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count(), VALUES_MAX)?;
+    // The caller reports a syntax error when it parses the objects.
+    let lists: Lists = serde_json::from_slice(bytes).unwrap_or_default();
+    check("backup targets", lists.backup_targets.len(), OTHERS_MAX)?;
+    check("recurring jobs", lists.recurring_jobs.len(), OTHERS_MAX)?;
+    check("backing images", lists.backing_images.len(), OTHERS_MAX)?;
+    check("StorageClasses", lists.storage_classes.len(), OTHERS_MAX)?;
+    check("volumes", lists.volumes.len(), VOLUMES_MAX)?;
+    check("PersistentVolumes", lists.persistent_volumes.len(), VOLUMES_MAX)?;
+    check("PersistentVolumeClaims", lists.persistent_volume_claims.len(), VOLUMES_MAX)
 }
 
 /// Name of the Addax volume behind a PersistentVolume.

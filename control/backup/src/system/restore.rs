@@ -1,8 +1,9 @@
 //! The plan of a SystemRestore. Its job downloads the document and creates the objects (see [`super::transfer`]).
 
 use addax_api::backup::BackupState;
+use addax_api::backup_target::suspended_message;
 use addax_api::restore::RestorePhase;
-use addax_api::system_restore::{CONDITION_READY, SystemRestoreState, SystemRestoreStatus};
+use addax_api::system_restore::{CONDITION_READY, REASON_TARGET_SUSPENDED, SystemRestoreState, SystemRestoreStatus};
 use addax_api::{ConditionStatus, ResourceExt, SystemRestore, Volume, condition};
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1::job::Task;
@@ -96,6 +97,14 @@ fn follow_volumes(plan: &mut Plan, restore: &SystemRestore, status: &mut SystemR
         }
     }
     status.restored_volumes = restored.min(status.volumes);
+    let suspended_target = |volume: &&str| {
+        let from = plan.observed.volumes.get(volume)?.spec.from_backup.as_ref()?;
+        plan.observed.target(&from.backup_target).filter(|target| target.spec.suspend).map(name)
+    };
+    if let Some([target, ..]) = waiting.iter().map(suspended_target).collect::<Option<Vec<_>>>().as_deref() {
+        let message = format!("waiting for {}: {}", some_of(&waiting), suspended_message(target));
+        return (SystemRestoreState::Restoring, REASON_TARGET_SUSPENDED, message);
+    }
     if !waiting.is_empty() {
         return (
             SystemRestoreState::Restoring,

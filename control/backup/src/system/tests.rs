@@ -93,6 +93,8 @@ fn a_document_is_sanitized_when_it_is_read() {
     assert_eq!(counts.map(|kind| document[kind].as_array().unwrap().len()), [1, 0, 1, 1]);
     assert_eq!(document["settings"], json!({"default-replica-count": "2"}));
     assert_eq!(document["backupTargets"][0]["spec"]["readOnly"], true);
+    assert_eq!(document["backupTargets"][0]["spec"]["suspend"], true);
+    assert_eq!(document["recurringJobs"][0]["spec"]["suspend"], true);
     assert_eq!(document["recurringJobs"][0]["spec"]["backupTarget"], "new");
     assert_eq!(document["volumes"][0]["spec"]["fromBackup"]["backupTarget"], "new");
     assert_eq!(document["persistentVolumes"][0]["spec"]["claimRef"], json!({"namespace": "app", "name": "c"}));
@@ -179,4 +181,33 @@ fn a_system_restore_ends_with_its_volumes() {
         observed.volumes.insert(volume);
         assert_eq!(writes(&observed, &key, 0).1[0]["status"]["state"], state);
     }
+}
+
+#[test]
+fn a_document_with_too_many_objects_or_values_is_rejected() {
+    let classes = json!({"format": 1, "storageClasses": vec![json!({}); 1001]}).to_string();
+    assert!(Document::parse(classes.as_bytes()).unwrap_err().contains("1001 StorageClasses"));
+    assert!(document::check_limits(&b"{},".repeat(1 << 21)).unwrap_err().contains("values"));
+}
+
+#[test]
+fn a_suspended_target_is_not_listed_and_a_restore_reports_that_it_waits_for_it() {
+    let mut observed = cluster(&["a"]);
+    let mut target = observed.target(DEFAULT).unwrap().clone();
+    target.spec.suspend = true;
+    observed.targets.insert(target);
+    let actions = crate::plan::plan(&observed, &Key::Target(DEFAULT.to_owned()), at(0)).actions;
+    let [crate::plan::Action::Patch { patch, .. }] = &actions[..] else { panic!("{actions:?}") };
+    assert_eq!(patch["status"]["conditions"][0]["reason"], "Suspended");
+
+    let mut volume = observed.volumes.get("a").unwrap().clone();
+    volume.labels_mut().insert(LABEL_SYSTEM_BACKUP.to_owned(), "s".to_owned());
+    volume.spec.from_backup = Some(backup("b", 0, BackupState::Completed).location());
+    observed.volumes.insert(volume);
+    let mut request = SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned() });
+    request.status =
+        Some(SystemRestoreStatus { state: SystemRestoreState::Restoring, volumes: 1, ..Default::default() });
+    observed.system_restores.insert(request);
+    let patches = writes(&observed, &Key::SystemRestore("r".to_owned()), 0).1;
+    assert_eq!(patches[0]["status"]["conditions"][0]["reason"], "TargetSuspended");
 }

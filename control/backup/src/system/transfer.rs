@@ -3,16 +3,19 @@
 //!
 //! *Invariants.* A restore only creates objects, and sets settings that have no value. It creates a PersistentVolume
 //! only for a volume of the same system backup, and a claim only for such a PersistentVolume, so a document cannot
-//! expose an existing volume. Repeating a restore after an interruption gives the same result.
+//! expose an existing volume. It creates a volume from a backup in another target only while that target is suspended, so
+//! a document cannot expose other stores either. Repeating a restore after an interruption gives the same result.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
 
+use addax_api::backup_target::suspended_message;
 use addax_api::restore::BackupReference;
 use addax_api::system_restore::SystemRestoreState;
 use addax_api::{
-    NAMESPACE, ObjectMeta, Resource, ResourceExt, Setting, SettingSpec, SystemRestore, Volume, condition, setting,
+    BackupTarget, NAMESPACE, ObjectMeta, Resource, ResourceExt, Setting, SettingSpec, SystemRestore, Volume, condition,
+    setting,
 };
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -27,7 +30,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::document::{Document, bound_to, claim_of, handle};
+use super::document::{Document, bound_to, check_limits, claim_of, handle};
 use super::restore::CONDITION_CREATED;
 use super::{LABEL_SYSTEM_BACKUP, STORED_UID};
 use crate::job::{Call, Outcome};
@@ -40,6 +43,24 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE: u32 = 500;
 /// Maximum length of `status.skipped`.
 const SKIPPED_MAX: usize = 100;
+/// Maximum length of a message in the status, in characters. Messages quote names from the document.
+const MESSAGE_MAX: usize = 512;
+/// Maximum size of a restored object in bytes.
+const OBJECT_BYTES_MAX: usize = 64 << 10;
+/// The settings that a restore leaves to the administrator, because they can delete data, evict pods or stop repairs.
+const WITHHELD_SETTINGS: [&str; 11] = [
+    setting::CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT,
+    setting::NODE_DOWN_OUT_OF_SERVICE_TAINT,
+    setting::NODE_DOWN_POD_DELETION_POLICY,
+    setting::NODE_DOWN_WAIT_SECONDS,
+    setting::NODE_DRAIN_POLICY,
+    setting::NODE_DRAIN_TIMEOUT_SECONDS,
+    setting::NODE_LEASE_DURATION_SECONDS,
+    setting::NODE_LEASE_RENEW_SECONDS,
+    setting::ORPHAN_AUTO_DELETION,
+    setting::ORPHAN_AUTO_DELETION_GRACE_SECONDS,
+    setting::VERIFY_INTERVAL_DAYS,
+];
 
 /// Runs a job of the key. The tasks that do not transfer a document go straight to the agent.
 pub async fn run(call: &Call, key: &Key, task: Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
@@ -107,6 +128,7 @@ async fn upload(call: &Call, mut info: pb::SystemBackupInfo) -> Result<Outcome, 
             .extend(require(&format!("read claim {namespace}/{claim}"), api.get(claim)).await?);
     }
     info.document = document.sanitized().to_bytes();
+    check_limits(&info.document).map_err(Status::invalid_argument)?;
     let (name, writer) = (info.name.clone(), info.labels.get(STORED_UID).cloned());
     call.run(Task::PutSystemBackup(info), drop).await?;
     let stored = pb::SystemBackupInfo { document: Vec::new(), ..download(call, name.clone()).await? };
@@ -124,10 +146,11 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
     let Some(object) = require("read the system restore", api.get(restore)).await? else {
         return Ok(Outcome::default());
     };
-    let document = Document::parse(&download(call, stored).await?.document).map_err(Status::invalid_argument)?;
+    let document = Document::parse(&download(call, stored).await?.document)
+        .map_err(|why| Status::invalid_argument(shorten(why)))?;
     let mut document = document.for_cluster(call.target.as_ref().map_or("", name), &object.spec.system_backup);
     let (_, listed) = call.run(Task::List(pb::ListTask::default()), drop).await?;
-    let mut creator = Creator { client: &call.client, failures: Vec::new(), notes: Vec::new() };
+    let mut creator = Creator { client: &call.client, failures: Vec::new(), notes: Vec::new(), review: Vec::new() };
     for volume in &mut document.volumes {
         let from = volume.spec.from_backup.as_ref().filter(|from| from.backup_target == document.backup_target);
         let Some(from) = from else { continue };
@@ -140,7 +163,7 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
     }
     let volumes = creator.create_all(&document).await?;
 
-    let Creator { failures, notes, .. } = creator;
+    let Creator { failures, notes, review, .. } = creator;
     let latest = require("read the system restore", api.get(restore)).await?;
     let Some(latest) = latest.filter(|latest| latest.uid() == object.uid()) else { return Ok(Outcome::default()) };
     let mut status = latest.status.unwrap_or_default();
@@ -148,10 +171,18 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
         Some(first) => ("ObjectsFailed", format!("{} objects were not restored; the first is {first}", failures.len())),
         None => ("Created", String::new()),
     };
-    condition::set(&mut status.conditions, CONDITION_CREATED, failures.is_empty(), reason, &message, Timestamp::now());
+    condition::set(
+        &mut status.conditions,
+        CONDITION_CREATED,
+        failures.is_empty(),
+        reason,
+        &shorten(message),
+        Timestamp::now(),
+    );
     (status.state, status.volumes) = (SystemRestoreState::Restoring, u32::try_from(volumes).unwrap_or(u32::MAX));
     status.owner_id.clone_from(&call.node);
-    status.skipped = failures.into_iter().chain(notes).take(SKIPPED_MAX).collect();
+    status.skipped = failures.into_iter().chain(notes).take(SKIPPED_MAX).map(shorten).collect();
+    status.review = review.into_iter().take(SKIPPED_MAX).map(shorten).collect();
     let patch =
         Patch::Merge(json!({"metadata": {"resourceVersion": latest.metadata.resource_version}, "status": status}));
     require("update the system restore", api.patch_status(restore, &PatchParams::default(), &patch)).await?;
@@ -175,25 +206,60 @@ pub(super) fn choose_backup(volume: &mut Volume, stored: &[pb::BackupInfo]) -> O
     ))
 }
 
+fn shorten(message: String) -> String {
+    message.chars().take(MESSAGE_MAX).collect()
+}
+
+/// The Secrets that the kubelet and the CSI sidecars read for a PersistentVolume, as `namespace/name`.
+fn secrets_of(volume: &PersistentVolume) -> impl Iterator<Item = String> {
+    let csi = volume.spec.iter().filter_map(|spec| spec.csi.as_ref());
+    let references = csi.flat_map(|csi| {
+        [
+            &csi.controller_expand_secret_ref,
+            &csi.controller_publish_secret_ref,
+            &csi.node_expand_secret_ref,
+            &csi.node_publish_secret_ref,
+            &csi.node_stage_secret_ref,
+        ]
+    });
+    references.flatten().map(|secret| {
+        format!("{}/{}", secret.namespace.as_deref().unwrap_or_default(), secret.name.as_deref().unwrap_or_default())
+    })
+}
+
 struct Creator<'a> {
     client: &'a Client,
     /// The objects that could not be created.
     failures: Vec<String>,
     /// The objects that were left alone or changed.
     notes: Vec<String>,
+    /// The items that an administrator should review.
+    review: Vec<String>,
 }
 
 impl Creator<'_> {
     /// Creates the objects. Returns the number of volumes that belong to this system backup.
     async fn create_all(&mut self, document: &Document) -> Result<usize, Status> {
-        for (setting, value) in &document.settings {
-            self.set(setting, value).await?;
+        let mut suspended = Vec::new();
+        for job in &document.recurring_jobs {
+            if self.create(NAMESPACE, job, "/spec").await? {
+                suspended.push(name(job));
+            }
         }
+        self.review.extend((!suspended.is_empty()).then(|| {
+            format!(
+                "the restored recurring jobs are suspended; check each with `addax recurring-job show NAME`, and then \
+                 run `addax recurring-job resume NAME`: {}",
+                super::some_of(&suspended)
+            )
+        }));
         for target in &document.backup_targets {
             if self.create(NAMESPACE, target, "/spec").await? {
-                let note = "it is read-only until you have checked its URL and created its Secret";
-                self.notes.push(format!("BackupTarget {}: {note}", name(target)));
+                self.review.push(suspended_message(name(target)));
             }
+        }
+        for (setting, value) in &document.settings {
+            self.set(setting, value).await?;
         }
         for image in &document.backing_images {
             self.create(NAMESPACE, image, "/spec/checksum").await?;
@@ -204,20 +270,28 @@ impl Creator<'_> {
             if volume.spec.from_backup.is_none() {
                 self.failures
                     .push(format!("Volume {}: it had no backup when the system backup was made", name(volume)));
-            } else if self.create(NAMESPACE, volume, &label).await? {
+            } else if self.may_read_source(document, volume).await? && self.create(NAMESPACE, volume, &label).await? {
                 volumes.insert(name(volume));
             }
         }
         for class in &document.storage_classes {
-            self.create("", class, "/parameters").await?;
+            let names_secret = class.parameters.iter().flatten().any(|(key, _)| key.ends_with("-secret-name"));
+            if self.create("", class, "/parameters").await? && names_secret {
+                self.review.push(format!("StorageClass {} names Secrets; check them before you use it", name(class)));
+            }
         }
+        let mut secrets = BTreeSet::new();
         for volume in &document.persistent_volumes {
             if handle(volume).is_some_and(|handle| volumes.contains(handle))
                 && self.create("", volume, "/spec/csi").await?
             {
                 persistent.insert(name(volume));
+                secrets.extend(secrets_of(volume));
             }
         }
+        self.review.extend(secrets.iter().map(|secret| {
+            format!("a restored PersistentVolume names Secret {secret}; check it before you start the volume's pods")
+        }));
         for claim in &document.persistent_volume_claims {
             if bound_to(claim).is_some_and(|volume| persistent.contains(volume)) {
                 let metadata = ObjectMeta { name: claim.namespace(), ..ObjectMeta::default() };
@@ -230,22 +304,57 @@ impl Creator<'_> {
                 }
             }
         }
-        // Jobs come last, so that a system backup job does not record a partly restored cluster.
-        for job in &document.recurring_jobs {
-            self.create(NAMESPACE, job, "/spec/task").await?;
-        }
         Ok(volumes.len())
     }
 
-    /// Sets a setting, unless it has a value.
+    /// Whether the volume may be created. A backup in another target is read only after the administrator has resumed
+    /// that target, because the writer of the document chooses the hosts of the volume.
+    async fn may_read_source(&mut self, document: &Document, volume: &Volume) -> Result<bool, Status> {
+        let from = volume.spec.from_backup.as_ref().filter(|from| from.backup_target != document.backup_target);
+        let Some(from) = from else { return Ok(true) };
+        let target = &from.backup_target;
+        let is_legal = |text: &str| addax_api::name::validate_label("name", text, addax_api::name::MAX_LABEL).is_ok();
+        if is_legal(name(volume)) && is_legal(target) {
+            let targets = Api::<BackupTarget>::namespaced(self.client.clone(), NAMESPACE);
+            let volumes = Api::<Volume>::namespaced(self.client.clone(), NAMESPACE);
+            if require("read a backup target", targets.get(target)).await?.is_some_and(|found| found.spec.suspend) {
+                let stored = &from.volume;
+                self.review
+                    .push(format!("volume {} will read volume {stored} in backup target {target}", name(volume)));
+                return Ok(true);
+            }
+            if require("read a volume", volumes.get(name(volume))).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        self.failures.push(format!(
+            "Volume {}: its backup is in another backup target, {target}, which must exist and be suspended; run `addax \
+             backup-target suspend {target}`, repeat the restore, check the volume, and resume the target",
+            name(volume)
+        ));
+        Ok(false)
+    }
+
+    /// Sets a setting, unless it has a value or is withheld.
     async fn set(&mut self, name: &str, value: &str) -> Result<(), Status> {
         if setting::find(name).is_none() || setting::validate(name, value).is_err() {
-            self.notes.push(format!("Setting {name}: this release does not accept it"));
+            if self.notes.len() < SKIPPED_MAX {
+                self.notes.push(format!("Setting {name}: this release does not accept it"));
+            }
             return Ok(());
         }
         let (api, what) =
             (Api::<Setting>::namespaced(self.client.clone(), NAMESPACE), format!("restore setting {name}"));
-        match require(&what, api.get(name)).await? {
+        let old = require(&what, api.get(name)).await?;
+        if old.as_ref().is_none_or(|old| old.spec.value.is_empty()) {
+            if WITHHELD_SETTINGS.contains(&name) {
+                let command = format!("addax setting set {name} {value}");
+                self.review.push(format!("setting {name} was not restored; to apply it, run `{command}`"));
+                return Ok(());
+            }
+            self.review.push(format!("setting {name} was set to {value}"));
+        }
+        match old {
             None => {
                 self.create(NAMESPACE, &Setting::new(name, SettingSpec { value: value.to_owned() }), "/spec").await?;
             }
@@ -297,6 +406,10 @@ impl Creator<'_> {
             self.failures.push(format!("{}: its name is not valid", title.escape_debug()));
             return Ok(false);
         };
+        if body.to_string().len() > OBJECT_BYTES_MAX {
+            self.failures.push(format!("{title}: it has more than {OBJECT_BYTES_MAX} bytes"));
+            return Ok(false);
+        }
         let what = format!("create {title}");
         if let Some(existing) = require(&what, api.get(name)).await? {
             let is_same = json!(existing).pointer(identity) == body.pointer(identity);

@@ -8,6 +8,7 @@
 mod address;
 mod ganesha;
 mod plan;
+mod recovery;
 mod server;
 
 use std::collections::BTreeMap;

@@ -5,7 +5,8 @@
 //! - The node writes its ticket only after it has removed any earlier mount of the volume. Pages that it cached before
 //!   another node served the share can therefore never reach the volume.
 //! - The NFS server is killed before the volume is unmounted, so clients retry instead of receiving errors.
-//! - Clients cannot look up the recovery state, which the NFS server processes as root.
+//! - Clients can reach every inode of the volume, so neither this thread nor the NFS server keeps a file there. See
+//!   [`super::recovery`].
 //!
 //! *Failures.* A failed NFS server is restarted in place. Any other failure ends the thread, and another node takes over.
 //! I/O can block indefinitely, so each phase has a deadline that [`Server::phase`] enforces from outside the thread.
@@ -14,15 +15,17 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use addax_api::access::Frontend;
 use addax_api::share_manager::{SERVICE_PORTS, ShareClient};
 use addax_api::{ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
+use nix::libc::{O_EXCL, O_TMPFILE};
 use serde_json::json;
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
@@ -32,6 +35,7 @@ use super::Context;
 use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha};
 use super::plan::{self, Phase, Report};
+use super::recovery::{LEGACY_DIRECTORY, Records};
 use crate::capability::{FileSystem, VolumeAccess};
 use crate::controller::tickets::{self, PublishMode};
 use crate::node::host::Change;
@@ -40,8 +44,6 @@ use crate::node::steps::{Passphrases, Stage};
 use crate::objects::Backoff;
 use crate::{Abilities, Map, Result};
 
-/// Directory in the root of the volume that holds the recovery state.
-const STATE_DIRECTORY: &str = ".addax-nfs";
 /// No other ticket has this mode, because nodes cannot share a writable file system directly.
 const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false };
 /// Time limit of a start, which may include a file system check, and of an expansion.
@@ -50,6 +52,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(1800);
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which changed recovery records are copied to the volume.
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the floating address is renewed and the volume's size is checked.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(8);
 /// The share moves to another node if its NFS server fails twice within this time.
@@ -181,7 +185,7 @@ impl Worker {
         self.runtime.block_on(self.attach())?;
         let mut size = self.context.steps.access(&self.volume)?.size.cast_signed();
         self.context.steps.stage(&self.volume, &stage)?;
-        self.mount_recovery_state()?;
+        let mut records = Records::load(&self.root(), self.recovery()).map_err(recovery_error)?;
         let mut failed_at = None::<Instant>;
         loop {
             self.advance(Phase::Starting, STALL_TIMEOUT)?;
@@ -189,7 +193,7 @@ impl Worker {
                 true => self.address().hold(address).map(|()| SocketAddr::new(address, spec.port))?,
                 false => free_port(address, spec.port)?,
             };
-            let error = self.export(listen, spec.floating, &mut size)?;
+            let error = self.export(listen, spec.floating, &mut size, &mut records)?;
             self.advance(Phase::Starting, STALL_TIMEOUT)?;
             if failed_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < RESTART_WINDOW) {
                 return Err(error.into());
@@ -199,7 +203,13 @@ impl Worker {
     }
 
     /// Runs one NFS server process until it fails, and returns that failure. An `Err` is one that a restart cannot fix.
-    fn export(&self, listen: SocketAddr, is_floating: bool, size: &mut i64) -> Result<io::Error> {
+    fn export(
+        &self,
+        listen: SocketAddr,
+        is_floating: bool,
+        size: &mut i64,
+        records: &mut Records,
+    ) -> Result<io::Error> {
         let clients = lock(&self.state).clients.clone();
         let own = (self.context.node.as_str(), masquerade_addresses()?);
         let mut export =
@@ -208,14 +218,45 @@ impl Worker {
         lock(&self.state).process = Arc::downgrade(&process);
         process.wait_until_ready()?;
         tracing::info!(volume = self.volume, %listen, "serving the share");
+        // The checks can wait for seconds, so the records have their own thread.
+        std::thread::scope(|scope| {
+            let (stop, stopped) = sync_channel::<()>(0);
+            let save = move || {
+                while stopped.recv_timeout(SAVE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    records.save()?;
+                }
+                records.save()
+            };
+            let saver = std::thread::Builder::new().name("share-records".into()).spawn_scoped(scope, save)?;
+            let failure = self.supervise(&process, &mut export, is_floating, size, &saver);
+            process.kill();
+            drop(stop);
+            let saved = saver.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")));
+            failure.and_then(|failure| saved.map(|()| failure).map_err(recovery_error))
+        })
+    }
+
+    /// Checks the volume and the process until one of them fails. The result is that of [`Self::export`].
+    fn supervise(
+        &self,
+        process: &Ganesha,
+        export: &mut Export<'_>,
+        is_floating: bool,
+        size: &mut i64,
+        saver: &ScopedJoinHandle<'_, io::Result<()>>,
+    ) -> Result<io::Error> {
+        let listen = export.listen;
         let (mut upkeep_at, mut message) = (Instant::now(), String::new());
         loop {
-            check_volume(&self.recovery().join("health"))?;
+            check_volume(&self.root())?;
+            if saver.is_finished() {
+                return Ok(io::Error::other("the recovery records are no longer saved"));
+            }
             let clients = lock(&self.state).clients.clone();
             let is_changed = clients != export.clients;
             export.clients = clients;
             if let Err(error) =
-                process.check(listen).and_then(|()| if is_changed { process.reload(&export) } else { Ok(()) })
+                process.check(listen).and_then(|()| if is_changed { process.reload(export) } else { Ok(()) })
             {
                 return Ok(error);
             }
@@ -250,7 +291,7 @@ impl Worker {
     }
 
     fn stage_request(&self, spec: &ShareManagerSpec) -> Result<Stage> {
-        // NFS-Ganesha syncs neither the directory changes that it acknowledges nor its recovery state.
+        // NFS-Ganesha does not sync the directory changes that it acknowledges.
         let flags = ["dirsync", "nodev", "nosuid"].map(str::to_owned).into();
         let how = VolumeAccess { file_system: FileSystem::named(&spec.fs_type), flags, ..VolumeAccess::default() };
         let options = Some(spec.mkfs_options.join(" ")).filter(|options| !options.is_empty());
@@ -328,19 +369,6 @@ impl Worker {
         }
     }
 
-    /// Mounts the recovery state outside the export, and covers its original location with an empty directory.
-    fn mount_recovery_state(&self) -> Result<()> {
-        let (steps, top) = (&self.context.steps, self.root().join(STATE_DIRECTORY));
-        let (state, cover) = (top.join("state"), top.join("cover"));
-        let prepare = || {
-            remove_special_files(&top)?;
-            [&state, &cover, &self.recovery()].into_iter().try_for_each(fs::create_dir_all)
-        };
-        prepare().map_err(|error| Status::internal(format!("cannot prepare {}: {error}", top.display())))?;
-        steps.change(Change::Bind { from: &state, to: &self.recovery() })?;
-        steps.change(Change::Bind { from: &cover, to: &top })
-    }
-
     fn clean_up(&self) -> Result<()> {
         let steps = &self.context.steps;
         self.address().release()?;
@@ -349,14 +377,22 @@ impl Worker {
             // cleanup continues after a timeout.
             let _guard = self.runtime.block_on(self.context.locks.take(&[&self.volume]));
             steps.thaw(&self.volume)?;
-            for path in [self.root().join(STATE_DIRECTORY), self.recovery()] {
+            // These are mounts of an earlier release, which can outlive its process.
+            for path in [self.root().join(LEGACY_DIRECTORY), self.recovery()] {
                 if !path.is_symlink() && steps.host.mounted(&path)?.is_some() {
                     steps.change(Change::Unmount { path: &path })?;
                 }
             }
             steps.unstage(&self.volume, &self.root())?;
         }
-        // The removal is not recursive, so it cannot delete data from a volume that is still mounted.
+        if steps.host.mounted(&self.recovery())?.is_none() {
+            match fs::remove_dir_all(self.recovery()) {
+                // Records that remained from an earlier start would let expired clients reclaim locks.
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(recovery_error(error)),
+                _ => {}
+            }
+        }
+        // This removal is not recursive, so it cannot delete data from a volume that is still mounted.
         for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
             let _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir(entry.path()));
         }
@@ -365,18 +401,8 @@ impl Worker {
     }
 }
 
-/// Removes symbolic links and device files, which a pod could have created while it used the volume directly.
-fn remove_special_files(top: &Path) -> io::Result<()> {
-    match top.symlink_metadata() {
-        Ok(found) if found.is_dir() => {
-            // Listing the directory first keeps only one of them open. PATH_MAX bounds the recursion.
-            let paths = fs::read_dir(top)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-            paths.iter().try_for_each(|path| remove_special_files(path))
-        }
-        Ok(found) if !found.is_file() => fs::remove_file(top),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+fn recovery_error(error: io::Error) -> Status {
+    Status::internal(format!("cannot update the recovery records of the NFS server: {error}"))
 }
 
 /// Returns the first IPv4 address of each interface. When kube-proxy masquerades a connection of this node to itself, Linux
@@ -393,10 +419,14 @@ fn masquerade_addresses() -> io::Result<Vec<String>> {
     Ok(first.into_values().collect())
 }
 
-/// Writes a block through to the replicas. A full file system is healthy, because clients need the server to free space.
-fn check_volume(path: &Path) -> Result<()> {
-    let file = File::options().write(true).create(true).truncate(false).open(path);
-    match file.and_then(|file| file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_all())) {
+/// Commits the file system's journal to the replicas, by syncing an empty file that can never get a name. A full file
+/// system is healthy, because clients need the server to free space.
+fn check_volume(root: &Path) -> Result<()> {
+    let synced = match File::options().write(true).mode(0o000).custom_flags(O_TMPFILE | O_EXCL).open(root) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => File::open(root).and_then(|root| root.sync_all()),
+        file => file.and_then(|file| file.sync_all()),
+    };
+    match synced {
         Err(error) if error.kind() != io::ErrorKind::StorageFull => {
             Err(Status::internal(format!("the health check cannot write to the volume: {error}")))
         }
@@ -410,21 +440,4 @@ fn free_port(service: IpAddr, preferred: u16) -> Result<SocketAddr> {
     let ports = [preferred].into_iter().chain(preferred..SERVICE_PORTS.end).chain(SERVICE_PORTS);
     let free = ports.map(|port| SocketAddr::new(any, port)).find(|address| TcpListener::bind(address).is_ok());
     free.ok_or_else(|| Status::resource_exhausted(format!("no TCP port in the range {SERVICE_PORTS:?} is free")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn links_in_the_recovery_state_are_removed_without_following_them() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name: &str| directory.path().join(name);
-        for name in ["state/client", "outside/kept"] {
-            fs::create_dir_all(path(name)).unwrap();
-        }
-        std::os::unix::fs::symlink(path("outside"), path("state/link")).unwrap();
-        remove_special_files(&path("state")).unwrap();
-        assert_eq!(["state/client", "outside/kept", "state/link"].map(|name| path(name).exists()), [true, true, false]);
-    }
 }

@@ -77,14 +77,16 @@ fn recurring_backups_are_pruned_and_a_new_cluster_restores_the_system() {
     let (cluster, objects) = start(&format!("offsite {url}"));
     objects.status(&format!("systembackups/{system}"), json!({"state": "completed"}));
     objects.count("systembackups", json!({}), 1);
-    cli(&cluster, &format!("system-backup restore {system}"));
+    let output = cli(&cluster, &format!("system-backup restore {system}"));
+    assert!(output.contains("addax recurring-job resume"), "{output}");
     objects.count(
         "systemrestores",
         json!({"status": {"state": "completed", "restoredVolumes": 1, "skipped": null}}),
         1,
     );
     assert_eq!(objects.get("settings/snapshot-max-count")["spec"]["value"], "42");
-    objects.until("recurringjobs/nightly", json!({"spec": {"backupTarget": "offsite", "retain": 2}}));
+    objects.until("recurringjobs/nightly", json!({"spec": {"backupTarget": "offsite", "retain": 2, "suspend": true}}));
+    cli(&cluster, "recurring-job resume nightly");
     cluster.attach("data", "node-1", 60).unwrap().check(&log, &[]).unwrap();
 
     // A restored job leaves the backups of the old cluster alone, and a second restore changes nothing.

@@ -1,6 +1,7 @@
 //! URLs of targets and backups, and credentials from the environment. This module does not contact any server.
 
-use addax_backup_store::target::{CREDENTIAL_KEYS, Credentials, check_url};
+use addax_api::backup_target::credential_keys;
+use addax_backup_store::target::{Credentials, check_url};
 use anyhow::{Result, bail, ensure};
 
 /// Whether the value of `--target` is a URL or a path. The name of a BackupTarget contains neither `/` nor `:`.
@@ -39,7 +40,7 @@ pub fn credentials(url: &str, get: impl Fn(&str) -> Option<String>) -> Result<Cr
         Some(("azblob", _)) => (&["AZBLOB_"], ["AZBLOB_ACCOUNT_NAME", "AZBLOB_ACCOUNT_KEY"]),
         _ => return Ok(Credentials::new()),
     };
-    let keys = CREDENTIAL_KEYS.iter().filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+    let keys = credential_keys(url).iter().filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
     // The AWS tools read the endpoint from another variable. Ignoring it would send the requests to the wrong server.
     let get = |key: &str| get(key).or_else(|| (key == "AWS_ENDPOINTS").then(|| get("AWS_ENDPOINT_URL")).flatten());
     let found = keys.filter_map(|key| Some(((*key).to_owned(), get(key).filter(|value| !value.is_empty())?)));

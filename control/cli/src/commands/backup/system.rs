@@ -57,7 +57,9 @@ pub enum SystemBackupCommand {
     },
     /// Create the objects of a system backup and restore its volumes.
     ///
-    /// Existing volumes, PersistentVolumes and PersistentVolumeClaims are never replaced.
+    /// Existing volumes, PersistentVolumes and PersistentVolumeClaims are never replaced. Backup targets and recurring
+    /// jobs are created suspended, until you resume them with `addax backup-target resume` and `addax recurring-job
+    /// resume`.
     #[command(
         after_help = "Example: addax system-backup restore before-upgrade\n\nExits with 1 if an object or a volume \
         could not be restored."
@@ -173,7 +175,9 @@ async fn restore(client: &Client, backup: &str, limit: Option<Duration>, format:
             follow(&restores, &name, &format!("{backup}: restoring"), (limit, quiet), |found| {
                 let found = found.with_context(|| format!("system restore {name} was deleted"))?;
                 let status = found.status.clone().unwrap_or_default();
-                if matches!(status.state, SystemRestoreState::Completed | SystemRestoreState::Failed) {
+                if matches!(status.state, SystemRestoreState::Completed | SystemRestoreState::Failed)
+                    || is_blocked(&status)
+                {
                     return Ok(Step::Done(found));
                 }
                 Ok(Step::Running {
@@ -194,9 +198,21 @@ async fn restore(client: &Client, backup: &str, limit: Option<Duration>, format:
     for skipped in status.skipped.iter().filter(|_| format == Format::Table) {
         println!("skipped: {}", output::printable(skipped));
     }
+    for item in &status.review {
+        match format {
+            Format::Table => println!("review: {}", output::printable(item)),
+            _ => eprintln!("review: {}", output::printable(item)),
+        }
+    }
     let why = problem(&status.conditions, system_restore::CONDITION_READY);
+    ensure!(!is_blocked(&status), "system backup {backup} is not restored yet, and is {why}");
     ensure!(status.state != SystemRestoreState::Failed, "system backup {backup} was not restored completely: {why}");
     Ok(())
+}
+
+/// Whether the restore continues only after an administrator has resumed a backup target.
+fn is_blocked(status: &system_restore::SystemRestoreStatus) -> bool {
+    reason_and_message(&status.conditions, system_restore::CONDITION_READY).0 == system_restore::REASON_TARGET_SUSPENDED
 }
 
 const HEADER: [&str; 7] = ["name", "target", "state", "created", "volumes", "version", "message"];

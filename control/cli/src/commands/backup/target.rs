@@ -1,10 +1,11 @@
-//! `addax backup-target create|ls|show|set|sync|rm`: updates BackupTarget objects and waits for the next listing.
+//! `addax backup-target create|ls|show|set|sync|suspend|resume|rm`: updates BackupTarget objects and waits for the next
+//! listing.
 //!
 //! *Failures.* A target whose listing fails is kept, so that `set` can correct it. No command here deletes stored data.
 
 use std::time::Duration;
 
-use addax_api::backup_target::{CONDITION_AVAILABLE, DEFAULT, LABEL_TARGET};
+use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, DEFAULT, LABEL_TARGET, suspended_message};
 use addax_api::redact;
 use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
 use anyhow::{Context, Result, bail, ensure};
@@ -71,6 +72,24 @@ pub enum TargetCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Stop all access to a target and its Secret. Backups and restores that need the target wait.
+    #[command(after_help = "Example: addax backup-target suspend offsite")]
+    Suspend {
+        /// Name of the target.
+        name: String,
+    },
+    /// Resume a suspended target, such as one that a system restore created, and list it.
+    ///
+    /// Agents then connect to the target's URL with the credentials in its Secret, so check both first.
+    #[command(
+        after_help = "Example: addax backup-target resume offsite\n\nExits with 1 if the target cannot be listed."
+    )]
+    Resume {
+        /// Name of the target.
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Unregister a target. The backups in it are kept, and a Secret from --credentials-from-env is deleted.
     #[command(visible_alias = "delete", after_help = "Example: addax backup-target rm old")]
     Rm {
@@ -107,6 +126,9 @@ pub struct TargetOptions {
     /// Bandwidth limit of each backup, restore and verification, in MiB/s. 0 means unlimited.
     #[arg(long = "limit", value_name = "MIB_PER_S", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     mib_per_second: Option<u32>,
+    /// Maximum number of backups that listings import from the store, apart from this cluster's own. Defaults to 5000.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(20..=100_000))]
+    import_limit: Option<u32>,
 }
 
 fn parse_interval(text: &str) -> Result<i64, String> {
@@ -149,6 +171,17 @@ pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet:
             require(client, &name).await?;
             (patch_spec(client, &name, sync_request()).await?, wait)
         }
+        TargetCommand::Suspend { name } => {
+            require(client, &name).await?;
+            let fields = Map::from_iter([("suspend".to_owned(), Value::Bool(true))]);
+            return print(client, &[patch_spec(client, &name, fields).await?], format).await;
+        }
+        TargetCommand::Resume { name, wait } => {
+            require(client, &name).await?;
+            let mut fields = sync_request();
+            fields.insert("suspend".to_owned(), Value::Null);
+            (patch_spec(client, &name, fields).await?, wait)
+        }
         TargetCommand::Ls => return print(client, &all(client).await?, format).await,
         TargetCommand::Show { name } => return show(client, &name, format).await,
         TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
@@ -156,6 +189,11 @@ pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet:
     let Some(limit) = wait.limit() else { return print(client, &[changed], format).await };
     let listed = wait_listed(client, &changed, limit, quiet).await?;
     print(client, std::slice::from_ref(&listed), format).await?;
+    if let Some(limited) =
+        listed.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_LIMITED))
+    {
+        eprintln!("warning: {}", output::printable(&limited.message));
+    }
     require_available(&listed)
 }
 
@@ -228,8 +266,10 @@ pub async fn require(client: &Client, name: &str) -> Result<BackupTarget> {
 
 /// Fails unless the named target exists and this cluster may change its contents.
 pub async fn require_writable(client: &Client, name: &str) -> Result<()> {
+    let spec = require(client, name).await?.spec;
+    ensure!(!spec.suspend, suspended_message(name));
     ensure!(
-        !require(client, name).await?.spec.read_only,
+        !spec.read_only,
         "backup target {name} is read-only; to allow changes, run `addax backup-target set {name} --read-only=false`"
     );
     Ok(())
@@ -255,6 +295,7 @@ async fn wait_listed(client: &Client, target: &BackupTarget, limit: Duration, qu
 
 fn require_available(target: &BackupTarget) -> Result<()> {
     let (name, conditions) = (target.name_any(), target.status.clone().unwrap_or_default().conditions);
+    ensure!(!target.spec.suspend, suspended_message(&name));
     ensure!(
         condition::is_true(&conditions, CONDITION_AVAILABLE),
         "backup target {name} is registered, but cannot be listed: {}. Correct the cause and run `addax backup-target \
@@ -287,8 +328,10 @@ async fn print(client: &Client, targets: &[BackupTarget], format: Format) -> Res
     output::print(format, &["name", "url", "state", "volumes", "backups", "last sync"], targets, |target| {
         let (name, status) = (target.name_any(), target.status.clone().unwrap_or_default());
         let state = match condition::get(&status.conditions, CONDITION_AVAILABLE) {
+            _ if target.spec.suspend => "suspended",
             None => "pending",
             Some(_) if !condition::is_true(&status.conditions, CONDITION_AVAILABLE) => "unavailable",
+            Some(_) if condition::is_true(&status.conditions, CONDITION_LIMITED) => "limited",
             Some(_) if target.spec.read_only => "read-only",
             Some(_) => "available",
         };

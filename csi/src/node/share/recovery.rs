@@ -1,0 +1,256 @@
+//! The recovery records of a share: the list of NFS clients that may reclaim their locks after a failover (ADR 58).
+//!
+//! A client can guess the file handle of any inode in the exported file system, so the records cannot be files in it.
+//! NFS-Ganesha keeps them in a directory of the node, as one empty directory per client. This module copies them to an
+//! extended attribute of the volume's root, and back when the share starts. The attribute is in the `trusted` namespace,
+//! which neither NFS nor an unprivileged pod can access.
+//!
+//! *Invariants.* Nothing in the volume is accessed by path while the NFS server runs. A record from the volume is
+//! validated before it becomes a path. If the records do not fit the attribute, those that were saved earlier stay.
+
+use std::collections::BTreeSet;
+use std::ffi::{CStr, OsStr};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use flate2::Compression;
+use flate2::read::ZlibDecoder;
+use flate2::write::ZlibEncoder;
+use nix::errno::Errno;
+use nix::libc;
+
+/// The directory in the root of the volume in which earlier releases kept the records.
+pub const LEGACY_DIRECTORY: &str = ".addax-nfs";
+const ATTRIBUTE: &CStr = c"trusted.addax.nfs-clients";
+/// The largest extended attribute that Linux supports, in bytes. On ext4, the limit is about one block.
+const ATTRIBUTE_MAX: usize = 64 << 10;
+const RECORDS_MAX: usize = 2048;
+/// NFS-Ganesha splits the name of a client with a long ID into nested directories.
+const DEPTH_MAX: usize = 12;
+const RECORD_BYTES_MAX: usize = DEPTH_MAX * 256;
+/// NFS-Ganesha's directories for the clients of the previous and of the current process. A client that reclaims is added
+/// to the second before it is removed from the first, so reading them in this order misses no client.
+const PREVIOUS: &str = "v4old";
+const CURRENT: &str = "v4recov";
+
+/// The records of a share that this node serves.
+pub struct Records {
+    root: File,
+    /// The recovery directory of NFS-Ganesha.
+    directory: PathBuf,
+    /// The records in the attribute, oldest first.
+    saved: Vec<PathBuf>,
+    /// The records that the directory had at the latest save.
+    seen: Option<BTreeSet<PathBuf>>,
+}
+
+impl Records {
+    /// Copies the records of the volume that is mounted at `root` to `directory`. No NFS server may be running.
+    pub fn load(root: &Path, directory: PathBuf) -> io::Result<Self> {
+        let file = File::open(root)?;
+        let value = get_attribute(&file)?;
+        let legacy = root.join(LEGACY_DIRECTORY);
+        let saved = match &value {
+            Some(value) => decode(value),
+            // Once the attribute exists, a directory with this name is ordinary data that a client has created.
+            None if is_directory(&legacy) => scan(&legacy.join("state"))?.into_iter().take(RECORDS_MAX).collect(),
+            None => Vec::new(),
+        };
+        fs::create_dir_all(&directory)?;
+        saved.iter().try_for_each(|record| fs::create_dir_all(directory.join(CURRENT).join(record)))?;
+        let mut records = Self { root: file, directory, saved, seen: None };
+        records.save()?;
+        if value.is_none() && is_directory(&legacy) {
+            remove_tree(&legacy);
+        }
+        Ok(records)
+    }
+
+    /// Writes the records to the volume if they have changed.
+    pub fn save(&mut self) -> io::Result<()> {
+        let found = scan(&self.directory)?;
+        if self.seen.as_ref() != Some(&found) {
+            self.saved = store(&self.saved, &found, |value| set_attribute(&self.root, value))?;
+            self.root.sync_all()?;
+            if self.saved.len() < found.len() {
+                let count = found.len() - self.saved.len();
+                tracing::warn!(directory = ?self.directory, count, "some NFS clients will lose their locks in a failover");
+            }
+            self.seen = Some(found);
+        }
+        Ok(())
+    }
+}
+
+/// Writes as many of the records in `found` as fit, beginning with those in `saved`. Returns the written records.
+fn store(
+    saved: &[PathBuf],
+    found: &BTreeSet<PathBuf>,
+    mut write: impl FnMut(&[u8]) -> nix::Result<()>,
+) -> io::Result<Vec<PathBuf>> {
+    let mut records: Vec<PathBuf> = saved.iter().filter(|record| found.contains(*record)).cloned().collect();
+    let kept = records.len();
+    let earlier: BTreeSet<&PathBuf> = saved.iter().collect();
+    let mut added: Vec<&PathBuf> = found.iter().filter(|record| !earlier.contains(record)).collect();
+    added.sort_by_key(|record| record.as_os_str().len());
+    records.extend(added.into_iter().take(RECORDS_MAX.saturating_sub(kept)).cloned());
+    loop {
+        match write(&encode(&records)?) {
+            // A full file system must not stop the server, because clients need it to free space.
+            Err(Errno::ENOSPC | Errno::E2BIG | Errno::ERANGE | Errno::EDQUOT) if records.is_empty() => {
+                return Ok(records);
+            }
+            Err(Errno::ENOSPC | Errno::E2BIG | Errno::ERANGE | Errno::EDQUOT) => {
+                let minimum = if records.len() > kept { kept } else { 0 };
+                records.truncate((records.len() * 7 / 8).max(minimum));
+            }
+            result => return Ok(result.map(|()| records)?),
+        }
+    }
+}
+
+fn encode(records: &[PathBuf]) -> io::Result<Vec<u8>> {
+    let mut encoder = ZlibEncoder::new(Vec::new(), Compression::best());
+    for record in records {
+        encoder.write_all(record.as_os_str().as_bytes())?;
+        encoder.write_all(&[0])?;
+    }
+    encoder.finish()
+}
+
+/// Returns the valid records in an attribute. A pod that used the volume as a block device could have forged it.
+fn decode(value: &[u8]) -> Vec<PathBuf> {
+    let mut text = Vec::new();
+    if ZlibDecoder::new(value).take((RECORDS_MAX * RECORD_BYTES_MAX) as u64).read_to_end(&mut text).is_err() {
+        return Vec::new();
+    }
+    let is_valid = |record: &&Path| {
+        (1..=DEPTH_MAX).contains(&record.components().count())
+            && record.as_os_str().len() <= RECORD_BYTES_MAX
+            && record.components().all(|part| matches!(part, Component::Normal(name) if name.len() <= 255))
+    };
+    let records = text.split(|byte| *byte == 0).map(|record| Path::new(OsStr::from_bytes(record)));
+    records.filter(is_valid).take(RECORDS_MAX).map(Path::to_owned).collect()
+}
+
+fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
+}
+
+/// Returns the records in a recovery directory, which are its innermost directories. Links are ignored.
+fn scan(directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    let mut records = BTreeSet::new();
+    for top in [PREVIOUS, CURRENT].map(|name| directory.join(name)) {
+        if is_directory(directory) && is_directory(&top) {
+            scan_below(&top, Path::new(""), &mut records)?;
+        }
+    }
+    Ok(records)
+}
+
+fn scan_below(top: &Path, record: &Path, records: &mut BTreeSet<PathBuf>) -> io::Result<()> {
+    let entries = match fs::read_dir(top.join(record)) {
+        // The server has just removed the client.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    let depth = record.components().count();
+    let mut is_innermost = depth > 0;
+    for entry in entries {
+        let entry = entry?;
+        if depth < DEPTH_MAX && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            is_innermost = false;
+            scan_below(top, &record.join(entry.file_name()), records)?;
+        }
+    }
+    records.extend(is_innermost.then(|| record.to_owned()));
+    Ok(())
+}
+
+/// Removes as much of a tree as possible without following links. Unlike with `remove_dir_all`, `PATH_MAX` bounds the
+/// depth of the recursion.
+fn remove_tree(path: &Path) {
+    if is_directory(path) {
+        // Listing the directory first keeps only one of them open.
+        let paths: Vec<_> = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        paths.iter().for_each(|path| remove_tree(path));
+    }
+    let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
+}
+
+#[allow(unsafe_code)]
+fn get_attribute(file: &File) -> io::Result<Option<Vec<u8>>> {
+    let mut value = vec![0_u8; ATTRIBUTE_MAX];
+    // SAFETY: the name is NUL-terminated, and the kernel writes at most `value.len()` bytes to `value`.
+    let length =
+        unsafe { libc::fgetxattr(file.as_raw_fd(), ATTRIBUTE.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+    match Errno::result(length) {
+        Ok(length) => {
+            value.truncate(length.unsigned_abs());
+            Ok(Some(value))
+        }
+        Err(Errno::ENODATA) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[allow(unsafe_code)]
+fn set_attribute(file: &File, value: &[u8]) -> nix::Result<()> {
+    // SAFETY: the name is NUL-terminated, and the kernel reads `value.len()` bytes from `value`.
+    let result =
+        unsafe { libc::fsetxattr(file.as_raw_fd(), ATTRIBUTE.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
+    Errno::result(result).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forged_record_cannot_name_a_path_outside_the_directory() {
+        let records =
+            ["a/b", "../a", "/etc/a", "a/../../b", "", &"a/".repeat(100), &"a".repeat(256)].map(PathBuf::from);
+        assert_eq!(decode(&encode(&records).unwrap()), [Path::new("a/b")]);
+        assert!(decode(b"garbage").is_empty());
+    }
+
+    #[test]
+    fn a_flood_of_clients_does_not_displace_earlier_ones() {
+        let client = |index: u32| {
+            let host = &blake3::hash(&index.to_be_bytes()).to_hex()[..12];
+            PathBuf::from(format!("::ffff:10.0.{}.{}-(38:Linux NFSv4.1 worker-pool-{host})", index / 250, index % 250))
+        };
+        let one_block = |value: &[u8]| if value.len() < 4000 { Ok(()) } else { Err(Errno::ENOSPC) };
+        let saved = store(&[], &(5000..5200).map(client).collect(), one_block).unwrap();
+        assert_eq!(saved.len(), 200);
+        let flooded = store(&saved, &(0..5200).map(client).collect(), one_block).unwrap();
+        assert_eq!(flooded[..200], saved[..]);
+        assert!(store(&saved, &[client(1)].into(), |_| Err(Errno::ENOSPC)).unwrap().is_empty());
+        assert!(store(&saved, &[client(1)].into(), |_| Err(Errno::EIO)).is_err());
+    }
+
+    #[test]
+    fn records_follow_the_volume_without_being_files_in_it() {
+        let top = tempfile::tempdir().unwrap();
+        let at = |name: &str| top.path().join(name);
+        if set_attribute(&File::open(top.path()).unwrap(), b"").is_err() {
+            return eprintln!("skipped: trusted attributes need CAP_SYS_ADMIN");
+        }
+        for name in ["volume/.addax-nfs/state/v4recov/long/id", "volume/.addax-nfs/state/v4old/old", "outside/kept"] {
+            fs::create_dir_all(at(name)).unwrap();
+        }
+        std::os::unix::fs::symlink(at("outside"), at("volume/.addax-nfs/state/v4recov/link")).unwrap();
+        let mut first = Records::load(&at("volume"), at("first")).unwrap();
+        assert_eq!(first.saved, ["long/id", "old"].map(PathBuf::from));
+        assert!(at("outside/kept").exists() && fs::read_dir(at("volume")).unwrap().count() == 0);
+
+        fs::rename(at("first/v4recov/old"), at("first/v4recov/new")).unwrap();
+        first.save().unwrap();
+        fs::create_dir_all(at("volume/.addax-nfs/state/v4recov/forged")).unwrap();
+        Records::load(&at("volume"), at("second")).unwrap();
+        assert_eq!(scan(&at("second")).unwrap(), BTreeSet::from(["long/id", "new"].map(PathBuf::from)));
+    }
+}
