@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::Time;
 use crate::backup_target::default_name;
 use crate::condition::Condition;
+use crate::history::{BackupIdentity, Entry, UNKNOWN_VOLUME};
 use crate::restore::BackupReference;
 use crate::types::is_default;
 
@@ -98,6 +99,12 @@ pub struct BackupSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
     pub stored_name: String,
+
+    /// Set by the backup controller: the ID of the backup that it found in the store. The object never stands for
+    /// another backup of the same name.
+    #[serde(default, rename = "storedID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub stored_id: String,
 }
 
 impl BackupSpec {
@@ -117,7 +124,45 @@ impl Backup {
     /// Returns the location of the backup in its store.
     pub fn location(&self) -> BackupReference {
         let backup = if self.spec.stored_name.is_empty() { self.name_any() } else { self.spec.stored_name.clone() };
-        BackupReference { backup_target: self.spec.backup_target.clone(), volume: self.spec.volume.clone(), backup }
+        BackupReference {
+            backup_target: self.spec.backup_target.clone(),
+            volume: self.spec.volume.clone(),
+            backup,
+            ..BackupReference::default()
+        }
+    }
+
+    /// Returns the location and the identity, which together select exactly this backup for a restore.
+    pub fn reference(&self) -> BackupReference {
+        BackupReference { id: self.id().to_owned(), volume_uid: self.volume_uid().to_owned(), ..self.location() }
+    }
+
+    fn identity(&self) -> Option<&BackupIdentity> {
+        self.status.as_ref()?.identity.as_ref()
+    }
+
+    /// Returns the ID of the stored backup, which is empty until the backup has been seen complete.
+    pub fn id(&self) -> &str {
+        match self.identity() {
+            Some(identity) if self.spec.stored_id.is_empty() => &identity.id,
+            _ => &self.spec.stored_id,
+        }
+    }
+
+    /// Returns the UUID of the volume that is backed up, which is empty until the backup has begun.
+    pub fn volume_uid(&self) -> &str {
+        self.identity().map_or("", |identity| &identity.volume_uid)
+    }
+
+    /// Returns the backup as an entry of a [`History`](crate::history::History), if it has a status.
+    pub fn history_entry(&self) -> Option<Entry<&Self>> {
+        let status = self.status.as_ref()?;
+        let seconds = |time: &Option<Time>| time.as_ref().map_or(0, |time| time.0.as_second());
+        let taken = seconds(&status.snapshot_created_at);
+        let unknown =
+            || BackupIdentity { volume_uid: UNKNOWN_VOLUME.to_owned(), sequence: taken, ..BackupIdentity::default() };
+        let identity = status.identity.clone().unwrap_or_else(unknown);
+        Some(Entry { backup: self, identity, taken, completed: seconds(&status.completed_at), is_last: false })
     }
 
     /// Returns the state, which is `Pending` until the backup controller has written a status.
@@ -149,7 +194,7 @@ spelled! {
         Completed = "completed",
         /// The backup failed and is not retried.
         Failed = "failed",
-        /// The backup was found in the store unfinished or unreadable, or is no longer in the store.
+        /// The backup was found in the store unfinished or unreadable, is no longer in the store, or was replaced.
         Unavailable = "unavailable",
     }
 }
@@ -182,6 +227,10 @@ pub struct BackupStatus {
     /// UUID of that snapshot.
     #[serde(default, rename = "snapshotUUID", skip_serializing_if = "String::is_empty")]
     pub snapshot_uuid: String,
+
+    /// Identity of the stored backup and of its volume, and the position of the backup in that volume's history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<BackupIdentity>,
 
     /// Time of the data in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]

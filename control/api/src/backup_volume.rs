@@ -11,6 +11,8 @@ use crate::types::is_default;
 
 /// Condition: whether the volume's files in the store could be read at the latest listing.
 pub const CONDITION_AVAILABLE: &str = "Available";
+/// Condition: whether the backups form one history whose times agree with its order.
+pub const CONDITION_ORDERED: &str = "Ordered";
 
 /// The volume and its target.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -79,7 +81,8 @@ pub struct BackupVolumeStatus {
     #[serde(default)]
     pub backups: u32,
 
-    /// Name in the store of the newest complete backup.
+    /// Name in the store of the newest complete backup. If the backups form several histories, it is the newest of the
+    /// history that was written last.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub last_backup: String,
 

@@ -69,6 +69,9 @@ pub struct SnapshotDescription {
     pub created_at: Option<Time>,
     /// `status.treeVersion`.
     pub tree_version: u64,
+    /// `status.epoch`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub epoch: u64,
     /// `status.parent`.
     #[serde(skip_serializing_if = "is_default")]
     pub parent: String,

@@ -48,6 +48,7 @@ pub mod description;
 pub mod engine;
 pub mod engine_image;
 pub mod facts;
+pub mod history;
 pub mod instance_manager;
 pub mod integrity;
 pub mod kinds;

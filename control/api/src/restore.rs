@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup_target::default_name;
 use crate::facts::Binding;
+use crate::history::BackupIdentity;
 use crate::types::is_default;
 use crate::{Time, Volume};
 
@@ -17,7 +18,7 @@ pub const TICKET: &str = "restore";
 /// Label of a snapshot to which an unfinished restore can be rolled back.
 pub const LABEL_RESTORE_POINT: &str = "addax.io/restore-point";
 
-/// The location of a backup.
+/// The location of a backup, and optionally its identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupReference {
@@ -34,6 +35,17 @@ pub struct BackupReference {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
     pub backup: String,
+
+    /// ID of the backup, as in its `status.identity.id`. If set, another backup of the same name is not restored.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub id: String,
+
+    /// UUID of the volume that was backed up, as in `status.identity.volumeUID` of its backups. If set, the backups of
+    /// other volumes of the same name are not restored.
+    #[serde(default, rename = "volumeUID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub volume_uid: String,
 }
 
 spelled! {
@@ -114,6 +126,10 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub backup: String,
 
+    /// ID of that backup.
+    #[serde(default, rename = "backupID", skip_serializing_if = "String::is_empty")]
+    pub backup_id: String,
+
     /// Progress of that backup in percent.
     #[serde(default)]
     pub progress: u32,
@@ -129,6 +145,19 @@ pub struct RestoreStatus {
     /// Time of the data in that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Time>,
+
+    /// Identity of the last backup that was applied completely. The volume's own backups record it as their ancestor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<BackupIdentity>,
+
+    /// Sequence number that the volume's own history had reached at that time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restored_sequence: i64,
+
+    /// UUIDs of other volumes of the same name whose backups have stopped a standby volume. It continues once
+    /// `spec.standbySource` follows or ignores each of them.
+    #[serde(default, rename = "rivalVolumeUIDs", skip_serializing_if = "Vec::is_empty")]
+    pub rival_volume_uids: Vec<String>,
 
     /// Name of the snapshot that holds the volume's last complete contents.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -81,6 +81,11 @@ pub struct SystemBackupStatus {
     #[serde(default)]
     pub state: BackupState,
 
+    /// UID of the SystemBackup that wrote the stored document. The object never stands for another document of the same
+    /// name.
+    #[serde(default, rename = "storedUID", skip_serializing_if = "String::is_empty")]
+    pub stored_uid: String,
+
     /// Time at which the objects were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<Time>,

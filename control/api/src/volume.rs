@@ -20,6 +20,7 @@ use crate::Time;
 use crate::access::{Frontend, Qos, Reservations, SECRET_NAME, Transport};
 use crate::backup::LastBackup;
 use crate::condition::Condition;
+use crate::history::StandbySource;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
 use crate::placement::{AutoBalance, DataLocality, Isolation};
@@ -169,6 +170,11 @@ pub struct VolumeSpec {
     /// activated. Changes have no effect after the activation has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<Standby>,
+
+    /// The volume whose backups a standby volume applies, among the volumes that have had the name `fromBackup.volume`.
+    /// The backup controller sets it before the first backup is applied. Change it to follow another volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_source: Option<Box<StandbySource>>,
 
     /// Number of replicas, 1 to 20. Defaults to 3.
     #[serde(default = "default_number_of_replicas")]
@@ -330,6 +336,7 @@ impl VolumeSpec {
             adoption: None,
             from_backup: None,
             standby: None,
+            standby_source: None,
             restore: None,
             number_of_replicas: default_number_of_replicas(),
             frontend: Frontend::default(),

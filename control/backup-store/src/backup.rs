@@ -25,7 +25,9 @@ use bytes::Bytes;
 use jiff::Timestamp;
 
 use crate::block::{self, Checksum, Compression};
-use crate::format::{self, BackupCfg, Entry, Extras, Labels, SECTOR_SIZE, VolumeCfg, format_time, parse_time, to_json};
+use crate::format::{
+    self, Ancestor, BackupCfg, Entry, Extras, Labels, SECTOR_SIZE, VolumeCfg, format_time, parse_time, to_json,
+};
 use crate::layout::{self, VolumeDir, check_name};
 use crate::lock::{Kind, Lock};
 use crate::store::Fetched;
@@ -47,10 +49,18 @@ pub struct BackupRequest {
     /// A globally unique name for the content of the source, such as the snapshot's UUID. Later backups pass it to
     /// [`Source::extents`].
     pub snapshot: String,
-    /// The point in time that the snapshot holds. The backup with the latest time is the volume's last backup.
+    /// The point in time that the snapshot holds. It orders backups whose ancestry does not.
     pub snapshot_created_at: Timestamp,
     /// The UID of the volume, or an empty string.
     pub volume_uid: String,
+    /// The position of the snapshot in the history of the volume, or 0 if it is not known.
+    pub sequence: i64,
+    /// Whether the snapshot is newer than every stored backup of the volume. The sequence number is then raised above
+    /// that of the previous backup, which can be higher if the volume's cluster was rolled back.
+    pub is_newest: bool,
+    /// The backup from which the volume was restored, followed by the ancestors of that backup. If the list is empty,
+    /// that of the volume's previous backup is recorded.
+    pub ancestors: Vec<Ancestor>,
     /// The logical sector size of the volume in bytes.
     pub sector_size: u64,
     /// The labels of the backup, which also replace those of the volume.
@@ -76,6 +86,9 @@ impl BackupRequest {
             snapshot: snapshot.into(),
             snapshot_created_at: Timestamp::now(),
             volume_uid: String::new(),
+            sequence: 0,
+            is_newest: false,
+            ancestors: Vec::new(),
             sector_size: SECTOR_SIZE,
             labels: Labels::new(),
             storage_class: String::new(),
@@ -191,6 +204,8 @@ struct History {
     reference: Option<(String, BackupCfg)>,
     /// The offsets of the blocks that may differ from the base, if the reference is one.
     changed: Option<Vec<u64>>,
+    /// Of the backups that were read, the newest one of the same volume.
+    previous: Option<Extras>,
 }
 
 /// The state of the block files during one pass.
@@ -282,7 +297,7 @@ impl Backup<'_> {
                 self.prepare_volume(block_size, reference.map_or(request.compression, BackupCfg::compression)).await?
             }
         };
-        let mut cfg = self.marker(block_size, volume.compression(), &history.names, image.clone());
+        let mut cfg = self.marker(block_size, volume.compression(), &history, image.clone());
         if resumed_at.is_none() {
             store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
         }
@@ -366,6 +381,8 @@ impl Backup<'_> {
                 Ok(_) | Err(Error::BadBackupCfg { .. }) => continue,
                 Err(error) => return Err(error),
             };
+            let own = cfg.addax.iter().filter(|extras| extras.volume_uid == self.request.volume_uid).cloned();
+            history.previous = own.chain(history.previous.take()).max_by_key(|extras| extras.sequence);
             let block_size = history.reference.as_ref().map_or(&cfg, |(_, newest)| newest).block_size();
             let fits = match &cfg.addax {
                 Some(extras) => extras.volume_size <= size && extras.backing_image.as_ref() == image,
@@ -410,11 +427,15 @@ impl Backup<'_> {
         &self,
         block_size: u64,
         compression: Compression,
-        earlier: &[String],
+        history: &History,
         backing_image: Option<BackingImageReference>,
     ) -> BackupCfg {
         let (request, volume_size) = (self.request, self.source.size());
         let mode = if request.full { "full" } else { "incremental" };
+        let previous = history.previous.as_ref();
+        let least = previous.filter(|_| request.is_newest).map_or(0, |previous| previous.sequence.saturating_add(1));
+        let sequence = request.sequence.max(least);
+        let inherited = previous.filter(|previous| request.ancestors.is_empty() && previous.sequence <= sequence);
         BackupCfg {
             name: request.name.clone(),
             volume_name: request.volume.clone(),
@@ -433,7 +454,9 @@ impl Backup<'_> {
                 map_checksum: format::map_checksum(volume_size, block_size, &[]),
                 volume_uid: request.volume_uid.clone(),
                 snapshot_uuid: request.snapshot.clone(),
-                earlier_backups: earlier.iter().take(EARLIER_BACKUPS).cloned().collect(),
+                sequence,
+                ancestors: inherited.map_or(&request.ancestors, |previous| &previous.ancestors).clone(),
+                earlier_backups: history.names.iter().take(EARLIER_BACKUPS).cloned().collect(),
                 backing_image,
             }),
             ..BackupCfg::default()
@@ -529,6 +552,19 @@ impl Backup<'_> {
         Ok(volume)
     }
 
+    /// Orders a backup and the volume's last backup by their recorded ancestry.
+    async fn order(&self, backup: &BackupCfg, volume: &VolumeCfg) -> Result<Option<std::cmp::Ordering>> {
+        let last = &volume.last_backup_name;
+        let Some(own) = backup.addax.as_ref().filter(|own| own.sequence > 0 && layout::is_name(last)) else {
+            return Ok(None);
+        };
+        match self.store.backup_cfg(&self.dir, last).await {
+            Ok(last) => Ok(last.and_then(|last| own.order(&last.addax?))),
+            Err(Error::BadBackupCfg { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn commit(&self, pass: Option<Pass>) -> Result<BackupInfo> {
         let (store, dir, request) = (self.store, &self.dir, self.request);
         let (cfg, counted) = match (self.existing().await?, pass) {
@@ -558,7 +594,9 @@ impl Backup<'_> {
         let old = self.prepare_volume(cfg.block_size(), cfg.compression()).await?;
         let mut volume = old.clone();
         volume.block_count = total.unwrap_or(old.block_count + counted.map_or(0, |(_, added)| added));
-        if supersedes(&cfg, &old, counted.is_some(), self.store.now()) {
+        let order = self.order(&cfg, &old).await?;
+        if order.map_or_else(|| supersedes(&cfg, &old, counted.is_some(), self.store.now()), std::cmp::Ordering::is_gt)
+        {
             volume.last_backup_name = request.name.clone();
             volume.last_backup_at = cfg.snapshot_created_at.clone();
             volume.labels = cfg.labels.clone();
@@ -580,8 +618,9 @@ fn inherit(base: &[Entry], mut changed: Vec<u64>, stored: &HashSet<Checksum>) ->
     (inherited, changed)
 }
 
-/// Decides whether a backup becomes the volume's last backup. Standby volumes follow that name, so neither a backup of
-/// an older snapshot nor a repeated request may move it backward. A time in the future comes from a wrong clock.
+/// Decides by time whether a backup becomes the volume's last backup. Longhorn's standby volumes follow that name, so
+/// neither a backup of an older snapshot nor a repeated request may move it backward. A time in the future comes from a
+/// wrong clock.
 fn supersedes(backup: &BackupCfg, volume: &VolumeCfg, just_completed: bool, now: Timestamp) -> bool {
     let Some(last) = parse_time(&volume.last_backup_at).filter(|_| !volume.last_backup_name.is_empty()) else {
         return true;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use jiff::Timestamp;
 
 use crate::block::{Checksum, Compression};
-use crate::format::{BackupCfg, Labels, VolumeCfg, parse_time};
+use crate::format::{Ancestor, BackupCfg, Labels, VolumeCfg, parse_time};
 use crate::layout::{self, VolumeDir, check_name, file_name, is_name};
 use crate::target::check_count;
 use crate::transfer::concurrently;
@@ -102,6 +102,13 @@ pub struct BackupInfo {
     pub backing_image_checksum: String,
     /// The UID of the Addax volume that was backed up.
     pub volume_uid: Option<String>,
+    /// A digest of the name, the volume's UID, the snapshot and the block map, which distinguishes the backup from others
+    /// that have had its name. It is empty while the backup is in progress.
+    pub id: String,
+    /// The position of the snapshot in the history of the volume, or 0 if it is not recorded.
+    pub sequence: i64,
+    /// The backup from which the volume was restored, followed by the ancestors of that backup.
+    pub ancestors: Vec<Ancestor>,
     /// The number of listed blocks that a verification or a restore found missing or corrupt.
     pub bad_blocks: u64,
 }
@@ -138,6 +145,9 @@ impl BackupInfo {
             backing_image: image.as_ref().map(|image| image.name.clone()),
             backing_image_checksum: image.map(|image| image.checksum).unwrap_or_default(),
             volume_uid: cfg.addax.as_ref().and_then(|extras| non_empty(&extras.volume_uid)),
+            id: cfg.id(name),
+            sequence: cfg.addax.as_ref().map_or(0, |extras| extras.sequence),
+            ancestors: cfg.addax.as_ref().map(|extras| extras.ancestors.clone()).unwrap_or_default(),
             bad_blocks: cfg.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64,
         }
     }
@@ -216,6 +226,18 @@ impl Store {
     /// [`Error::NotFound`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target fails.
     pub async fn backup_info(&self, volume: &str, backup: &str) -> Result<BackupInfo> {
         Ok(self.describe(&VolumeDir::new(volume)?, backup).await?.0)
+    }
+
+    /// Like [`image`](Self::image), but opens only the backup with this [ID](BackupInfo::id).
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if another backup has the name now, or as for [`image`](Self::image).
+    pub async fn identified_image(&self, volume: &str, backup: &str, id: &str) -> Result<crate::Image> {
+        let image = self.image(volume, backup).await?;
+        if image.info().id != id {
+            return Err(Error::NotFound(format!("backup {backup} of volume {volume} with ID {id}")));
+        }
+        Ok(image)
     }
 
     pub(crate) async fn describe(&self, dir: &VolumeDir, name: &str) -> Result<(BackupInfo, BackupCfg)> {

@@ -12,12 +12,13 @@
 //! refers to. It removes no block if a remaining backup is unreadable or in progress. Each step leaves a valid store,
 //! and repeating the deletion finishes the work.
 
-use std::collections::{BTreeSet, HashSet};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::Timestamp;
 
 use crate::block::Checksum;
-use crate::format::{Labels, parse_time, to_json};
+use crate::format::{Extras, Labels, parse_time, to_json};
 use crate::layout::{self, VolumeDir, check_name};
 use crate::lock::{Kind, Lock};
 use crate::transfer::concurrently;
@@ -45,6 +46,8 @@ struct Remaining {
 struct Newest {
     /// The times of the snapshot and of the completion, and the number of earlier backups.
     rank: (Option<Timestamp>, Option<Timestamp>, usize),
+    /// The recorded ancestry, which takes precedence over the rank.
+    extras: Option<Extras>,
     name: String,
     time: String,
     labels: Labels,
@@ -63,6 +66,44 @@ impl Store {
         let result = lock.guard(self.collect(&dir, &lock, names)).await;
         lock.release().await;
         result
+    }
+
+    /// Like [`delete_backups`](Self::delete_backups), but keeps a backup whose [ID](crate::BackupInfo::id) is not the one
+    /// in `ids`. A backup in progress has the empty ID, and so has a name that `ids` lacks. An unreadable backup is deleted.
+    ///
+    /// # Errors
+    /// As for [`delete_backups`](Self::delete_backups).
+    pub async fn delete_identified(
+        &self,
+        volume: &str,
+        names: &[String],
+        ids: &BTreeMap<String, String>,
+    ) -> Result<DeleteReport> {
+        let dir = VolumeDir::new(volume)?;
+        names.iter().try_for_each(|name| check_name("backup", name))?;
+        let lock = self.lock_for_deletion(&dir, &self.without_namesakes(&dir, names, ids).await?).await?;
+        // A backup may have been replaced while the deletion waited for the lock.
+        let collect = async { self.collect(&dir, &lock, &self.without_namesakes(&dir, names, ids).await?).await };
+        let result = lock.guard(collect).await;
+        lock.release().await;
+        result
+    }
+
+    async fn without_namesakes(
+        &self,
+        dir: &VolumeDir,
+        names: &[String],
+        ids: &BTreeMap<String, String>,
+    ) -> Result<Vec<String>> {
+        let mut own = Vec::new();
+        for name in names {
+            match self.backup_cfg(dir, name).await {
+                Ok(Some(cfg)) if cfg.id(name) != ids.get(name).map_or("", String::as_str) => {}
+                Ok(_) | Err(Error::BadBackupCfg { .. }) => own.push(name.clone()),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(own)
     }
 
     /// Deletes a volume with all its backups. Deleting a volume that does not exist succeeds.
@@ -219,9 +260,13 @@ impl Store {
             remaining.referenced.extend(cfg.blocks.iter().map(|entry| entry.checksum));
             let rank =
                 (parse_time(&cfg.snapshot_created_at), parse_time(&cfg.created_time), cfg.earlier_backups().len());
-            if layout::is_name(name) && remaining.newest.as_ref().is_none_or(|newest| newest.rank <= rank) {
+            let supersedes = |newest: &Newest| {
+                let order = cfg.addax.as_ref().zip(newest.extras.as_ref()).and_then(|(own, other)| own.order(other));
+                order.map_or(newest.rank <= rank, Ordering::is_gt)
+            };
+            if layout::is_name(name) && remaining.newest.as_ref().is_none_or(supersedes) {
                 let (name, time, labels) = (name.clone(), cfg.snapshot_created_at, cfg.labels);
-                remaining.newest = Some(Newest { rank, name, time, labels });
+                remaining.newest = Some(Newest { rank, extras: cfg.addax, name, time, labels });
             }
         }
         Ok(remaining)

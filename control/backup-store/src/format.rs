@@ -4,6 +4,7 @@
 //! Longhorn drops unknown fields when it rewrites `volume.cfg`, but never rewrites a complete backup, so Addax keeps
 //! its [`Extras`] in the backup's file. A parsed backup has a valid block map.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -83,6 +84,17 @@ pub(crate) struct Entry {
     pub checksum: Checksum,
 }
 
+/// A backup from which a volume was restored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ancestor {
+    /// The UID of the volume that was backed up, or a placeholder if the backup records none.
+    #[serde(rename = "VolumeUID")]
+    pub volume_uid: String,
+    /// The position of the backup in the history of that volume.
+    #[serde(rename = "Sequence", with = "signed")]
+    pub sequence: i64,
+}
+
 /// What Addax records about a backup in addition to Longhorn's fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -98,6 +110,11 @@ pub(crate) struct Extras {
     pub volume_uid: String,
     #[serde(rename = "SnapshotUUID", default)]
     pub snapshot_uuid: String,
+    /// The position of the snapshot in the history of the volume, or 0.
+    #[serde(default, with = "signed")]
+    pub sequence: i64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<Ancestor>,
     /// The backups that existed when this one was made. Garbage collection uses them to detect incomplete listings.
     #[serde(default)]
     pub earlier_backups: Vec<String>,
@@ -107,6 +124,24 @@ pub(crate) struct Extras {
 }
 
 impl Extras {
+    /// Orders two backups by their recorded ancestry. Returns `None` if neither is known to continue the other.
+    pub fn order(&self, other: &Self) -> Option<Ordering> {
+        let continues = |later: &Self, earlier: &Self| {
+            let includes =
+                |point: &Ancestor| point.volume_uid == earlier.volume_uid && point.sequence >= earlier.sequence;
+            earlier.sequence > 0
+                && match later.volume_uid == earlier.volume_uid {
+                    true => later.sequence > earlier.sequence,
+                    false => later.ancestors.iter().any(includes),
+                }
+        };
+        match [continues(self, other), continues(other, self)] {
+            [true, false] => Some(Ordering::Greater),
+            [false, true] => Some(Ordering::Less),
+            _ => None,
+        }
+    }
+
     /// Computes `map_checksum`. It covers the backing image, so that a release without backing images rejects the
     /// backup instead of restoring zeroes in place of the image.
     pub fn checksum_of(&self, blocks: &[Entry]) -> Checksum {
@@ -184,6 +219,19 @@ impl BackupCfg {
 
     pub fn compression(&self) -> Compression {
         parse_compression(&self.compression_method).unwrap_or(Compression::Gzip)
+    }
+
+    /// Returns the ID of the backup with this name, or an empty string if it is in progress. The ID covers no time, and
+    /// for a Longhorn backup no size, because `volume.cfg` provides that and can change.
+    pub fn id(&self, name: &str) -> String {
+        if !self.is_complete() {
+            return String::new();
+        }
+        let extras = self.addax.as_ref();
+        let map = extras.map_or_else(|| map_checksum(0, self.block_size(), &self.blocks), |extras| extras.map_checksum);
+        let volume_uid = extras.map_or("", |extras| &extras.volume_uid);
+        let origin = [name, volume_uid, &self.snapshot_name].join("\0");
+        Checksum::of(&[&map.0[..], origin.as_bytes()].concat()).to_string()
     }
 
     pub fn earlier_backups(&self) -> &[String] {
@@ -275,6 +323,15 @@ pub(crate) mod decimal {
     }
 }
 
+mod signed {
+    pub use super::decimal::deserialize;
+    use super::*;
+
+    pub fn serialize<S: Serializer>(value: &i64, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+}
+
 /// A statistic. A negative value, which Longhorn's arithmetic permits, must not make a file unreadable.
 mod count {
     pub use super::decimal::serialize;
@@ -323,6 +380,8 @@ mod tests {
                 map_checksum: map_checksum(9 << 20, 2 << 20, &blocks),
                 volume_uid: String::new(),
                 snapshot_uuid: String::new(),
+                sequence: 0,
+                ancestors: Vec::new(),
                 earlier_backups: Vec::new(),
             }),
             blocks,

@@ -48,7 +48,7 @@ pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};
 pub use delete::DeleteReport;
 pub use device::{FileSink, FileSource, Sink, Source};
 pub use error::{Error, Result};
-pub use format::{DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
+pub use format::{Ancestor, DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
 pub use image::Image;
 pub use layout::check_name;
 pub use restore::{Mode, RestoreReport};

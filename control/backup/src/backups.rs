@@ -14,17 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use addax_api::backup::{BackupState, CONDITION_READY, LABEL_SNAPSHOT_FOR, LastBackup};
 use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::{
-    Backup, BackupStatus, BackupTarget, LABEL_VOLUME, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus,
-    Time, Volume, condition, snapshot,
+    Backup, BackupTarget, LABEL_VOLUME, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
+    condition, snapshot,
 };
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1::job::Task;
-use addax_proto::backup_v1::{BackupInfo, BackupTask};
-use jiff::Timestamp;
+use addax_proto::backup_v1::{Ancestor, BackupInfo, BackupTask};
 use serde_json::json;
 use tonic::Code;
 
 use crate::catalog::{STORED_LABEL_JOB, describe};
+use crate::history;
 use crate::image_backups::image_below;
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
@@ -82,7 +82,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         observed.backups.of(volume).filter(|backup| is_unfinished(backup) && !is_deleted(*backup)).collect();
     requests.sort_by_cached_key(|backup| {
         let version = observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version);
-        (backup.state() != BackupState::InProgress, backup.creation_timestamp().map(|time| time.0), version)
+        (backup.state() != BackupState::InProgress, version, backup.creation_timestamp().map(|time| time.0))
     });
     let (mut turns, mut held) = (BTreeMap::new(), BTreeSet::new());
     for backup in &requests {
@@ -228,6 +228,7 @@ impl<'a> Source<'a> {
         status.snapshot_uuid = self.taken.uuid.clone();
         status.snapshot_created_at = self.taken.created_at.clone();
         status.volume_size = self.taken.size;
+        status.identity = Some(history::of_snapshot(self.volume, self.taken));
         if let Some(job) = job.filter(|job| job.update.total_bytes > 0) {
             status.progress = job.percent();
             status.uploaded_bytes = crate::plan::signed(job.update.transferred_bytes);
@@ -299,7 +300,19 @@ impl<'a> Source<'a> {
             });
             labels.insert("KubernetesStatus".to_owned(), value.to_string());
         }
+        let identity = history::of_snapshot(self.volume, self.taken);
+        let config = self.volume.status.as_ref().and_then(|status| status.config.as_ref());
         Task::Backup(BackupTask {
+            volume_uid: identity.volume_uid,
+            sequence: identity.sequence,
+            ancestors: identity
+                .ancestors
+                .into_iter()
+                .map(|point| Ancestor { volume_uid: point.volume_uid, sequence: point.sequence })
+                .collect(),
+            // Requests take their turns in the order of their snapshots.
+            is_newest: self.backup.spec.snapshot.is_empty()
+                || config.is_some_and(|config| config.snapshots.last == self.taken.uuid),
             volume: name(self.volume).to_owned(),
             backup: name(self.backup).to_owned(),
             replica: name(replica).to_owned(),
@@ -365,11 +378,6 @@ fn prune_snapshots(plan: &mut Plan, volume: &str, requests: &[&Backup]) {
     }
 }
 
-/// Orders backups by the time of their data.
-pub fn age(status: &BackupStatus) -> [Option<Timestamp>; 2] {
-    [&status.snapshot_created_at, &status.completed_at].map(|time| time.as_ref().map(|time| time.0))
-}
-
 /// Maintains `status.lastBackup` of the volume.
 fn summarize(plan: &mut Plan, old: &Volume) {
     let Some(before) = old.status.as_ref().map(|status| status.last_backup.as_deref().cloned().unwrap_or_default())
@@ -378,15 +386,9 @@ fn summarize(plan: &mut Plan, old: &Volume) {
     };
     let created = |time: Option<Time>| time.map(|time| time.0);
     let backups = || plan.observed.backups.of(name(old)).filter_map(|backup| Some((backup, backup.status.as_ref()?)));
-    // Older backups are those of an earlier volume with the same name.
-    let completed = backups().filter(|(_, status)| {
-        status.state == BackupState::Completed && age(status)[0] >= created(old.creation_timestamp())
-    });
-    let base = |backup: &Backup| {
-        plan.observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version)
-    };
-    let newest = completed.max_by_key(|(backup, status)| (age(status), base(backup)));
-    let since = newest.and_then(|(_, status)| age(status)[1]).or(created(old.creation_timestamp()));
+    let history = history::of_objects(plan.observed.backups.of(name(old)), "");
+    let newest = history.newest_of(old.uuid()).and_then(|entry| Some((entry.backup, entry.backup.status.as_ref()?)));
+    let since = created(newest.and_then(|(_, status)| status.completed_at.clone()).or(old.creation_timestamp()));
     let errors = backups().filter_map(|(backup, status)| {
         let ready = condition::get(&status.conditions, CONDITION_READY)?;
         let is_later = status.state == BackupState::Failed && created(backup.creation_timestamp()) > since;

@@ -3,7 +3,7 @@
 //!
 //! *Invariants.* Stored data is deleted only because its Backup was deleted, never because of a listing. A listing says
 //! nothing about a backup that was completed or deleted after the listing began. A Backup has the finalizer only while
-//! its deletion would have to change the store.
+//! its deletion would have to change the store. A Backup stands for the backup with its ID, never for a namesake.
 //!
 //! *Failures.* Failed jobs are retried with backoff. Deleting the target releases all finalizers.
 
@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy};
 use addax_api::backup_target::LABEL_TARGET;
-use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE};
+use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
+use addax_api::history::History;
 use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::restore::BackupReference;
 use addax_api::{
@@ -23,7 +24,8 @@ use addax_proto::backup_v1::{BackupInfo, DeleteTask, ListTask, Verification, Ver
 use jiff::Timestamp;
 use tonic::Code;
 
-use crate::backups::{self, age, is_unfinished};
+use crate::backups::{self, is_unfinished};
+use crate::history;
 use crate::job::State;
 use crate::observed::{Listing, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
@@ -35,6 +37,8 @@ pub const STORED_LABEL_JOB: &str = "RecurringJob";
 const MISSING: &str = "Missing";
 /// Reason of the `Ready` condition of a backup with bad blocks.
 const CORRUPT: &str = "Corrupt";
+/// Reason of the `Ready` condition of a backup whose name another backup has taken in the store.
+const REPLACED: &str = "Replaced";
 /// Maximum number of objects that one plan imports, so that a large store does not delay other work.
 const IMPORTS_MAX: usize = 64;
 /// Maximum number of names in `status.verify.corruptBackups`.
@@ -90,6 +94,7 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
         return;
     }
     (status.state, status.progress) = (BackupState::Completed, 100);
+    status.identity = Some(history::identity(info));
     status.snapshot_uuid = info.snapshot.clone();
     status.snapshot_created_at = time_of(info.snapshot_created_unix_ms);
     status.completed_at = time_of(info.completed_unix_ms);
@@ -139,6 +144,49 @@ fn is_same(backup: &Backup, info: &BackupInfo) -> bool {
         .is_some_and(|status| !status.snapshot_uuid.is_empty() && status.snapshot_uuid == info.snapshot)
 }
 
+/// Whether the object stands for another backup than the stored one of its name.
+fn is_namesake(backup: &Backup, info: &BackupInfo) -> bool {
+    info.complete && !backup.id().is_empty() && backup.id() != history::identity(info).id
+}
+
+/// Makes an object whose stored backup was replaced unavailable. An imported one is later removed, like a missing one.
+fn report_replaced(plan: &mut Plan, old: &Backup, listing: &Listing) {
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    let ready = condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == REPLACED);
+    let is_confirmed = ready.is_some_and(|ready| listing.confirms_absence(ready.last_transition_time.0));
+    if is_confirmed && !old.spec.stored_name.is_empty() {
+        return plan.delete(old);
+    }
+    status.state = BackupState::Unavailable;
+    let message = "the backup was deleted from its target, and another one was stored under its name; \
+                   `addax backup ls` lists that backup under a new name";
+    condition::set(&mut status.conditions, CONDITION_READY, false, REPLACED, message, plan.now);
+    if plan.update(old, &new) {
+        plan.event(old, Severity::Warning, "BackupUnavailable", message.to_owned());
+    }
+}
+
+/// The reason and message of the `Ordered` condition. The message is empty if the condition is true.
+fn disorder(backups: &History<&Backup>) -> (&'static str, String) {
+    let stored_name = |backup: &&Backup| backup.location().backup;
+    if let Some([earlier, later]) = backups.clock_contradiction() {
+        let message = format!(
+            "backup {} follows backup {}, but has an earlier time; check the clocks of the cluster that made them",
+            stored_name(&later.backup),
+            stored_name(&earlier.backup)
+        );
+        return ("ClockSkew", message);
+    }
+    match backups.tips() {
+        tips if tips.len() > 1 => {
+            let tips = history::list(&tips, stored_name);
+            ("SeveralHistories", format!("several volumes have had this name; their newest backups are {tips}"))
+        }
+        _ => ("Ordered", String::new()),
+    }
+}
+
 /// The backups of one volume in one target.
 struct Catalog<'a> {
     target: &'a BackupTarget,
@@ -161,7 +209,8 @@ impl Catalog<'_> {
     /// Whether the listing tells the current state of the stored backup.
     fn is_current(&self, plan: &Plan, backup: &str) -> bool {
         let (backup_target, volume) = (name(self.target).to_owned(), self.volume.to_owned());
-        let location = BackupReference { backup_target, volume, backup: backup.to_owned() };
+        let location =
+            BackupReference { backup_target, volume, backup: backup.to_owned(), ..BackupReference::default() };
         self.listing.is_some_and(|listing| plan.observed.is_current(listing, &location))
     }
 
@@ -177,6 +226,12 @@ impl Catalog<'_> {
             let has_failed = old.state() == BackupState::Failed;
             // A request may have failed because another backup has its name.
             if has_failed && info.is_some_and(|info| info.complete && !is_same(old, info)) {
+                continue;
+            }
+            if info.is_some_and(|info| is_namesake(old, info)) && !is_deleted(*old) {
+                if plan.observed.is_current(listing, &location) {
+                    report_replaced(plan, old, listing);
+                }
                 continue;
             }
             unknown.remove(location.backup.as_str());
@@ -215,9 +270,14 @@ impl Catalog<'_> {
         let free = if unknown.is_empty() { 0 } else { crate::scope::free_imports(plan.observed, self.target) };
         for info in unknown.values().take(IMPORTS_MAX.min(free)) {
             let is_free = is_legal_name(&info.name) && plan.observed.backups.get(&info.name).is_none();
-            let hashed = || hashed_name(&info.name, &[name(self.target), self.volume, &info.name]);
-            let spec = BackupSpec { stored_name: info.name.clone(), ..BackupSpec::new(self.volume, name(self.target)) };
-            let mut backup = Backup::new(&if is_free { info.name.clone() } else { hashed() }, spec);
+            let stored_id = history::identity(info).id;
+            let hashed = hashed_name(&info.name, &[name(self.target), self.volume, &info.name, &stored_id]);
+            let spec = BackupSpec {
+                stored_name: info.name.clone(),
+                stored_id,
+                ..BackupSpec::new(self.volume, name(self.target))
+            };
+            let mut backup = Backup::new(&if is_free { info.name.clone() } else { hashed }, spec);
             let job = info.labels.get(STORED_LABEL_JOB).filter(|job| is_label_value(job));
             backup.labels_mut().extend(self.labels());
             backup.labels_mut().extend(job.map(|job| (LABEL_TAKEN_BY.to_owned(), job.clone())));
@@ -244,16 +304,16 @@ impl Catalog<'_> {
         let is_done = |backup: &Backup| {
             job.is_some_and(|job| job.state == State::Finished && job.deleting.contains(&backup.location().backup))
         };
-        let mut batch = Vec::new();
+        let mut batch = BTreeMap::new();
         for backup in deleted {
-            let verdict = if is_done(backup) { Ok(false) } else { self.must_delete(plan, backup) };
+            let verdict = if is_done(backup) { Ok(None) } else { self.must_delete(plan, backup) };
             let delay = match verdict {
-                Ok(false) => {
+                Ok(None) => {
                     plan.hold(backup, false);
                     continue;
                 }
-                Ok(true) => {
-                    batch.push(backup.location().backup);
+                Ok(Some(stored_id)) => {
+                    batch.insert(backup.location().backup, stored_id);
                     job.map(|job| job.error.clone()).unwrap_or_default()
                 }
                 Err(why) => why,
@@ -264,18 +324,25 @@ impl Catalog<'_> {
             plan.update(backup, &new);
         }
         if !batch.is_empty() && (plan.is_due(&id) || job.is_some_and(|job| job.state == State::Finished)) {
-            let task = DeleteTask { volume: self.volume.to_owned(), backups: batch };
+            let task =
+                DeleteTask { volume: self.volume.to_owned(), backups: batch.keys().cloned().collect(), ids: batch };
             plan.start_anywhere(&id, name(self.target), Task::Delete(task));
         }
     }
 
-    /// Whether the store holds something to delete for a deleted object. An error says what the decision waits for.
-    fn must_delete(&self, plan: &mut Plan, backup: &Backup) -> Result<bool, String> {
+    /// The ID of the stored backup to delete for a deleted object, if there is one. An unfinished backup has the empty
+    /// ID. An error says what the decision waits for.
+    fn must_delete(&self, plan: &mut Plan, backup: &Backup) -> Result<Option<String>, String> {
+        let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+        // The namesake has an object of its own, whose deletion must not be confused with this one.
+        if ready.is_some_and(|ready| ready.reason == REPLACED) {
+            return Ok(None);
+        }
         if let Some(volume) = plan.observed.volumes.iter().find(|volume| restore::reads(volume, &backup.location())) {
             return Err(format!("volume {} is being restored from the backup", name(volume)));
         }
-        if owns_data(backup) {
-            return Ok(true);
+        if owns_data(backup) && !backup.id().is_empty() {
+            return Ok(Some(backup.id().to_owned()));
         }
         let uploads = plan.observed.jobs.get(&Key::Backups(self.volume.to_owned()));
         if uploads.is_some_and(|jobs| jobs.contains_key(&backups::job_id(backup))) {
@@ -291,9 +358,11 @@ impl Catalog<'_> {
             Some(job) if job.state == State::Finished => {
                 let is_own = |info| backup.spec.deletion_policy == DeletionPolicy::Delete && is_same(backup, info);
                 let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
-                Ok(stored.any(|info| {
-                    info.name == name(backup) && (is_own(info) || (!info.complete && info.error.is_empty()))
-                }))
+                let found = stored.find(|info| {
+                    let is_leftover = !info.complete && (info.error.is_empty() || owns_data(backup));
+                    info.name == backup.location().backup && (is_own(info) || is_leftover)
+                });
+                Ok(found.map(|info| info.id.clone()))
             }
             job => Err(job.map(|job| job.error.clone()).unwrap_or_default()),
         }
@@ -324,13 +393,12 @@ impl Catalog<'_> {
         }
         let mut new = old.clone();
         let status = new.status.get_or_insert_default();
-        let completed = self.backups.iter().filter(|backup| backup.state() == BackupState::Completed);
-        let completed: Vec<_> =
-            completed.filter_map(|backup| Some((backup.location().backup, backup.status.as_ref()?))).collect();
-        let is_last = |backup: &str| self.info.is_some_and(|info| info.last_backup == backup);
-        let newest = completed.iter().max_by_key(|(backup, status)| (age(status), is_last(backup)));
-        status.backups = u32::try_from(completed.len()).unwrap_or(u32::MAX);
-        status.last_backup = newest.map(|(backup, _)| backup.clone()).unwrap_or_default();
+        let completed = self.backups.iter().filter(|backup| backup.state() == BackupState::Completed).count();
+        let backups = history::of_objects(self.backups.iter().copied(), self.info.map_or("", |info| &info.last_backup));
+        let newest = backups.tips().into_iter().max_by_key(|entry| (entry.is_last, entry.completed));
+        let newest = newest.and_then(|entry| Some((entry.backup, entry.backup.status.as_ref()?)));
+        status.backups = u32::try_from(completed).unwrap_or(u32::MAX);
+        status.last_backup = newest.map(|(backup, _)| backup.location().backup).unwrap_or_default();
         status.last_backup_at = newest.and_then(|(_, status)| status.snapshot_created_at.clone());
         status.size = newest
             .map(|(_, status)| status.volume_size)
@@ -340,14 +408,20 @@ impl Catalog<'_> {
             status.owner_id = listing.node.clone();
             let (reason, message) = match self.info {
                 Some(info) if !info.error.is_empty() && !info.is_limited => ("Unreadable", info.error.as_str()),
-                None if completed.is_empty() => (MISSING, "the volume is not in the store"),
+                None if completed == 0 => (MISSING, "the volume is not in the store"),
                 _ => ("Listed", ""),
             };
             condition::set(&mut status.conditions, CONDITION_AVAILABLE, message.is_empty(), reason, message, plan.now);
         }
+        let (reason, disorder) = disorder(&backups);
+        let is_news = condition::get(&status.conditions, CONDITION_ORDERED).is_none_or(|old| old.reason != reason);
+        condition::set(&mut status.conditions, CONDITION_ORDERED, disorder.is_empty(), reason, &disorder, plan.now);
         let verified = self.verify(plan, old);
         status.verify = verified.clone().or(status.verify.take());
         plan.update(old, &new);
+        if is_news && !disorder.is_empty() {
+            plan.event(old, Severity::Warning, "BackupsOutOfOrder", disorder);
+        }
         if let Some(result) = verified.filter(|result| result.finished) {
             let (checked, repaired, bad) = (result.checked_blocks, result.repaired_blocks, result.bad_blocks);
             let counts = format!("{checked} blocks were checked, {repaired} were repaired and {bad} are bad");

@@ -25,7 +25,12 @@ use crate::recurring::{is_unfinished, unwritable};
 
 /// The key of a stored image in [`Observed::changed`]. No stored volume can have this name.
 pub fn location(target: &str, stored: &str) -> BackupReference {
-    BackupReference { backup_target: target.to_owned(), volume: "BACKINGIMAGE".to_owned(), backup: stored.to_owned() }
+    BackupReference {
+        backup_target: target.to_owned(),
+        volume: "BACKINGIMAGE".to_owned(),
+        backup: stored.to_owned(),
+        ..BackupReference::default()
+    }
 }
 
 /// Describes an image to an agent, once its contents are on a disk.

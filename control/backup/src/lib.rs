@@ -19,6 +19,7 @@
 mod backups;
 mod catalog;
 mod executor;
+mod history;
 mod image_backups;
 mod import;
 mod job;

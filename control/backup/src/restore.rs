@@ -6,14 +6,17 @@
 //! *Invariants.* No job runs unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
 //! Only the attempt that stores `incomplete` may assume what the volume holds; every later one compares the contents.
 //! The facts on the replicas take precedence over the status (see [`facts`]).
+//! A job names its backup and its base by ID, and the agent checks both (rule 29, identity).
 //!
 //! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
 //! reverted to its restore point. A standby volume never goes back to an older backup.
 
 mod facts;
+mod select;
 
 use addax_api::backing_image::ImageState;
 use addax_api::facts::Binding;
+use addax_api::history::sequence;
 use addax_api::restore::{
     BackupReference, LABEL_RESTORE_POINT, RestorePhase, RestoreRequest, RestoreStatus, Standby, TICKET,
 };
@@ -29,7 +32,9 @@ use addax_proto::backup_v1::{BackupInfo, ListTask, LocalImage, RestoreTask, Volu
 use jiff::Timestamp;
 use tonic::Code;
 
+use self::select::{Followed, follow, select};
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
+use crate::history;
 use crate::image_backups::{local_image, restored_spec};
 use crate::job::{Job, State};
 use crate::observed::{is_deleted, name, uid};
@@ -116,42 +121,6 @@ pub fn plan(plan: &mut Plan, volume: &str) {
             }
         }
     }
-}
-
-/// Chooses the backup to restore: the named one, or else the newest.
-fn select<'a>(
-    info: Option<&'a VolumeInfo>,
-    source: &BackupReference,
-    wanted: &str,
-) -> Result<&'a BackupInfo, Obstacle> {
-    let place = format!("volume {} in backup target {}", source.volume, source.backup_target);
-    // An unmounted directory looks like an empty store, so this may be temporary.
-    let info = info.ok_or_else(|| Obstacle::Waiting(format!("there is no {place}")))?;
-    let find = |wanted: &str| match info.backups.iter().find(|backup| backup.name == wanted) {
-        Some(backup) if backup.complete => Ok(backup),
-        Some(backup) if backup.error.is_empty() => {
-            Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unfinished")))
-        }
-        Some(backup) => Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unreadable: {}", backup.error))),
-        None if info.error.is_empty() => Err(Obstacle::Failed(format!("backup {wanted} of {place} is missing"))),
-        None => Err(Obstacle::Waiting(format!("cannot read {place}: {}", info.error))),
-    };
-    let backup = if wanted.is_empty() {
-        if !info.error.is_empty() {
-            return Err(Obstacle::Waiting(format!("cannot read {place}: {}", info.error)));
-        }
-        if !info.last_backup.is_empty() {
-            find(&info.last_backup)?;
-        }
-        let age = |backup: &&BackupInfo| {
-            (backup.snapshot_created_unix_ms, backup.completed_unix_ms, backup.name == info.last_backup)
-        };
-        let newest = info.backups.iter().filter(|backup| backup.complete).max_by_key(age);
-        newest.ok_or_else(|| Obstacle::Waiting(format!("{place} has no complete backup")))?
-    } else {
-        find(wanted)?
-    };
-    Ok(backup)
 }
 
 /// One plan of a volume's restore.
@@ -253,8 +222,10 @@ impl<'a> Pass<'_, 'a> {
         self.status = RestoreStatus {
             id: request.id.clone(),
             accepted: binding.ok(),
-            initialized: self.status.initialized,
             settled_epoch: self.status.settled_epoch,
+            initialized: self.status.initialized,
+            restored: self.status.restored.take(),
+            restored_sequence: self.status.restored_sequence,
             ..RestoreStatus::default()
         };
         rejection.into_iter().for_each(|why| self.fail(why));
@@ -362,9 +333,9 @@ impl<'a> Pass<'_, 'a> {
             return Err(Obstacle::Failed(job.error.clone()));
         }
         let is_in_place = !self.status.id.is_empty();
-        let wanted = if source.backup.is_empty() { self.status.backup.clone() } else { source.backup.clone() };
+        let wanted = self.current(source).unwrap_or_else(|| source.clone());
         let (info, began) = self.list(source, "restore")?;
-        let backup = select(info, source, &wanted);
+        let backup = select(info, &wanted);
         if backup.is_err() || job.is_some_and(|job| job.failed_with(&[Code::NotFound])) {
             self.list_again(source, "restore", began);
         }
@@ -386,6 +357,36 @@ impl<'a> Pass<'_, 'a> {
         Ok(())
     }
 
+    /// The backup that is being applied.
+    fn current(&self, source: &BackupReference) -> Option<BackupReference> {
+        (!self.status.backup.is_empty()).then(|| BackupReference {
+            backup: self.status.backup.clone(),
+            id: self.status.backup_id.clone(),
+            volume_uid: String::new(),
+            ..source.clone()
+        })
+    }
+
+    /// The newest backup of the volume that a standby volume follows. Records that volume and its rivals.
+    fn next(&mut self, info: Option<&'a VolumeInfo>, source: &BackupReference) -> Result<&'a BackupInfo, Obstacle> {
+        let Followed { source: followed, rivals, newest } =
+            follow(info, source, self.old.spec.standby_source.as_deref(), &self.status, name(self.old));
+        self.status.rival_volume_uids = rivals;
+        let is_first = self.old.spec.standby_source.is_none();
+        if let Some(followed) = followed.as_ref().filter(|found| is_first && !found.ignored_volume_uids.is_empty()) {
+            let message = format!(
+                "following the backups of volume UID {}, and ignoring those of {}, which had the same name",
+                followed.volume_uid,
+                followed.ignored_volume_uids.join(", ")
+            );
+            self.events.push((Severity::Warning, "BackupsIgnored", message));
+        }
+        if is_first {
+            self.new.spec.standby_source = followed.map(Box::new);
+        }
+        newest
+    }
+
     /// Advances a standby volume.
     fn standby(&mut self, source: &BackupReference, mode: Standby) -> Result<(), Obstacle> {
         let has_data = !self.status.restored_backup.is_empty();
@@ -404,27 +405,25 @@ impl<'a> Pass<'_, 'a> {
         let (info, began) = self.standby_listing(source, mode, has_data)?;
         // A newer backup does not interrupt the one that is being applied, or a slow restore would never end.
         let is_healthy = job.is_some_and(|job| !matches!(job.state, State::Failed(_)));
-        let current = select(info, source, &self.status.backup).ok().filter(|_| is_healthy);
-        let backup = current.map_or_else(|| select(info, source, ""), Ok).and_then(|backup| {
-            let (time, applied) = (time_of(backup.snapshot_created_unix_ms), self.status.restored_at.as_ref());
-            if time.map(|time| time.0) >= applied.map(|time| time.0) {
-                return Ok(backup);
-            }
-            Err(Obstacle::Waiting(format!(
-                "the newest backup in the store, {}, is older than backup {}, which was applied",
-                backup.name, self.status.restored_backup
-            )))
-        });
+        let current = self.current(source).filter(|_| is_healthy).and_then(|current| select(info, &current).ok());
+        let backup = current.map_or_else(|| self.next(info, source), Ok);
         let broken = job.filter(|job| job.failed_with(&PERMANENT) && job.began > began);
         let backup = broken.map_or(backup, |job| Err(Obstacle::Waiting(job.error.clone())));
-        if backup.is_err() && (mode != Standby::Follow || !has_data) {
+        // The job finds a replaced backup before the next listing does.
+        let is_outdated = job.is_some_and(|job| job.failed_with(&[Code::NotFound]));
+        if is_outdated || (backup.is_err() && (mode != Standby::Follow || !has_data)) {
             self.list_again(source, mode.as_str(), began);
         }
         let backup = backup?;
-        // A backup may have been deleted and made again under the same name.
-        let is_applied = backup.name == self.status.restored_backup;
-        if self.status.incomplete || !is_applied || time_of(backup.snapshot_created_unix_ms) != self.status.restored_at
-        {
+        let applied = self.status.restored.as_ref();
+        let is_applied =
+            backup.name == self.status.restored_backup && applied.is_some_and(|found| found.id == backup.id);
+        if is_applied {
+            // A status that was recovered from the replicas may have only the name and the ID.
+            self.status.restored = Some(history::identity(backup));
+            self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
+        }
+        if self.status.incomplete || !is_applied {
             // The volume's reservation has space for one restore point in addition to the head.
             let mut points =
                 self.plan.observed.snapshots.of(name(self.old)).filter(|snapshot| is_standby_point(snapshot));
@@ -434,7 +433,7 @@ impl<'a> Pass<'_, 'a> {
                 return Err(Obstacle::Busy);
             }
             self.status.phase = RestorePhase::Restoring;
-            let base = Some(Contents::Base(self.status.restored_backup.clone())).filter(|_| !is_applied);
+            let base = Some(Contents::Base(self.status.restored_backup.clone()));
             let job = self.apply(source, backup, if has_data { base } else { Some(Contents::Empty(true)) })?;
             // The name is unique to the job, so the snapshot cannot date from an earlier attempt.
             let point = hashed_name(&format!("{}-standby", name(self.old)), &[uid(self.old), &job.began.to_string()]);
@@ -502,6 +501,9 @@ impl<'a> Pass<'_, 'a> {
 
     fn list_again(&mut self, source: &BackupReference, purpose: &str, began: Timestamp) {
         let (id, due) = (self.list_id(source, purpose), after(began, RETRY_SECONDS));
+        if self.plan.job(&id).is_some_and(|job| job.state != State::Finished) && !self.plan.is_due(&id) {
+            return;
+        }
         if due <= self.plan.now {
             self.plan.start_anywhere(
                 &id,
@@ -515,7 +517,8 @@ impl<'a> Pass<'_, 'a> {
 
     fn job_id(&self, source: &BackupReference) -> String {
         let (volume, status) = (uid(self.old), &self.status);
-        format!("restore/{volume}/{}/{}/{}/{}", status.id, source.backup_target, source.volume, status.backup)
+        let backup = format!("{}/{}/{}/{}", source.backup_target, source.volume, status.backup, status.backup_id);
+        format!("restore/{volume}/{}/{backup}", status.id)
     }
 
     /// The job that applies `status.backup`. While it runs, the volume keeps its ticket.
@@ -578,7 +581,8 @@ impl<'a> Pass<'_, 'a> {
         backup: &BackupInfo,
         contents: Option<Contents>,
     ) -> Result<&'a Job, Obstacle> {
-        let job = self.job(source).filter(|_| self.status.backup == backup.name);
+        let is_current = self.status.backup == backup.name && self.status.backup_id == backup.id;
+        let job = self.job(source).filter(|_| is_current);
         if let Some(job) = job {
             if job.update.total_bytes > 0 {
                 (self.status.progress, self.status.downloaded_bytes) =
@@ -610,7 +614,7 @@ impl<'a> Pass<'_, 'a> {
         let is_first = !self.status.incomplete;
         // Adopted replicas hold whatever was written to them before their Volume was lost.
         let contents = contents.filter(|_| self.old.spec.adoption.is_none());
-        if is_first || self.status.backup != backup.name {
+        if is_first || !is_current {
             let message = format!(
                 "restoring backup {} of volume {} from target {}",
                 backup.name, source.volume, source.backup_target
@@ -625,6 +629,7 @@ impl<'a> Pass<'_, 'a> {
                 self.events.push((Severity::Warning, "SectorSizeMismatch", message));
             }
             (self.status.incomplete, self.status.backup) = (true, backup.name.clone());
+            self.status.backup_id.clone_from(&backup.id);
             (self.status.progress, self.status.downloaded_bytes) = (0, 0);
         }
         let id = self.job_id(source);
@@ -634,7 +639,9 @@ impl<'a> Pass<'_, 'a> {
                 volume: name(self.old).to_owned(),
                 stored_volume: source.volume.clone(),
                 backup: backup.name.clone(),
+                backup_id: backup.id.clone(),
                 contents: contents.filter(|_| is_first),
+                base_id: self.status.restored.as_ref().map(|base| base.id.clone()).unwrap_or_default(),
                 backing_image,
             };
             self.start = Some((id, source.backup_target.clone(), task));
@@ -675,12 +682,16 @@ impl<'a> Pass<'_, 'a> {
         self.node = None;
         self.status.restored_backup = backup.name.clone();
         self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
+        self.status.restored = Some(history::identity(backup));
+        self.status.restored_sequence = self.config().map_or(0, |config| sequence(config.epoch, config.snapshots.version));
     }
 
     /// Admits hosts.
     fn finish(&mut self) {
         self.status.phase = RestorePhase::Restored;
         self.status.backup = self.status.restored_backup.clone();
+        self.status.backup_id = self.status.restored.as_ref().map(|found| found.id.clone()).unwrap_or_default();
+        self.status.rival_volume_uids.clear();
         if self.status.id.is_empty() {
             self.status.initialized = true;
             self.status.snapshot.clear();

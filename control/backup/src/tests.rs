@@ -17,6 +17,8 @@ use crate::plan::{Action, Key, access, is_held, plan};
 use crate::store::everything;
 use crate::target::record_listing;
 
+mod identity;
+
 const MIB: u64 = 1 << 20;
 
 struct World {
@@ -62,7 +64,13 @@ fn write<K: Watched>(observed: &mut Observed, name: &str, patch: &Value, now: Ti
 fn stored(name: &str, second: i64) -> BackupInfo {
     let (name, time) = (name.to_owned(), second * 1000);
     let sized = BackupInfo { complete: true, volume_size_bytes: MIB, ..BackupInfo::default() };
-    BackupInfo { name, snapshot_created_unix_ms: time, completed_unix_ms: time, ..sized }
+    BackupInfo {
+        id: format!("{name}@{second}"),
+        name,
+        snapshot_created_unix_ms: time,
+        completed_unix_ms: time,
+        ..sized
+    }
 }
 
 impl World {
@@ -260,7 +268,15 @@ impl World {
         let Task::Backup(task) = &job.task else { panic!("{job:?}") };
         // The watch records this time, so that an older listing does not make the backup unavailable.
         self.observed.changed.insert(self.backup(&task.backup).location(), self.now());
-        self.finish(job, &[BackupInfo { snapshot: task.snapshot.clone(), ..stored(&task.backup, self.second) }]);
+        self.finish(
+            job,
+            &[BackupInfo {
+                snapshot: task.snapshot.clone(),
+                volume_uid: task.volume_uid.clone(),
+                sequence: task.sequence,
+                ..stored(&task.backup, self.second)
+            }],
+        );
     }
 
     /// Answers the listing of a restore, attaches the volume, and returns the job that writes to it.

@@ -77,6 +77,7 @@ fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
     let mut from = in_place.map(|request| &request.from).or(volume.spec.from_backup.as_ref())?.clone();
     if let Some(status) = status.filter(|status| !status.backup.is_empty()) {
         from.backup.clone_from(&status.backup);
+        from.id.clone_from(&status.backup_id);
     }
     volume.is_restoring().then_some(from)
 }
@@ -154,6 +155,7 @@ pub(crate) fn create_snapshot(
 pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, &SnapshotDescription), now: Timestamp) {
     if !status.is_taken() {
         status.uuid = uuid.to_owned();
+        status.epoch = entry.epoch;
         status.created_at = entry.created_at.clone().or(Some(Time(now)));
         (status.tree_version, status.size) = (entry.tree_version, entry.size);
         (status.parent, status.head, status.head_parent) =
@@ -196,6 +198,7 @@ fn describe(snapshot: &Snapshot, replica: &str) -> Option<(String, SnapshotDescr
         labels: labels(snapshot),
         created_at: status.created_at.clone(),
         tree_version: status.tree_version,
+        epoch: status.epoch,
         parent: status.parent.clone(),
         head: status.head.clone(),
         head_parent: status.head_parent.clone(),

@@ -33,7 +33,12 @@ pub fn location(id: &str) -> Option<BackupReference> {
         _ => return None,
     };
     let (volume, backup) = path.split_once('/')?;
-    Some(BackupReference { backup_target: target.to_owned(), volume: volume.to_owned(), backup: backup.to_owned() })
+    Some(BackupReference {
+        backup_target: target.to_owned(),
+        volume: volume.to_owned(),
+        backup: backup.to_owned(),
+        ..BackupReference::default()
+    })
 }
 
 /// Returns the bytes of the backup that a workload cannot use, if the backup records that it is encrypted.
@@ -50,7 +55,7 @@ pub fn size(backup: &Backup) -> i64 {
 }
 
 pub fn describe(backup: &Backup) -> pb::Snapshot {
-    let BackupReference { backup_target, volume, backup: name } = backup.location();
+    let BackupReference { backup_target, volume, backup: name, .. } = backup.location();
     let taken = backup.status.as_ref().and_then(|status| status.snapshot_created_at.clone());
     pb::Snapshot {
         size_bytes: (size(backup) - overhead(backup)).max(0),
@@ -83,7 +88,7 @@ impl Controller {
 
     /// Returns a backup from which a volume can be created.
     pub(super) async fn restorable(&self, wanted: &BackupReference) -> Result<Backup> {
-        let BackupReference { backup_target, volume, backup: name } = wanted;
+        let BackupReference { backup_target, volume, backup: name, .. } = wanted;
         let backup = self.find_backup(wanted).await?.ok_or_else(|| {
             Status::not_found(format!(
                 "there is no backup {name} of volume {volume} in target {backup_target}; check the target with \

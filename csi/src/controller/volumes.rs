@@ -164,13 +164,14 @@ impl Controller {
     ) -> Result<Volume> {
         let overhead = overhead(&origin.parameters);
         let mut snapshot = None;
-        let from_backup = match &origin.source {
+        let mut from_backup = match &origin.source {
             Some(Source::Snapshot(id)) => backups::location(id),
             _ => None,
         };
-        if let Some(location) = &from_backup {
+        if let Some(location) = &mut from_backup {
             // A backup without the label may still be encrypted, so only this direction can be checked.
             let backup = self.restorable(location).await?;
+            *location = backup.reference();
             if backups::overhead(&backup) > overhead {
                 return Err(Status::invalid_argument("parameter encrypted must be true, as it is for the source"));
             }

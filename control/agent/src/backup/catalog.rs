@@ -214,6 +214,15 @@ pub(super) fn describe(info: BackupInfo) -> pb::BackupInfo {
         size_bytes: info.stored_size,
         uploaded_bytes: info.uploaded_size,
         incremental: info.incremental,
+        id: info.id,
+        volume_uid: info.volume_uid.unwrap_or_default(),
+        sequence: info.sequence,
+        ancestors: info
+            .ancestors
+            .into_iter()
+            .take(addax_api::history::ANCESTORS_MAX)
+            .map(|point| pb::Ancestor { volume_uid: point.volume_uid, sequence: point.sequence })
+            .collect(),
         backing_image: info.backing_image.unwrap_or_default(),
         backing_image_checksum: info.backing_image_checksum,
         labels: info.labels.into_iter().collect(),

@@ -266,9 +266,9 @@ impl Shared {
 }
 
 impl Job<'_> {
-    async fn delete(&self, pb::DeleteTask { volume, backups }: &pb::DeleteTask) -> Result<pb::JobUpdate, Status> {
+    async fn delete(&self, pb::DeleteTask { volume, backups, ids }: &pb::DeleteTask) -> Result<pb::JobUpdate, Status> {
         steps::before("delete_started");
-        match self.store.delete_backups(volume, backups).await {
+        match self.store.delete_identified(volume, backups, ids).await {
             Ok(report) => {
                 let (blocks, collection_skipped) = (report.deleted_blocks, report.skipped);
                 tracing::info!(volume, ?backups, blocks, collection_skipped, "deleted backups");

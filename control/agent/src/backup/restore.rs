@@ -59,8 +59,8 @@ impl Sink for VolumeSink {
 
 impl Job<'_> {
     pub(super) async fn restore(&self, task: &pb::RestoreTask) -> Result<pb::JobUpdate, Status> {
-        let pb::RestoreTask { volume, stored_volume, backup, contents, backing_image } = task;
-        let image = self.store.image(stored_volume, backup).await.map_err(store_error)?;
+        let pb::RestoreTask { volume, stored_volume, backup, contents, backing_image, .. } = task;
+        let image = self.store.identified_image(stored_volume, backup, &task.backup_id).await.map_err(store_error)?;
         let shared_image = match backing_image {
             Some(local) => self.is_based_on(image.info(), local).await?.then_some(local),
             None => None,
@@ -91,7 +91,7 @@ impl Job<'_> {
         let base = self.base_image(task).await?.filter(|base| image_of(base) == image_of(&image));
         let (connection, begun) = self.connect(task).await.map_err(local_error)?;
         // The task was derived from the Volume's status, which may have been lost or rolled back.
-        let base = base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, "")));
+        let base = base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, &task.base_id)));
         let (size, volume_size) = (image.size(), connection.size());
         if size > volume_size {
             return Err(Status::invalid_argument(format!(
@@ -128,7 +128,7 @@ impl Job<'_> {
     /// Returns the backup that the volume equals, if the task names one and the store still has it.
     async fn base_image(&self, task: &pb::RestoreTask) -> Result<Option<Image>, Status> {
         let Some(Contents::Base(base)) = &task.contents else { return Ok(None) };
-        match self.store.image(&task.stored_volume, base).await {
+        match self.store.identified_image(&task.stored_volume, base, &task.base_id).await {
             Err(error @ Error::Target(_)) => Err(store_error(error)),
             found => Ok(found.ok()),
         }
@@ -141,7 +141,7 @@ impl Job<'_> {
         };
         let status = check().await?;
         let binding = status.binding();
-        let partial = PartialRestore { backup: task.backup.clone(), snapshot: status.snapshot, ..Default::default() };
+        let partial = PartialRestore { backup: task.backup.clone(), backup_id: task.backup_id.clone(), snapshot: status.snapshot, ..Default::default() };
         let (export, begun) = self.services.engines.begin_restore(&task.volume, binding, partial).await?;
         let connection = export.connect().await?;
         // The restore may have been cancelled, and the volume reverted and reopened, since the first check.

@@ -9,7 +9,7 @@
 use std::io;
 use std::ops::Range;
 
-use addax_backup_store::{BackingImageReference, BackupInfo, BackupRequest, BackupState, Source, nbd};
+use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 use uuid::Uuid;
@@ -135,6 +135,12 @@ impl Job<'_> {
         request.compression = task.compression.parse().map_err(unknown)?;
         request.snapshot_created_at = parse_time("snapshot_created_unix_ms", task.snapshot_created_unix_ms)?;
         (request.labels, request.full) = (task.labels.clone().into_iter().collect(), task.full);
+        request.volume_uid.clone_from(&task.volume_uid);
+        request.sequence = task.sequence;
+        request.is_newest = task.is_newest;
+        let ancestor =
+            |point: &pb::Ancestor| Ancestor { volume_uid: point.volume_uid.clone(), sequence: point.sequence };
+        request.ancestors = task.ancestors.iter().map(ancestor).collect();
         steps::before("backup_started");
         let info = match self.open_snapshot(&task, snapshot, &mut request).await {
             Ok(mut source) => {
@@ -160,7 +166,7 @@ impl Job<'_> {
         Ok(pb::JobUpdate { volume: Some(volume), ..Default::default() })
     }
 
-    /// Opens the snapshot of a backup, and adds the volume's UID and sector size to the request.
+    /// Opens the snapshot of a backup, and adds the volume's sector size to the request.
     async fn open_snapshot<'a>(
         &'a self,
         pb::BackupTask { volume, replica, size_bytes: size, sector_size, .. }: &'a pb::BackupTask,
@@ -171,7 +177,7 @@ impl Job<'_> {
             request.sector_size = u64::from(*sector_size);
         }
         if let Some(declarations) = &self.services.declarations {
-            request.volume_uid = declarations.volume_uid(volume).await?.unwrap_or_default();
+            declarations.require_volume_uuid(volume, &request.volume_uid).await?;
         }
         let source = ReplicaSource::open(self.services, volume, replica, Some(snapshot)).await?;
         if source.size < *size {

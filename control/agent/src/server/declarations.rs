@@ -88,9 +88,11 @@ impl Declarations {
         self.require(name, "an import on this node", declares).await
     }
 
-    /// Returns the UID of a Volume, and fails if the Volume does not exist.
-    pub(crate) async fn volume_uid(&self, volume: &str) -> Result<Option<String>, AgentError> {
-        Ok(self.require(volume, "a volume", |_: &Volume| true).await?.metadata.uid)
+    /// Fails unless the Volume exists and has this UUID.
+    pub(crate) async fn require_volume_uuid(&self, volume: &str, uuid: &str) -> Result<(), AgentError> {
+        self.require(volume, &format!("a volume with UUID {uuid}"), |found: &Volume| found.uuid() == uuid)
+            .await
+            .map(drop)
     }
 
     /// Returns whether a Snapshot of the volume has this UUID and lists the replica as a holder. An lvol with the

@@ -72,6 +72,42 @@ async fn an_increment_can_change_the_block_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_namesake_is_neither_opened_nor_deleted_in_place_of_a_backup() {
+    let (target, volume) = chain(&["ab"]).await;
+    let store = store(&target);
+    let old = store.backup_info(VOLUME, "b1").await.expect("describe").id;
+    store.delete_backups(VOLUME, &names(&["b1"])).await.expect("delete");
+    advance(&volume, "b1", "ac");
+    let new = backup(&store, "b1", &volume).await.expect("backup").id;
+    assert!(matches!(store.identified_image(VOLUME, "b1", &old).await, Err(Error::NotFound(_))));
+    for (id, is_kept) in [(old, true), (String::new(), true), (new.clone(), false)] {
+        store.delete_identified(VOLUME, &names(&["b1"]), &[("b1".to_owned(), id)].into()).await.expect("delete");
+        assert_eq!(store.identified_image(VOLUME, "b1", &new).await.is_ok(), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_backup_follows_the_sequence_numbers_whatever_the_times_are() {
+    let (target, volume) = chain(&[]).await;
+    let store = store(&target);
+    let origin = vec![addax_backup_store::Ancestor { volume_uid: "other".to_owned(), sequence: 1 }];
+    // The third backup is of an old snapshot. Before the fourth, the volume's cluster was rolled back.
+    for (name, second, sequence, is_newest, last) in
+        [("b1", 90, 5, true, "b1"), ("b2", 10, 6, true, "b2"), ("b3", 50, 4, false, "b2"), ("b4", 5, 2, true, "b4")]
+    {
+        advance(&volume, name, "ab");
+        let snapshot_created_at = jiff::Timestamp::from_second(second).expect("time");
+        let ancestors = if name == "b1" { origin.clone() } else { Vec::new() };
+        let request = BackupRequest { snapshot_created_at, sequence, is_newest, ancestors, ..request(name) };
+        let info = store.backup(&request, &volume, &Transfer::default()).await.expect("backup");
+        assert_eq!(info.ancestors == origin, is_newest, "{name}");
+        assert_eq!(store.volume(VOLUME).await.expect("volume").last_backup.as_deref(), Some(last));
+    }
+    store.delete_backups(VOLUME, &names(&["b4"])).await.expect("delete");
+    assert_eq!(store.volume(VOLUME).await.expect("volume").last_backup.as_deref(), Some("b2"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_resumed_backup_keeps_its_blocks_and_its_snapshot() {
     let (target, volume) = chain(&["a..."]).await;
     advance(&volume, "b2", "abcd");

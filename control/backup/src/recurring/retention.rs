@@ -14,6 +14,7 @@ use addax_plan::recurring::exceeds;
 use jiff::Timestamp;
 
 use super::target_of;
+use crate::history;
 use crate::observed::{Observed, is_deleted, name};
 use crate::plan::Plan;
 use crate::system::{self, created_at, newest_backup, taken_at, volume_backup};
@@ -38,35 +39,37 @@ fn set_policy(plan: &mut Plan, old: &Backup, policy: DeletionPolicy) {
 pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, latest: &Backup) {
     let (observed, target) = (plan.observed, latest.spec.backup_target.as_str());
     let is_own = |backup: &&Backup| {
-        let is_of_volume = backup.metadata.creation_timestamp >= volume.metadata.creation_timestamp;
+        // A backup that failed before it began has no volume UID, and no data.
+        let is_of_volume = backup.volume_uid() == volume.uuid()
+            || (backup.volume_uid().is_empty() && backup.state() == BackupState::Failed);
         is_by(job, *backup) && is_of_volume && backup.spec.stored_name.is_empty() && backup.spec.backup_target == target
     };
     let mut earlier: Vec<&Backup> =
         observed.backups.of(name(volume)).filter(is_own).filter(|backup| name(*backup) != name(latest)).collect();
-    earlier.sort_by_key(|backup| Reverse((taken_at(backup), backup.creation_timestamp())));
+    earlier.sort_by_key(|backup| Reverse(backup.creation_timestamp()));
 
     let failed = earlier.iter().filter(|backup| backup.state() == BackupState::Failed);
     let (waiting, failed): (Vec<&Backup>, Vec<&Backup>) = failed.partition(|backup| is_deleted(**backup));
     waiting.iter().skip(WAITING_MAX).for_each(|backup| set_policy(plan, backup, DeletionPolicy::Retain));
     failed.iter().for_each(|backup| set_policy(plan, backup, DeletionPolicy::Delete));
-    if latest.state() != BackupState::Completed {
+    if latest.state() != BackupState::Completed || latest.volume_uid() != volume.uuid() {
         return;
     }
     let systems: Vec<&SystemBackup> = observed.system_backups.of(target).collect();
-    let needed = referenced(observed, &systems, name(volume));
-    let complete = earlier.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleted(**backup));
-    for (backup, newer) in complete.zip(1..) {
-        if exceeds(job, newer, taken_at(backup), plan.now) && !needed.contains(&name(*backup)) {
+    let needed = referenced(observed, &systems, name(volume), volume.uuid());
+    let complete = history::of_objects(earlier.iter().copied().filter(|backup| !is_deleted(*backup)), "");
+    for (backup, newer) in complete.of(volume.uuid()).iter().rev().map(|entry| entry.backup).zip(1..) {
+        if exceeds(job, newer, taken_at(backup), plan.now) && !needed.contains(&name(backup)) {
             set_policy(plan, backup, DeletionPolicy::Delete);
         }
     }
 }
 
 /// Names of the volume's backups that the system backups refer to.
-fn referenced<'a>(observed: &'a Observed, systems: &[&SystemBackup], volume: &str) -> Vec<&'a str> {
+fn referenced<'a>(observed: &'a Observed, systems: &[&SystemBackup], volume: &str, uuid: &str) -> Vec<&'a str> {
     let kept = systems.iter().filter(|system| !is_deleted(**system) && system::state(system) != BackupState::Failed);
     let backups = kept.filter_map(|system| {
-        system::backup_for(observed, system, volume, created_at(system).unwrap_or(Timestamp::MAX))
+        system::backup_for(observed, system, volume, uuid, created_at(system).unwrap_or(Timestamp::MAX))
     });
     backups.map(name).collect()
 }
@@ -97,8 +100,10 @@ pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
             let Some(backup) = volume_backup(observed, old, volume).filter(|backup| !is_deleted(*backup)) else {
                 continue;
             };
-            let is_newest = newest_backup(observed, target, volume, Timestamp::MAX).map(name) == Some(name(backup));
-            if !is_newest && !referenced(observed, &kept, volume).contains(&name(backup)) {
+            let uuid = backup.volume_uid();
+            let is_newest =
+                newest_backup(observed, target, volume, uuid, Timestamp::MAX).map(name) == Some(name(backup));
+            if !is_newest && !referenced(observed, &kept, volume, uuid).contains(&name(backup)) {
                 set_policy(plan, backup, DeletionPolicy::Delete);
             }
         }

@@ -1,5 +1,6 @@
 //! Runs and retention, checked by the actions that the plans request.
 
+use addax_api::history::BackupIdentity;
 use addax_api::recurring_job::RecurringJobStatus;
 use addax_api::{BackupTarget, BackupTargetSpec, RecurringJobSpec, VolumeSpec};
 use serde_json::{Value, json};
@@ -28,7 +29,16 @@ pub fn backup(name: &str, second: i64, state: BackupState) -> Backup {
     let mut backup = new_backup(name, "a", DEFAULT, (LABEL_TAKEN_BY, "j"));
     let (status, time) = (backup.status.get_or_insert_default(), Some(Time(at(second))));
     (status.state, status.snapshot_created_at, status.completed_at) = (state, time.clone(), time.clone());
+    status.identity =
+        Some(BackupIdentity { volume_uid: "a".to_owned(), sequence: second, ..BackupIdentity::default() });
     backup.metadata.creation_timestamp = time;
+    backup
+}
+
+/// A complete backup of another volume that had the name `a`.
+pub fn namesake(name: &str, second: i64) -> Backup {
+    let mut backup = backup(name, second, BackupState::Completed);
+    backup.status.as_mut().unwrap().identity.as_mut().unwrap().volume_uid = "namesake".to_owned();
     backup
 }
 
@@ -118,8 +128,12 @@ fn retention_deletes_only_the_surplus_backups_of_this_job_after_a_success() {
     manual.labels_mut().clear();
     imported.spec.stored_name = "imported".to_owned();
     elsewhere.spec.backup_target = "other".to_owned();
-    let complete = [("predecessor", 1), ("b10", 10), ("b20", 20), ("b30", 30)];
-    let complete = complete.map(|(name, second)| backup(name, second, BackupState::Completed));
+    let complete = [("b10", 10), ("b20", 20), ("b30", 30)];
+    let mut complete = complete.map(|(name, second)| backup(name, second, BackupState::Completed));
+    // Neither a wrong clock nor a volume of the same name changes what is kept.
+    complete[1].status.as_mut().unwrap().snapshot_created_at = Some(Time(at(90)));
+    observed.backups.insert(namesake("predecessor", 1));
+    observed.backups.insert(namesake("future-predecessor", 95));
     for backup in complete.into_iter().chain([manual, imported, elsewhere, backup("failed", 40, BackupState::Failed)]) {
         observed.backups.insert(backup);
     }

@@ -7,6 +7,7 @@
 //! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
 
 use addax_api::facts::{Binding, PartialRestore, Refusal, VolumeFacts};
+use addax_api::history::BackupIdentity;
 use addax_api::restore::{RestorePhase, RestoreStatus};
 use addax_plan::model::action::Severity;
 
@@ -25,7 +26,7 @@ impl Pass<'_, '_> {
         let Some(facts) = old.facts_after_restore() else { return false };
         match &facts.partial {
             Some(partial) if !self.status.incomplete => self.resume(facts, partial),
-            None if awaits_source && self.has_missed(&facts.backup) => self.accept(facts),
+            None if awaits_source && self.has_missed(facts) => self.accept(facts),
             _ => return false,
         }
         true
@@ -67,22 +68,23 @@ impl Pass<'_, '_> {
         self.status.phase = RestorePhase::Restoring;
         self.status.incomplete = true;
         self.status.backup.clone_from(&partial.backup);
+        self.status.backup_id.clone_from(&partial.backup_id);
         self.status.snapshot.clone_from(&partial.snapshot);
-        self.set_restored_backup(&facts.backup);
+        self.set_restored_backup(facts);
         let message = format!("the replicas hold a partial restore of backup {}; hosts wait for it", partial.backup);
         self.events.push((Severity::Warning, "RestoreDelayed", message));
     }
 
     /// Whether the volume holds a backup that the status does not name, and that no step of the restore will record.
-    fn has_missed(&self, backup: &str) -> bool {
+    fn has_missed(&self, facts: &VolumeFacts) -> bool {
         let has_lost_point = !self.status.restored_backup.is_empty() && self.point().is_none();
         let is_idle = !self.status.incomplete || self.status.phase == RestorePhase::Failed || has_lost_point;
-        is_idle && !backup.is_empty() && backup != self.status.restored_backup
+        is_idle && self.names_other_backup(facts)
     }
 
     /// Records the backup that the replicas hold, which the store need not have any longer.
     fn accept(&mut self, facts: &VolumeFacts) {
-        self.set_restored_backup(&facts.backup);
+        self.set_restored_backup(facts);
         self.status.snapshot.clear();
         self.status.error.clear();
         self.status.progress = 100;
@@ -93,11 +95,24 @@ impl Pass<'_, '_> {
         }
     }
 
-    fn set_restored_backup(&mut self, backup: &str) {
-        if !backup.is_empty() && self.status.restored_backup != backup {
-            backup.clone_into(&mut self.status.restored_backup);
-            self.status.restored_at = None;
+    /// Whether the facts name a restored backup, and the status names another one.
+    fn names_other_backup(&self, facts: &VolumeFacts) -> bool {
+        let id = self.status.restored.as_ref().map_or("", |restored| &restored.id);
+        !facts.backup.is_empty() && (facts.backup != self.status.restored_backup || facts.backup_id != id)
+    }
+
+    fn set_restored_backup(&mut self, facts: &VolumeFacts) {
+        if !self.names_other_backup(facts) {
+            return;
         }
+        // The facts have only the ID. The rest of the identity is known while the backup has an object.
+        let mut statuses = self.plan.observed.backups.iter().filter_map(|backup| backup.status.as_ref());
+        let known = statuses
+            .find(|status| status.identity.as_ref().is_some_and(|found| !found.id.is_empty() && found.id == facts.backup_id));
+        let identity = known.and_then(|status| status.identity.clone()).unwrap_or_default();
+        self.status.restored = Some(BackupIdentity { id: facts.backup_id.clone(), ..identity });
+        self.status.restored_backup.clone_from(&facts.backup);
+        self.status.restored_at = known.and_then(|status| status.snapshot_created_at.clone());
     }
 
     /// Records that the volume's contents are complete, which older facts cannot contradict.

@@ -89,7 +89,8 @@ fn awaited(volume: &Volume) -> Option<&BackupReference> {
 
 /// The backup from which a system restore would restore the volume.
 pub fn source(observed: &Observed, system: &SystemBackup, volume: &Volume) -> Option<BackupReference> {
-    let newest = || backup_for(observed, system, name(volume), Timestamp::MAX).map(|backup| backup.location());
+    let newest =
+        || backup_for(observed, system, name(volume), volume.uuid(), Timestamp::MAX).map(addax_api::Backup::reference);
     awaited(volume).cloned().or_else(newest)
 }
 
@@ -100,6 +101,7 @@ impl Document {
             let mut copy = volume.clone();
             copy.spec.from_backup = source(observed, system, volume);
             copy.spec.standby = volume.spec.standby.filter(|_| awaited(volume).is_some());
+            copy.spec.standby_source.take_if(|_| awaited(volume).is_none());
             copy
         };
         let from_backup = |image: &BackingImage| {

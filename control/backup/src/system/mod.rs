@@ -29,6 +29,7 @@ use tonic::Code;
 use self::document::Document;
 pub use self::restore::plan_restore;
 pub use self::transfer::run;
+use crate::history;
 use crate::image_backups::backup_of;
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
@@ -80,12 +81,18 @@ pub fn volume_backup<'a>(observed: &'a Observed, system: &SystemBackup, volume: 
     observed.backups.get(&volume_backup_name(system, volume))
 }
 
-/// The newest backup of the volume in the target that was complete at `time`.
-pub fn newest_backup<'a>(observed: &'a Observed, target: &str, volume: &str, time: Timestamp) -> Option<&'a Backup> {
+/// The newest backup of the volume with this name and UUID in the target that was complete at `time`.
+pub fn newest_backup<'a>(
+    observed: &'a Observed,
+    target: &str,
+    volume: &str,
+    uuid: &str,
+    time: Timestamp,
+) -> Option<&'a Backup> {
     let completed_at = |backup: &Backup| Some(backup.status.as_ref()?.completed_at.as_ref()?.0);
     let in_target = observed.backups.of(volume).filter(|backup| backup.spec.backup_target == target);
     let complete = in_target.filter(|backup| is_restorable(backup) && completed_at(backup) <= Some(time));
-    complete.max_by_key(|backup| (taken_at(backup), completed_at(backup)))
+    history::of_objects(complete, "").newest_of(uuid).map(|entry| entry.backup)
 }
 
 /// The backup of the volume that the system backup refers to if its objects are read at `time`.
@@ -93,10 +100,12 @@ pub fn backup_for<'a>(
     observed: &'a Observed,
     system: &SystemBackup,
     volume: &str,
+    uuid: &str,
     time: Timestamp,
 ) -> Option<&'a Backup> {
-    let own = volume_backup(observed, system, volume).filter(|backup| is_restorable(backup));
-    own.or_else(|| newest_backup(observed, &system.spec.backup_target, volume, time))
+    let own =
+        volume_backup(observed, system, volume).filter(|backup| is_restorable(backup) && backup.volume_uid() == uuid);
+    own.or_else(|| newest_backup(observed, &system.spec.backup_target, volume, uuid, time))
 }
 
 /// Formats the first few names, and the number of the others.
@@ -112,9 +121,21 @@ fn set_state(status: &mut SystemBackupStatus, state: BackupState, reason: &str, 
     condition::set(&mut status.conditions, CONDITION_READY, state == BackupState::Completed, reason, message, now);
 }
 
+/// The UID of the SystemBackup that wrote a stored document, with a bounded length.
+fn writer(stored: &pb::SystemBackupInfo) -> String {
+    stored.labels.get(STORED_UID).map(|uid| uid.chars().take(64).collect()).unwrap_or_default()
+}
+
+/// Whether the object stands for another document than the stored one of its name.
+fn is_namesake(backup: &SystemBackup, stored: &pb::SystemBackupInfo) -> bool {
+    let own = backup.status.as_ref().map_or("", |status| &status.stored_uid);
+    !own.is_empty() && stored.error.is_empty() && own != writer(stored)
+}
+
 fn describe(status: &mut SystemBackupStatus, stored: &pb::SystemBackupInfo) {
     status.created_at = time_of(stored.created_unix_ms);
     status.version.clone_from(&stored.version);
+    status.stored_uid = writer(stored);
     status.volumes = stored.labels.get(STORED_VOLUMES).and_then(|count| count.parse().ok()).unwrap_or(0);
 }
 
@@ -138,15 +159,24 @@ pub fn plan_catalog(plan: &mut Plan, target: &str) {
     }
     let Some(listing) = observed.listings.get(target) else { return };
     let is_current = |backup: &str| {
-        let location =
-            BackupReference { backup_target: target.to_owned(), volume: String::new(), backup: backup.to_owned() };
+        let location = BackupReference {
+            backup_target: target.to_owned(),
+            volume: String::new(),
+            backup: backup.to_owned(),
+            ..BackupReference::default()
+        };
         observed.is_current(listing, &location)
     };
     for stored in &listing.system_backups {
         let mut known = observed.system_backups.of(target).filter(|backup| state(backup) != BackupState::Failed);
-        if is_current(&stored.name) && !known.any(|backup| stored_name(backup) == stored.name) {
+        let stands_for = |backup: &SystemBackup| stored_name(backup) == stored.name && !is_namesake(backup, stored);
+        if is_current(&stored.name) && !known.any(stands_for) {
             let is_free = is_legal_name(&stored.name) && observed.system_backups.get(&stored.name).is_none();
-            let object = if is_free { stored.name.clone() } else { hashed_name(&stored.name, &[target, &stored.name]) };
+            let object = if is_free {
+                stored.name.clone()
+            } else {
+                hashed_name(&stored.name, &[target, &stored.name, &writer(stored)])
+            };
             let (backup_target, stored_name) = (target.to_owned(), stored.name.clone());
             let mut backup =
                 SystemBackup::new(&object, SystemBackupSpec { backup_target, stored_name, ..Default::default() });
@@ -160,6 +190,11 @@ pub fn plan_catalog(plan: &mut Plan, target: &str) {
         match listing.system_backups.iter().find(|stored| stored.name == stored_name(old)) {
             Some(stored) if !stored.error.is_empty() => {
                 set_state(status, BackupState::Unavailable, "Unreadable", &stored.error, plan.now);
+            }
+            Some(stored) if is_namesake(old, stored) => {
+                let message = "the system backup was deleted from its target, and another one was stored under its \
+                               name; `addax system-backup ls` lists that one under a new name";
+                set_state(status, BackupState::Unavailable, "Replaced", message, plan.now);
             }
             Some(_) if status.state == BackupState::Completed => {}
             Some(stored) => {
@@ -267,7 +302,7 @@ fn needs_backup(observed: &Observed, system: &SystemBackup, volume: &Volume) -> 
     let is_wanted = match system.spec.volume_backups {
         VolumeBackups::Always => true,
         VolumeBackups::IfNotPresent => {
-            newest_backup(observed, &system.spec.backup_target, name(volume), Timestamp::MAX).is_none()
+            newest_backup(observed, &system.spec.backup_target, name(volume), volume.uuid(), Timestamp::MAX).is_none()
         }
         VolumeBackups::Disabled => false,
     };

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::observed::Listing;
-use crate::recurring::tests::{at, backup, cluster, system_backup, writes};
+use crate::recurring::tests::{at, backup, cluster, namesake, system_backup, writes};
 
 fn parse(document: &Value) -> Value {
     json!(Document::parse(document.to_string().as_bytes()).unwrap().for_cluster("new", "s"))
@@ -33,13 +33,59 @@ fn the_policy_selects_the_volumes_to_back_up() {
 }
 
 #[test]
+fn the_backup_of_a_namesake_does_not_cover_a_volume() {
+    let mut observed = cluster(&["a"]);
+    let mut system = system_backup("s", 10, BackupState::Pending);
+    system.spec.volume_backups = VolumeBackups::IfNotPresent;
+    observed.backups.insert(namesake("other", 6));
+    assert!(gaps(&observed, &system).ends_with("cannot be restored: a"));
+    observed.system_backups.insert(system);
+    assert_eq!(writes(&observed, &Key::SystemBackup("s".to_owned()), 10).0[0]["spec"]["volume"], "a");
+}
+
+#[test]
+fn a_system_restore_never_falls_back_to_a_namesake() {
+    let stored = |name: &str, id: &str, volume: &str, sequence| pb::BackupInfo {
+        name: name.to_owned(),
+        id: id.to_owned(),
+        volume_uid: volume.to_owned(),
+        sequence,
+        complete: true,
+        ..Default::default()
+    };
+    let mut listed = pb::VolumeInfo { backups: vec![stored("b1", "new", "namesake", 9)], ..Default::default() };
+    let mut volume = cluster(&["a"]).volumes.remove("a").unwrap();
+    let wanted = BackupReference { id: "old".to_owned(), ..backup("b1", 0, BackupState::Completed).reference() };
+    volume.spec.from_backup = Some(wanted.clone());
+    assert_eq!(transfer::choose_backup(&mut volume, &listed), None);
+    assert_eq!(volume.spec.from_backup, Some(wanted));
+    listed.backups.push(stored("b0", "own", "a", 1));
+    assert!(transfer::choose_backup(&mut volume, &listed).is_some());
+    assert_eq!(volume.spec.from_backup.unwrap().id, "own");
+}
+
+#[test]
+fn a_replaced_system_backup_becomes_unavailable_and_its_namesake_is_imported() {
+    let mut observed = cluster(&[]);
+    let mut own = system_backup("s1", 0, BackupState::Completed);
+    own.status.as_mut().unwrap().stored_uid = "s1".to_owned();
+    observed.system_backups.insert(own);
+    let labels = [(STORED_UID.to_owned(), "other".to_owned())].into();
+    let system_backups = vec![pb::SystemBackupInfo { name: "s1".to_owned(), labels, ..Default::default() }];
+    observed.listings.insert(DEFAULT.to_owned(), Listing { system_backups, ..Listing::default() });
+    let (created, patches, _) = writes(&observed, &Key::SystemCatalog(DEFAULT.to_owned()), 0);
+    assert_eq!(created[0]["spec"]["storedName"], "s1");
+    assert_eq!(patches[0]["status"]["state"], "unavailable");
+}
+
+#[test]
 fn a_failed_volume_backup_is_replaced_by_an_earlier_one_and_reported() {
     let (mut observed, system) = (cluster(&["a", "b"]), system_backup("s", 10, BackupState::InProgress));
     observed.backups.insert(backup("old", 6, BackupState::Completed));
     observed.backups.insert(backup(&volume_backup_name(&system, "a"), 10, BackupState::Failed));
     let sources: Vec<_> =
         Document::of(&observed, &system).volumes.into_iter().map(|volume| volume.spec.from_backup).collect();
-    assert_eq!(sources, [Some(observed.backups.get("old").unwrap().location()), None]);
+    assert_eq!(sources, [Some(observed.backups.get("old").unwrap().reference()), None]);
     let gaps = gaps(&observed, &system);
     assert!(gaps.contains("cannot be restored: b;") && gaps.ends_with("are used: a"), "{gaps}");
 }
@@ -115,12 +161,13 @@ fn a_deleted_backup_is_replaced_by_the_newest_complete_one() {
         [("b1", 1, true), ("b2", 2, true), ("b3", 3, false)].map(|(name, snapshot_created_unix_ms, complete)| {
             pb::BackupInfo {
                 name: name.to_owned(),
-                snapshot_created_unix_ms,
+                snapshot_created_unix_ms: snapshot_created_unix_ms * 1000,
                 complete,
                 volume_size_bytes: 1 << 30,
                 ..Default::default()
             }
         });
+    let stored = pb::VolumeInfo { backups: stored.into(), ..Default::default() };
     for (named, chosen, size) in [("b1", "b1", 1 << 20), ("b0", "b2", 1 << 30)] {
         let mut volume = cluster(&["a"]).volumes.remove("a").unwrap();
         volume.spec.from_backup = Some(backup(named, 0, BackupState::Completed).location());

@@ -32,7 +32,8 @@ use tonic::Status;
 
 use super::document::{Document, bound_to, check_limits, claim_of, handle};
 use super::restore::CONDITION_CREATED;
-use super::{LABEL_SYSTEM_BACKUP, STORED_UID};
+use super::{LABEL_SYSTEM_BACKUP, STORED_UID, is_namesake};
+use crate::history;
 use crate::job::{Call, Outcome};
 use crate::observed::name;
 use crate::plan::{Key, signed};
@@ -67,7 +68,23 @@ pub async fn run(call: &Call, key: &Key, task: Task, progress: impl Fn(pb::JobUp
     match (key, task) {
         (_, Task::PutSystemBackup(info)) => upload(call, info).await,
         (Key::SystemRestore(restore), Task::GetSystemBackup(stored)) => restore_objects(call, restore, stored).await,
+        (Key::SystemBackup(backup), Task::DeleteSystemBackup(stored)) => delete(call, backup, stored).await,
         (_, task) => call.run(task, progress).await,
+    }
+}
+
+/// Whether the stored document is another one than the SystemBackup stands for, or the object is gone.
+async fn is_replaced(call: &Call, backup: &str, stored: &pb::SystemBackupInfo) -> Result<bool, Status> {
+    let api = Api::<addax_api::SystemBackup>::namespaced(call.client.clone(), NAMESPACE);
+    Ok(require("read the system backup", api.get(backup)).await?.is_none_or(|object| is_namesake(&object, stored)))
+}
+
+/// Deletes the stored document of a SystemBackup, unless a namesake has replaced it.
+async fn delete(call: &Call, backup: &str, stored: String) -> Result<Outcome, Status> {
+    match download(call, stored.clone()).await {
+        Ok(found) if is_replaced(call, backup, &found).await? => Ok(Outcome::default()),
+        Err(status) if ![tonic::Code::NotFound, tonic::Code::DataLoss].contains(&status.code()) => Err(status),
+        _ => call.run(Task::DeleteSystemBackup(stored), drop).await,
     }
 }
 
@@ -146,8 +163,14 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
     let Some(object) = require("read the system restore", api.get(restore)).await? else {
         return Ok(Outcome::default());
     };
-    let document = Document::parse(&download(call, stored).await?.document)
-        .map_err(|why| Status::invalid_argument(shorten(why)))?;
+    let stored = download(call, stored).await?;
+    if is_replaced(call, &object.spec.system_backup, &stored).await? {
+        return Err(Status::not_found(format!(
+            "system backup {} was deleted, and another one has its name; run `addax backup-target sync`, and choose again",
+            object.spec.system_backup
+        )));
+    }
+    let document = Document::parse(&stored.document).map_err(|why| Status::invalid_argument(shorten(why)))?;
     let mut document = document.for_cluster(call.target.as_ref().map_or("", name), &object.spec.system_backup);
     let (_, listed) = call.run(Task::List(pb::ListTask::default()), drop).await?;
     let mut creator = Creator { client: &call.client, failures: Vec::new(), notes: Vec::new(), review: Vec::new() };
@@ -158,7 +181,7 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
         if let Some(error) = stored.map(|stored| &stored.error).filter(|error| !error.is_empty()) {
             creator.notes.push(format!("Volume {}: its backups cannot be listed: {error}", name(volume)));
         } else {
-            creator.notes.extend(choose_backup(volume, stored.map_or(&[], |stored| &stored.backups)));
+            creator.notes.extend(stored.and_then(|stored| choose_backup(volume, stored)));
         }
     }
     let volumes = creator.create_all(&document).await?;
@@ -189,14 +212,18 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
     Ok(Outcome::default())
 }
 
-/// Replaces the volume's backup with the newest stored one if it has been deleted. Returns a note in that case.
-pub(super) fn choose_backup(volume: &mut Volume, stored: &[pb::BackupInfo]) -> Option<String> {
+/// Replaces the volume's backup with the newest stored one of the same volume if it has been deleted. Returns a note in
+/// that case.
+pub(super) fn choose_backup(volume: &mut Volume, stored: &pb::VolumeInfo) -> Option<String> {
     let from: &mut BackupReference = volume.spec.from_backup.as_mut().filter(|from| !from.backup.is_empty())?;
-    if stored.iter().any(|backup| backup.name == from.backup) {
+    let is_wanted = |backup: &pb::BackupInfo| from.id.is_empty() || !backup.complete || backup.id == from.id;
+    if stored.backups.iter().any(|backup| backup.name == from.backup && is_wanted(backup)) {
         return None;
     }
-    let complete = stored.iter().filter(|backup| backup.complete && backup.error.is_empty());
-    let newest = complete.max_by_key(|backup| (backup.snapshot_created_unix_ms, backup.completed_unix_ms))?;
+    let backups = history::of_listing(stored);
+    let entry = if from.volume_uid.is_empty() { backups.newest() } else { backups.newest_of(&from.volume_uid) }?;
+    let newest = entry.backup;
+    from.id.clone_from(&entry.identity.id);
     let deleted = std::mem::replace(&mut from.backup, newest.name.clone());
     volume.spec.size = volume.spec.size.max(signed(newest.volume_size_bytes));
     Some(format!(

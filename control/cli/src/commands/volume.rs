@@ -117,6 +117,20 @@ pub enum VolumeCommand {
     #[command(after_help = "Example: addax volume restore data --from-backup nightly-1 --yes\n         \
                             addax volume restore data --cancel")]
     Restore(RestoreArgs),
+    /// Choose the volume that a standby volume follows, when several volumes have had the same name.
+    ///
+    /// The standby volume applies the newest backup of the volume that made the given backup. It ignores the other
+    /// volumes that have backups under the same name now. A requested activation then continues.
+    #[command(after_help = "Example: addax volume follow data --backup after-failover")]
+    Follow {
+        /// Name of the standby volume.
+        name: String,
+        /// Name or URL of any backup of the volume to follow.
+        #[arg(long)]
+        backup: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Apply the newest backup to a standby volume and turn it into a regular volume.
     #[command(after_help = "Example: addax volume activate data")]
     Activate {
@@ -497,6 +511,9 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             print_one(client, &name, format).await
         }
         VolumeCommand::Restore(args) => restore::run(client, args, format, quiet).await,
+        VolumeCommand::Follow { name, backup, wait } => {
+            restore::choose_source(client, &name, &backup, &wait, format, quiet).await
+        }
         VolumeCommand::Activate { name, force, wait } => {
             restore::activate(client, &name, force, &wait, format, quiet).await
         }

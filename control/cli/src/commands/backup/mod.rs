@@ -168,10 +168,7 @@ pub async fn run(
             }
             let mut backups = all::<Backup>(&client).await?;
             backups.retain(|backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume));
-            backups.sort_by_cached_key(|backup| {
-                let taken = backup.status.as_ref().and_then(|status| status.snapshot_created_at.clone());
-                (backup.spec.volume.clone(), taken.is_none(), taken, backup.creation_timestamp())
-            });
+            sort(&mut backups);
             output::print(format, &HEADER, &backups, row)
         }
         BackupCommand::Show { name } => show(require(&client.await?, &name).await?, format),
@@ -188,6 +185,21 @@ pub async fn run(
             verify::run(&client.await?, name, filter, Duration::from_secs(timeout), format, quiet).await
         }
     }
+}
+
+/// Sorts backups by volume name, then by the earliest time of each volume that had the name, and then by ancestry.
+fn sort(backups: &mut [Backup]) {
+    let history = |backup: &Backup| (backup.spec.volume.clone(), backup.volume_uid().to_owned());
+    let mut began = std::collections::BTreeMap::new();
+    for entry in backups.iter().filter_map(Backup::history_entry).filter(|entry| entry.taken > 0) {
+        let first = began.entry(history(entry.backup)).or_insert(entry.taken);
+        *first = entry.taken.min(*first);
+    }
+    backups.sort_by_cached_key(|backup| {
+        let began = began.get(&history(backup)).copied().unwrap_or(i64::MAX);
+        let sequence = backup.history_entry().map(|entry| entry.identity.sequence);
+        (backup.spec.volume.clone(), began, backup.volume_uid().to_owned(), sequence, backup.creation_timestamp())
+    });
 }
 
 async fn create(client: &Client, args: CreateArgs, quiet: bool) -> Result<Backup> {
@@ -339,6 +351,7 @@ fn show(backup: Backup, format: Format) -> Result<()> {
     if format != Format::Table {
         return Ok(());
     }
+    let reference = backup.reference();
     let status = backup.status.unwrap_or_default();
     let labels: Vec<String> = status.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mode = match (status.state, status.incremental) {
@@ -349,6 +362,8 @@ fn show(backup: Backup, format: Format) -> Result<()> {
     println!();
     for (field, value) in [
         ("url:", status.url),
+        ("id:", reference.id),
+        ("volume UID:", reference.volume_uid),
         ("snapshot:", status.snapshot),
         ("mode:", mode.to_owned()),
         ("completed:", time(status.completed_at.as_ref())),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY};
 use addax_api::backup_backing_image::restored_name;
+use addax_api::history::History;
 use addax_api::restore::{BackupReference, RestorePhase, RestoreRequest, RestoreStatus, Standby};
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
@@ -70,7 +71,7 @@ impl Source {
     }
 
     fn of(backup: &Backup) -> Result<Self> {
-        let (name, from, status) = (backup.name_any(), backup.location(), backup.status.clone().unwrap_or_default());
+        let (name, from, status) = (backup.name_any(), backup.reference(), backup.status.clone().unwrap_or_default());
         ensure!(backup.metadata.deletion_timestamp.is_none(), "backup {name} is being deleted");
         if status.state != BackupState::Completed {
             let why = Some(problem(&status.conditions, CONDITION_READY)).filter(|why| !why.is_empty());
@@ -104,14 +105,18 @@ async fn find_by_url(client: &Client, url: &str, quiet: bool) -> Result<Backup> 
         let store = url.split('?').next().unwrap_or_default();
         format!("no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`")
     })?;
-    let wanted = BackupReference { backup_target: target.name_any(), volume, backup };
-    let find = async || anyhow::Ok(all::<Backup>(client).await?.into_iter().find(|found| found.location() == wanted));
+    let wanted = BackupReference { backup_target: target.name_any(), volume, backup, ..BackupReference::default() };
+    let find = async || {
+        let matching = all::<Backup>(client).await?.into_iter().filter(|found| found.location() == wanted);
+        // The object of a replaced backup has the same location.
+        anyhow::Ok(matching.max_by_key(|found| found.state() == BackupState::Completed))
+    };
     if let Some(found) = find().await? {
         return Ok(found);
     }
     // The backup may be newer than the latest listing.
     target::sync(client, &wanted.backup_target, Duration::from_secs(STALL_SECONDS), quiet).await?;
-    let BackupReference { backup_target, volume, backup } = &wanted;
+    let BackupReference { backup_target, volume, backup, .. } = &wanted;
     find()
         .await?
         .with_context(|| format!("backup target {backup_target} has no backup {backup:?} of volume {volume:?}"))
@@ -144,6 +149,9 @@ pub async fn wait_restored(client: &Client, name: &str, limit: Duration, quiet: 
                 output::printable(&status.error)
             ),
             RestorePhase::Restored | RestorePhase::Standby if !status.restored_backup.is_empty() => Ok(Step::Done(())),
+            _ if !status.rival_volume_uids.is_empty() => {
+                bail!("standby volume {name} has stopped: {}", output::printable(&status.error))
+            }
             _ => Ok(running(status)),
         }
     })
@@ -287,10 +295,63 @@ pub async fn activate(
         }
         let error = output::printable(&status.error);
         ensure!(status.phase != RestorePhase::Failed, "cannot activate volume {name}: {error}");
+        ensure!(force || status.rival_volume_uids.is_empty(), "the activation of volume {name} has stopped: {error}");
         Ok(running(&status))
     })
     .await?;
     wait_released(client, name).await;
+    print(client, name, format).await
+}
+
+/// Makes a standby volume follow the volume that made `backup`, and ignore the other volumes of the same name.
+pub async fn choose_source(
+    client: &Client,
+    name: &str,
+    backup: &str,
+    wait: &WaitArgs,
+    format: Format,
+    quiet: bool,
+) -> Result<()> {
+    let found = require_volume(client, name).await?;
+    let own = found.spec.from_backup.as_ref().filter(|_| found.is_standby());
+    let own = own.with_context(|| format!("volume {name} is not a standby volume"))?;
+    target::sync(client, &own.backup_target, Duration::from_secs(wait.timeout), quiet).await?;
+    let chosen = Source::find(client, backup, quiet).await?.from;
+    ensure!(
+        chosen.backup_target == own.backup_target && chosen.volume == own.volume && !chosen.volume_uid.is_empty(),
+        "--backup {backup}: must be a backup of volume {0} in target {1}; `addax backup ls --volume {0} --target {1}` \
+         lists them",
+        own.volume,
+        own.backup_target
+    );
+    let mut backups = all::<Backup>(client).await?;
+    backups.retain(|other| {
+        other.spec.backup_target == own.backup_target
+            && other.spec.volume == own.volume
+            && other.state() == BackupState::Completed
+    });
+    let history: History<&Backup> = backups.iter().filter_map(Backup::history_entry).collect();
+    let mut source = history.choose(&chosen.volume_uid);
+    // The objects can lag behind the listing that stopped the volume.
+    let reported = status(&found).into_iter().flat_map(|status| &status.rival_volume_uids);
+    for rival in reported.filter(|rival| **rival != chosen.volume_uid) {
+        if !source.ignored_volume_uids.contains(rival) {
+            source.ignored_volume_uids.push(rival.clone());
+        }
+    }
+    // A merge patch keeps a list that it omits.
+    let value = json!({ "volumeUID": source.volume_uid, "ignoredVolumeUIDs": source.ignored_volume_uids });
+    patch(client, name, json!({ "standbySource": value })).await?;
+    let Some(limit) = wait.limit() else { return print(client, name, format).await };
+    follow(&api::<Volume>(client), name, &format!("{name}: restoring"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        let status = status(&found).cloned().unwrap_or_default();
+        let has_source = status.restored.as_ref().is_some_and(|applied| applied.volume_uid == source.volume_uid);
+        let is_settled = status.phase != RestorePhase::Restoring && status.rival_volume_uids.is_empty();
+        ensure!(has_source || found.is_standby(), "volume {name} was activated at backup {}", status.restored_backup);
+        Ok(if has_source && is_settled { Step::Done(()) } else { running(&status) })
+    })
+    .await?;
     print(client, name, format).await
 }
 
@@ -322,6 +383,7 @@ pub fn state(volume: &Volume) -> Option<String> {
     let is_standby = volume.spec.standby == Some(Standby::Follow) && !status.restored_backup.is_empty();
     Some(match status.phase {
         RestorePhase::Failed => "restore failed".to_owned(),
+        _ if !status.rival_volume_uids.is_empty() => "standby (stopped)".to_owned(),
         RestorePhase::Standby => "standby".to_owned(),
         _ if is_standby && !status.initialized => format!("standby ({} %)", status.progress),
         _ => format!("restoring ({} %)", status.progress),
@@ -344,6 +406,12 @@ pub fn describe(volume: &Volume) -> Vec<String> {
         let is_standby = volume.spec.standby.is_some() && !status(volume).is_some_and(|status| status.initialized);
         let relation = if is_standby { "standby volume that follows the backups" } else { "created from a backup" };
         lines.push(format!("{relation} of volume {of} in target {backup_target}"));
+    }
+    if let Some(source) = volume.spec.standby_source.as_ref().filter(|_| volume.is_standby()) {
+        lines.push(format!("followed volume UID: {}", source.volume_uid));
+        if !source.ignored_volume_uids.is_empty() {
+            lines.push(format!("ignored volume UIDs: {}", source.ignored_volume_uids.join(", ")));
+        }
     }
     if let Some(status) = status(volume) {
         if !status.restored_backup.is_empty() {

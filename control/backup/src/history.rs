@@ -1,0 +1,78 @@
+//! Builds the [`History`] of a volume name from a listing or from Backup objects, and assigns the ancestry of new backups.
+//!
+//! *Invariant.* A listing is untrusted, so every identity that is taken from it is bounded in size.
+
+use addax_api::backup::BackupState;
+use addax_api::history::{ANCESTORS_MAX, Ancestor, BackupIdentity, Entry, History, UNKNOWN_VOLUME, sequence};
+use addax_api::{Backup, SnapshotStatus, Volume};
+use addax_proto::backup_v1::{BackupInfo, VolumeInfo};
+use sha2::{Digest, Sha256};
+
+/// Maximum length of an ID or a volume UID.
+const ID_BYTES_MAX: usize = 64;
+/// Maximum number of backups that a message names.
+const NAMES_MAX: usize = 5;
+
+/// Returns the UID, or a digest of one that is too long for the API.
+fn volume_uid(recorded: &str) -> String {
+    match recorded.len() {
+        0 => UNKNOWN_VOLUME.to_owned(),
+        1..=ID_BYTES_MAX => recorded.to_owned(),
+        _ => Sha256::digest(recorded).iter().map(|byte| format!("{byte:02x}")).collect(),
+    }
+}
+
+/// The identity of a stored backup.
+pub fn identity(info: &BackupInfo) -> BackupIdentity {
+    let ancestors = info.ancestors.iter().take(ANCESTORS_MAX);
+    BackupIdentity {
+        id: info.id.chars().take(ID_BYTES_MAX).collect(),
+        volume_uid: volume_uid(&info.volume_uid),
+        sequence: if info.sequence > 0 { info.sequence } else { info.snapshot_created_unix_ms / 1000 },
+        ancestors: ancestors
+            .map(|point| Ancestor { volume_uid: volume_uid(&point.volume_uid), sequence: point.sequence })
+            .collect(),
+    }
+}
+
+/// The complete backups of a listed volume.
+pub fn of_listing(volume: &VolumeInfo) -> History<&BackupInfo> {
+    let complete = volume.backups.iter().filter(|info| info.complete);
+    let entries = complete.map(|info| Entry {
+        backup: info,
+        identity: identity(info),
+        taken: info.snapshot_created_unix_ms / 1000,
+        completed: info.completed_unix_ms / 1000,
+        is_last: info.name == volume.last_backup,
+    });
+    entries.collect()
+}
+
+/// The completed backups among the objects. `last` is the name of the store's last backup, if it is known.
+pub fn of_objects<'a>(backups: impl IntoIterator<Item = &'a Backup>, last: &str) -> History<&'a Backup> {
+    let completed = backups.into_iter().filter(|backup| backup.state() == BackupState::Completed);
+    let entries = completed.filter_map(Backup::history_entry);
+    entries.map(|entry| Entry { is_last: entry.backup.location().backup == last, ..entry }).collect()
+}
+
+/// The identity of a new backup of the snapshot, without its ID.
+pub fn of_snapshot(volume: &Volume, snapshot: &SnapshotStatus) -> BackupIdentity {
+    let sequence = sequence(snapshot.epoch, snapshot.tree_version);
+    let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+    // A snapshot from before a restore in place does not continue the restored backup.
+    let origin =
+        restore.filter(|restore| sequence > restore.restored_sequence).and_then(|found| found.restored.as_ref());
+    BackupIdentity {
+        id: String::new(),
+        volume_uid: volume.uuid().to_owned(),
+        sequence,
+        ancestors: origin.map(BackupIdentity::as_ancestors).unwrap_or_default(),
+    }
+}
+
+/// Names the first few backups, each with the UID of its volume.
+pub fn list<T>(entries: &[&Entry<T>], name: impl Fn(&T) -> String) -> String {
+    let describe = |entry: &&Entry<T>| format!("{} (volume UID {})", name(&entry.backup), entry.identity.volume_uid);
+    let names: Vec<String> = entries.iter().take(NAMES_MAX).map(describe).collect();
+    names.join(", ") + if entries.len() > NAMES_MAX { " and more" } else { "" }
+}

@@ -1,0 +1,160 @@
+//! Chooses the stored backup that a restore or a standby volume applies (rule 29, identity).
+//!
+//! *Invariants.* A reference with an ID or a volume UID never selects a namesake. A standby volume applies only backups
+//! of the volume in its `spec.standbySource`, never an older one of that volume, and none while another volume's backups
+//! are neither ancestors of those nor ignored.
+
+use addax_api::history::{Entry, History, StandbySource, VOLUMES_MAX};
+use addax_api::restore::{BackupReference, RestoreStatus};
+use addax_proto::backup_v1::{BackupInfo, VolumeInfo};
+
+use super::Obstacle;
+use crate::history;
+
+fn place(source: &BackupReference) -> String {
+    format!("volume {} in backup target {}", source.volume, source.backup_target)
+}
+
+fn listed<'a>(info: Option<&'a VolumeInfo>, source: &BackupReference) -> Result<&'a VolumeInfo, Obstacle> {
+    // An unmounted directory looks like an empty store, so this may be temporary.
+    info.ok_or_else(|| Obstacle::Waiting(format!("there is no {}", place(source))))
+}
+
+fn find<'a>(info: &'a VolumeInfo, source: &BackupReference, wanted: &str) -> Result<&'a BackupInfo, Obstacle> {
+    let place = place(source);
+    match info.backups.iter().find(|backup| backup.name == wanted) {
+        Some(backup) if backup.complete => Ok(backup),
+        Some(backup) if backup.error.is_empty() => {
+            Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unfinished")))
+        }
+        Some(backup) => Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unreadable: {}", backup.error))),
+        None if info.error.is_empty() => Err(Obstacle::Failed(format!("backup {wanted} of {place} is missing"))),
+        None => Err(Obstacle::Waiting(format!("cannot read {place}: {}", info.error))),
+    }
+}
+
+/// The complete backups, unless the listing may lack the newest one.
+fn complete<'a>(info: Option<&'a VolumeInfo>, source: &BackupReference) -> Result<History<&'a BackupInfo>, Obstacle> {
+    let info = listed(info, source)?;
+    if !info.error.is_empty() {
+        return Err(Obstacle::Waiting(format!("cannot read {}: {}", place(source), info.error)));
+    }
+    if !info.last_backup.is_empty() {
+        find(info, source, &info.last_backup)?;
+    }
+    Ok(history::of_listing(info))
+}
+
+fn none_complete(source: &BackupReference, volume_uid: &str) -> Obstacle {
+    let of = if volume_uid.is_empty() { String::new() } else { format!(" with volume UID {volume_uid}") };
+    Obstacle::Waiting(format!("{} has no complete backup{of}", place(source)))
+}
+
+fn names(entries: &[&Entry<&BackupInfo>]) -> String {
+    history::list(entries, |backup| backup.name.clone())
+}
+
+/// Chooses the backup to restore: the named one, or else the newest.
+pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference) -> Result<&'a BackupInfo, Obstacle> {
+    let backup = if !wanted.backup.is_empty() {
+        find(listed(info, wanted)?, wanted, &wanted.backup)?
+    } else if !wanted.volume_uid.is_empty() {
+        let newest = complete(info, wanted)?.newest_of(&wanted.volume_uid).map(|entry| entry.backup);
+        newest.ok_or_else(|| none_complete(wanted, &wanted.volume_uid))?
+    } else {
+        let backups = complete(info, wanted)?;
+        let tips = backups.tips();
+        if tips.len() > 1 {
+            return Err(Obstacle::Failed(format!(
+                "{} has no single newest backup, because several volumes have had its name; name a backup, such as one \
+                 of {}",
+                place(wanted),
+                names(&tips)
+            )));
+        }
+        tips.first().map(|entry| entry.backup).ok_or_else(|| none_complete(wanted, ""))?
+    };
+    let identity = history::identity(backup);
+    let differs = |wanted: &str, found: &str| !wanted.is_empty() && wanted != found;
+    if differs(&wanted.id, &identity.id) || differs(&wanted.volume_uid, &identity.volume_uid) {
+        return Err(Obstacle::Failed(format!(
+            "backup {} of {} is not the requested backup, but another one of the same name",
+            backup.name,
+            place(wanted)
+        )));
+    }
+    Ok(backup)
+}
+
+/// The decision of a standby volume.
+pub(super) struct Followed<'a> {
+    /// The volume to follow, if it is known.
+    pub source: Option<StandbySource>,
+    /// The UIDs of the volumes about which the operator must decide.
+    pub rivals: Vec<String>,
+    /// The backup that the standby volume should hold.
+    pub newest: Result<&'a BackupInfo, Obstacle>,
+}
+
+/// Decides which backup the standby volume `volume` should hold. `chosen` is its `spec.standbySource`.
+pub(super) fn follow<'a>(
+    info: Option<&'a VolumeInfo>,
+    from: &BackupReference,
+    chosen: Option<&StandbySource>,
+    status: &RestoreStatus,
+    volume: &str,
+) -> Followed<'a> {
+    let backups = match complete(info, from) {
+        Ok(backups) => backups,
+        Err(obstacle) => return Followed { source: None, rivals: Vec::new(), newest: Err(obstacle) },
+    };
+    let applied = status.restored.as_ref();
+    let source = chosen.cloned().or_else(|| first_source(info, &backups, from, status));
+    let rivals = source.as_ref().map_or_else(|| backups.tips(), |source| backups.rivals(source, applied));
+    let own = source.as_ref().map_or("", |source| &source.volume_uid);
+    let newest = match backups.newest_of(own) {
+        newest if !rivals.is_empty() => {
+            let own = newest.map(|own| format!(", and the followed volume has {}", names(&[own]))).unwrap_or_default();
+            Err(Obstacle::Waiting(format!(
+                "{} has backups of another volume of the same name: {}{own}; choose the volume to follow with \
+                 `addax volume follow {volume} --backup BACKUP`",
+                place(from),
+                names(&rivals)
+            )))
+        }
+        None => Err(none_complete(from, own)),
+        Some(newest)
+            if applied.is_some_and(|found| found.volume_uid == own && found.descends_from(&newest.identity)) =>
+        {
+            Err(Obstacle::Waiting(format!(
+                "the newest backup in the store, {}, is older than backup {}, which was applied",
+                newest.backup.name, status.restored_backup
+            )))
+        }
+        Some(newest) => Ok(newest.backup),
+    };
+    let rivals = rivals.iter().map(|rival| rival.identity.volume_uid.clone()).take(VOLUMES_MAX).collect();
+    Followed { source, rivals, newest }
+}
+
+/// The source of a standby volume whose spec has none yet, unless it is ambiguous.
+fn first_source(
+    info: Option<&VolumeInfo>,
+    backups: &History<&BackupInfo>,
+    from: &BackupReference,
+    status: &RestoreStatus,
+) -> Option<StandbySource> {
+    let only = |volume_uid: &str| StandbySource { volume_uid: volume_uid.to_owned(), ignored_volume_uids: Vec::new() };
+    if let Some(applied) = status.restored.as_ref().filter(|applied| !applied.volume_uid.is_empty()) {
+        return Some(only(&applied.volume_uid));
+    }
+    if !from.volume_uid.is_empty() {
+        return Some(backups.first_choice(&from.volume_uid));
+    }
+    match select(info, from) {
+        Ok(named) => Some(backups.first_choice(&history::identity(named).volume_uid)),
+        // Retention may have deleted the named backup, which does not matter if there is only one history.
+        Err(_) if from.id.is_empty() => backups.newest().map(|newest| only(&newest.identity.volume_uid)),
+        Err(_) => None,
+    }
+}
