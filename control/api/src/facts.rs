@@ -50,6 +50,15 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "is_default")]
     pub host_epoch: u64,
 
+    /// NQNs of the hosts that are admitted, and may therefore have seen unflushed writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attached_hosts: Vec<String>,
+
+    /// NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
+    /// has detached.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied_hosts: Vec<String>,
+
     /// Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
     /// it unless `partial` is set.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -185,6 +194,8 @@ impl VolumeFacts {
         self.sealed |= known.sealed && self.partial.as_ref().is_none_or(|partial| !partial.request.is_empty());
         self.generation = self.generation.max(known.generation);
         if known.version() > self.version() {
+            self.attached_hosts.clone_from(&known.attached_hosts);
+            self.denied_hosts.clone_from(&known.denied_hosts);
             self.retire_request();
             known.past_requests.iter().chain([&known.request]).for_each(|request| self.remember(request));
         }
@@ -207,6 +218,26 @@ impl VolumeFacts {
         self.forget_backup();
         self.retire_request();
         Ok(())
+    }
+
+    /// Records which of the `allowed` hosts are admitted. The removal of only some hosts changes nothing, so that it
+    /// never waits for a replica.
+    pub fn attach_hosts(&mut self, allowed: &[String]) {
+        let admitted: Vec<String> = allowed.iter().filter(|host| !self.denied_hosts.contains(host)).cloned().collect();
+        if allowed.is_empty() || admitted.iter().any(|host| !self.attached_hosts.contains(host)) {
+            self.attached_hosts = admitted;
+        }
+    }
+
+    /// Denies the attached hosts, because all replicas may have lost writes that they have seen (rule 1). If the facts
+    /// know of no host, they may have been lost too, and the `allowed` hosts are denied.
+    pub fn deny_attached_hosts(&mut self, allowed: &[String]) {
+        self.denied_hosts.append(&mut self.attached_hosts);
+        if self.host_epoch == 0 {
+            self.denied_hosts.extend_from_slice(allowed);
+        }
+        self.denied_hosts.sort();
+        self.denied_hosts.dedup();
     }
 
     /// Checks that the volume's contents may be served or copied.
@@ -350,7 +381,12 @@ mod tests {
         restored.begin_restore(&source, of_backup("b1")).unwrap();
         assert_eq!(restored.admit_hosts(), Err(Refusal::Partial("b1".to_owned())));
         restored.finish_restore();
-        assert!(restored.holds("b1", "id") && !restored.holds("b1", "namesake") && !restored.is_unwritten() && restored.check(&source, "l").is_ok());
+        assert!(
+            restored.holds("b1", "id")
+                && !restored.holds("b1", "namesake")
+                && !restored.is_unwritten()
+                && restored.check(&source, "l").is_ok()
+        );
 
         let mut used = restored.clone();
         used.admit_hosts().unwrap();
@@ -382,6 +418,24 @@ mod tests {
             // The status was lost, so the request was accepted a second time.
             assert!(matches!(facts.check(&accepted(request, 9), "l"), Err(Refusal::Repeated(_))));
         }
+    }
+
+    #[test]
+    fn rule_30_the_hosts_of_a_power_loss_stay_denied_through_maintenance_a_revert_and_a_forced_open() {
+        let hosts = ["a".to_owned(), "b".to_owned()];
+        let mut facts = open(1);
+        let mut stale = facts.clone();
+        facts.admit_hosts().unwrap();
+        facts.attach_hosts(&hosts[..1]);
+        facts.opened("l", 2, "");
+        // The engine that finds the loss serves another host.
+        facts.deny_attached_hosts(&hosts[1..]);
+        facts.attach_hosts(&[]);
+        facts.opened("l", 3, "reverted");
+        stale.inherit(&facts);
+        stale.attach_hosts(&hosts);
+        assert_eq!(stale.denied_hosts, ["a"]);
+        assert_eq!(stale.attached_hosts, ["b"]);
     }
 
     #[test]

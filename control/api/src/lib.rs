@@ -43,6 +43,7 @@ pub mod backup_backing_image;
 pub mod backup_target;
 pub mod backup_volume;
 pub mod condition;
+pub mod contents;
 pub mod conversion;
 pub mod description;
 pub mod engine;

@@ -191,6 +191,8 @@ impl Volume {
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
         let awaits_data = self.spec.from_backup.is_some() && !status.is_some_and(|status| status.initialized);
         let is_partial = self.facts_after_restore().is_some_and(|facts| facts.partial.is_some());
-        awaits_data || is_partial || status.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring)
+        awaits_data
+            || is_partial
+            || status.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring)
     }
 }

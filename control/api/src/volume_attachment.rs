@@ -44,6 +44,12 @@ pub struct VolumeAttachmentSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub tickets: BTreeMap<String, Ticket>,
+
+    /// Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` sets
+    /// it. After the contents were replaced, the host is not admitted until it has removed that device.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 128))]
+    pub devices: BTreeMap<String, crate::contents::ContentsVersion>,
 }
 
 /// A request to attach the volume to a node.

@@ -10,7 +10,9 @@
 //!
 //! *Invariants.* A record follows only the volume with its UUID, never a later volume of the same name. Only
 //! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached. A host that an
-//! engine has denied after a power loss (rule 1) asks for access again only when its old device is gone.
+//! engine has denied after a power loss (rule 1) asks for access again only when its old device is gone. A device
+//! is removed when the volume's contents were replaced. The VolumeAttachment lists the contents of each device, so that no
+//! engine admits the host before that, because the kernel reconnects by itself.
 //!
 //! *Failures.* Without the API server, the last endpoint and keys are used. I/O waits while no engine is reachable.
 
@@ -21,6 +23,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::contents::ContentsVersion;
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Endpoint;
@@ -28,14 +31,15 @@ use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
 use anyhow::{Context, Result, bail, ensure};
-use kube::api::{ListParams, PostParams};
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::layout::{Layout, write_durable};
 use crate::commands::tickets::{self, HostArgs};
-use crate::commands::{api, api_error, host_secret, progress, volume, wait_until};
+use crate::commands::{api, api_error, host_secret, ignore_not_found, progress, volume, wait_until};
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -78,6 +82,9 @@ struct Record {
     endpoint: Endpoint,
     /// The entries of the host's Secret.
     keys: BTreeMap<String, String>,
+    /// Version of the contents to which the device was connected.
+    #[serde(default)]
+    contents: Option<ContentsVersion>,
 }
 
 impl State {
@@ -131,11 +138,23 @@ impl State {
         timeout(Duration::from_secs(self.timeout), task).await.context(late)??
     }
 
+    /// Removes the volume's device, if there is one, even if it is in use. The volume's lock must be held.
+    fn remove_device(volume: &str, host: &PlainHost, reason: &str) -> Result<()> {
+        if host.has_device(volume)? {
+            tracing::warn!(volume, "{reason}; removing the old device, which must be unmounted");
+        }
+        host.remove_device(volume)?;
+        ensure!(!host.has_device(volume)?, "the old device still exists; see the kernel log");
+        Ok(())
+    }
+
     /// Stores a `newer` record of the same volume, and takes one step towards its connection. Returns the device once it
     /// serves I/O.
     async fn converge(&self, volume: &str, newer: Option<Record>) -> Result<Option<PathBuf>> {
         self.locked(volume, |state, volume, host| {
             let Some(mut record) = state.load(volume)? else { return Ok(None) };
+            // Only the removal of the device changes its contents.
+            let newer = newer.map(|newer| Record { contents: record.contents.clone().or(newer.contents), ..newer });
             if let Some(newer) = newer.filter(|newer| newer.endpoint.uuid == record.endpoint.uuid && *newer != record) {
                 record = newer;
                 // A full file system must not prevent a failover.
@@ -169,7 +188,7 @@ async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -
             keys.insert(entry, String::from_utf8(key.0)?);
         }
     }
-    Ok(Some(Record { kubeconfig: kubeconfig.to_owned(), endpoint, keys }))
+    Ok(Some(Record { kubeconfig: kubeconfig.to_owned(), endpoint, keys, contents: Some(ContentsVersion::of(volume)) }))
 }
 
 /// Returns a ready node, preferably one with a replica of the volume.
@@ -195,8 +214,53 @@ async fn within<T>(limit: Duration, requests: impl Future<Output = Result<T>>) -
     timeout(limit, requests).await.with_context(|| format!("the API server did not respond within {limit:?}"))?
 }
 
+/// Records in the VolumeAttachment to which contents this host's device is connected, or that it has no device.
+async fn declare_device(client: &Client, name: &str, nqn: &str, contents: Option<&ContentsVersion>) -> Result<()> {
+    // Every field is given, because a merge keeps omitted ones.
+    let device = contents.map(|ContentsVersion { uuid, generation, recovery_epoch }| {
+        json!({"uuid": uuid, "generation": generation, "recoveryEpoch": recovery_epoch})
+    });
+    let patch = Patch::Merge(json!({"spec": {"devices": {nqn: device}}}));
+    ignore_not_found(api::<VolumeAttachment>(client).patch(name, &PatchParams::default(), &patch).await).map(drop)
+}
+
+/// Removes the device if the volume's contents were replaced since it was connected, and then lets engines admit this
+/// host again. The record of a volume that was deleted and recreated is deleted as well.
+async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) -> Result<()> {
+    let name = volume.name_any();
+    let nqn = state.nqn()?;
+    let current = ContentsVersion::of(volume);
+    let declared = within(API_TIMEOUT, tickets::get(client, &name)).await?.spec.devices.remove(&nqn);
+    let is_declared_stale = declared.as_ref().is_some_and(|device| current.replaces(device));
+    let contents = current.clone();
+    let remove = state.locked(&name, move |state, volume, host| {
+        // `addax connect` replaces a damaged record.
+        let record = state.load(volume).ok().flatten();
+        let is_stale = match record.as_ref().and_then(|record| record.contents.as_ref()) {
+            Some(device) => contents.replaces(device),
+            None => is_declared_stale,
+        };
+        let is_recreated = record.as_ref().is_some_and(|record| record.endpoint.uuid != contents.uuid);
+        if !is_stale && !is_recreated {
+            return Ok(record.and_then(|record| record.contents));
+        }
+        State::remove_device(volume, &host, "the volume was reverted, restored, forced open or recreated")?;
+        match record {
+            Some(_) if is_recreated => fs::remove_file(state.record_file(volume))?,
+            Some(record) => state.save(volume, &Record { contents: Some(contents), ..record })?,
+            None => {}
+        }
+        Ok(state.load(volume).ok().flatten().and_then(|record| record.contents))
+    });
+    let device = remove.await?;
+    if device != declared && (device.is_some() || is_declared_stale) {
+        within(API_TIMEOUT, declare_device(client, &name, &nqn, device.as_ref())).await?;
+    }
+    Ok(())
+}
+
 /// Requests an attachment with failover for the host `nqn`, unless that host is already allowed.
-async fn attach(client: &Client, name: &str, node: Option<String>, nqn: &str) -> Result<()> {
+async fn attach(client: &Client, state: &State, name: &str, node: Option<String>, nqn: &str) -> Result<()> {
     let hosts = hosts_of(client, name).await?;
     if hosts.iter().any(|host| host == nqn) {
         return Ok(());
@@ -207,6 +271,9 @@ async fn attach(client: &Client, name: &str, node: Option<String>, nqn: &str) ->
             "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
         );
     }
+    // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
+    // outdated, and does not show whether another host has written to it.
+    state.locked(name, |_, volume, host| State::remove_device(volume, &host, "the volume was detached")).await?;
     let node = if let Some(node) = node { node } else { choose_node(client, name).await? };
     let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], failover: true, ..HostArgs::default() };
     volume::request_attachment(client, name, &node, &hosts).await
@@ -227,16 +294,8 @@ async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
     let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
     let is_denied = is_denied(engine.as_ref(), &nqn);
     if is_denied {
-        tracing::warn!(
-            volume = name,
-            "all replicas lost power, and unflushed writes may be lost; replacing the device"
-        );
-        let remove = state.locked(name, |_, volume, host| {
-            host.remove_device(volume)?;
-            ensure!(!host.has_device(volume)?, "the old device still exists; see the kernel log");
-            Ok(())
-        });
-        remove.await?;
+        tracing::warn!(volume = name, "all replicas lost power, and unflushed writes may be lost");
+        state.locked(name, |_, volume, host| State::remove_device(volume, &host, "this host is denied")).await?;
     }
     let placeholder = format!("{PLACEHOLDER_PREFIX}{nqn}");
     let (old, new) = if is_denied { (nqn, placeholder) } else { (placeholder, nqn) };
@@ -270,9 +329,10 @@ pub async fn connect(
     let (client, nqn) = (client(&kubeconfig).await?, state.nqn()?);
     let bar = progress(quiet, format!("{name}: attaching"));
     let (limit, volumes) = (Duration::from_secs(state.timeout), api::<Volume>(&client));
-    within(limit, attach(&client, &name, node, &nqn)).await?;
+    within(limit, attach(&client, &state, &name, node, &nqn)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
+    remove_stale_device(&client, &state, &attached).await?;
     let deadline = Instant::now() + limit;
     while readmit(&client, &state, &name).await? {
         ensure!(Instant::now() < deadline, "volume {name} still denies this host; see `addax volume show {name}`");
@@ -280,6 +340,7 @@ pub async fn connect(
     }
     let record = within(limit, fetch(&client, &kubeconfig, &attached, &nqn)).await?;
     let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
+    within(limit, declare_device(&client, &name, &nqn, record.contents.as_ref())).await?;
     state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
 
     bar.set_message(format!("{name}: connecting"));
@@ -334,12 +395,16 @@ async fn follow_volume(state: State, name: String) {
                 true => None,
                 false => fetch(&client, &record.kubeconfig, &volume, &state.nqn()?).await?,
             };
-            let uuid = volume.status.and_then(|status| status.endpoint).map(|endpoint| endpoint.uuid);
-            anyhow::Ok((client, newer, uuid == Some(record.endpoint.uuid)))
+            anyhow::Ok((client, newer, volume, record))
         };
         let refreshed = async {
-            let (client, newer, is_same_volume) = within(API_TIMEOUT, refresh).await?;
-            if is_same_volume && !is_serving {
+            let (client, newer, volume, record) = within(API_TIMEOUT, refresh).await?;
+            let is_stale = record.contents.is_some_and(|device| ContentsVersion::of(&volume).replaces(&device));
+            if is_stale || !is_serving {
+                remove_stale_device(&client, &state, &volume).await?;
+            }
+            let endpoint = volume.status.and_then(|status| status.endpoint);
+            if !is_serving && endpoint.is_some_and(|endpoint| endpoint.uuid == record.endpoint.uuid) {
                 readmit(&client, &state, &name).await?;
             }
             anyhow::Ok((client, newer))
@@ -381,7 +446,9 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
     let (record, limit) = (removed.await?, Duration::from_secs(state.timeout));
     let detach = async {
         let client = client(&record.ok().context("its record was damaged")?.kubeconfig).await?;
-        if hosts_of(&client, name).await? == [state.nqn()?] {
+        let nqn = state.nqn()?;
+        declare_device(&client, name, &nqn, None).await?;
+        if hosts_of(&client, name).await? == [nqn] {
             volume::detach(&client, name, limit).await?;
         }
         anyhow::Ok(())

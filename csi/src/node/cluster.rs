@@ -1,5 +1,6 @@
 //! The node plugin's interface to the cluster. All calls block.
 
+use addax_api::contents::ContentsVersion;
 use addax_api::volume::Endpoint;
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use serde_json::json;
@@ -22,6 +23,8 @@ pub struct Access {
     pub size: u64,
     /// Logical sector size, in bytes.
     pub sector_size: u32,
+    /// Version of the volume's contents.
+    pub contents: ContentsVersion,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
 }
@@ -52,12 +55,14 @@ impl Cluster for Api {
         })?;
         Ok(found.map(|found| {
             let formatting = found.annotations().get(names::FORMATTING).cloned();
+            let contents = ContentsVersion::of(&found);
             let status = found.status.unwrap_or_default();
             Access {
                 is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
                 endpoint: status.endpoint,
                 size: status.config.map_or(0, |config| config.size.unsigned_abs()),
                 sector_size: found.spec.sector_size,
+                contents,
                 formatting,
             }
         }))

@@ -2,7 +2,8 @@
 //!
 //! *Invariants.* A device is used only if its NQN and UUID match the volume. With multipath, the old connection is
 //! deleted only after the new one is live, because the kernel removes a device with its last path. When a volume is
-//! unpublished from the node, its connections are deleted, so that I/O fails instead of blocking forever.
+//! unpublished from the node, its connections are deleted, so that I/O fails instead of blocking forever. They are
+//! also deleted when the volume's contents were replaced, because the device's caches no longer match them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,6 +16,7 @@ use tonic::Status;
 
 use super::cluster::Access;
 use super::host::{Change, Connection, Device, HostKeys, TransportId};
+use super::record::Record;
 use super::steps::Steps;
 use crate::Result;
 use crate::objects::absent;
@@ -61,11 +63,26 @@ impl Steps {
         Some(access).filter(|access| access.is_published).ok_or_else(not_ours)
     }
 
+    /// Returns the volume's record if its device was connected to contents that were since replaced.
+    fn stale_record(&self, volume: &str, access: &Access) -> Result<Option<Record>> {
+        let is_stale =
+            |record: &Record| record.contents.as_ref().is_some_and(|device| access.contents.replaces(device));
+        Ok(self.load(volume)?.filter(is_stale))
+    }
+
+    fn disconnect(&self, connections: &[Connection]) -> Result<()> {
+        connections.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))
+    }
+
     /// Returns the volume's device once it has the volume's size, and connects it if necessary.
     pub(super) fn attach(&self, volume: &str) -> Result<(Access, Device)> {
         let began = Instant::now();
         loop {
             let access = self.access(volume)?;
+            if let Some(record) = self.stale_record(volume, &access)? {
+                self.disconnect(&self.connections(volume)?)?;
+                self.save(volume, &Record { contents: None, ..record })?;
+            }
             let reached = match &access.endpoint {
                 None => Err(Status::unavailable("no engine is serving it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
@@ -153,7 +170,7 @@ impl Steps {
                 )));
             }
         }
-        connections.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))?;
+        self.disconnect(&connections)?;
         nbd.iter().try_for_each(|device| self.change(Change::DetachNbd { device: &device.path }))
     }
 
@@ -171,12 +188,17 @@ impl Steps {
         // List the connections first. Otherwise one that a concurrent NodeStageVolume creates could be deleted based on
         // outdated volume state.
         let present = self.connections(volume)?;
-        match self.cluster.access(volume)?.filter(|access| access.is_published).map(|access| access.endpoint) {
-            None => present.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name })),
-            Some(Some(endpoint)) if endpoint.path.is_empty() && !present.is_empty() => {
+        let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) else {
+            return self.disconnect(&present);
+        };
+        if self.stale_record(volume, &access)?.is_some() {
+            return self.disconnect(&present);
+        }
+        match access.endpoint {
+            Some(endpoint) if endpoint.path.is_empty() && !present.is_empty() => {
                 self.converge_connections(volume, &address(volume, &endpoint)?, self.can.multipath)
             }
-            Some(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 

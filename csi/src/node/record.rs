@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use addax_api::contents::ContentsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::capability::VolumeAccess;
@@ -20,6 +21,9 @@ pub struct Record {
     pub targets: BTreeMap<PathBuf, bool>,
     /// Whether this plugin may have frozen the file system.
     pub frozen: bool,
+    /// Version of the contents to which the staged device was connected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<ContentsVersion>,
 }
 
 impl Record {

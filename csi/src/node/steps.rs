@@ -9,7 +9,7 @@
 //! - No path is mounted twice, and no volume is staged at two paths.
 //! - A device is formatted only if it is blank or holds the remains of an interrupted format operation. The Volume is
 //!   marked before the first write, and the marker is removed before any workload can use the volume.
-//! - A mounted device is never disconnected.
+//! - A mounted device is disconnected only if its volume was unpublished or its contents were replaced.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -199,8 +199,10 @@ impl Steps {
     }
 
     pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
-        let (old, record) = self.records(volume, desired)?;
+        let (old, mut record) = self.records(volume, desired)?;
         let (access, raw) = self.attach(volume)?;
+        record.contents.take_if(|device| access.contents.replaces(device));
+        record.contents.get_or_insert_with(|| access.contents.clone());
         let (name, point) = (mapping_name(volume), record.point());
         let mapping = self.host.mapping(&name)?;
         let is_stale =

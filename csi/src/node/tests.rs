@@ -71,7 +71,7 @@ impl Scene {
             trsvcid: 1,
             ..Endpoint::default()
         });
-        let access = Access { is_published: true, endpoint, size: SIZE, sector_size: 4096, formatting: None };
+        let access = Access { is_published: true, endpoint, size: SIZE, sector_size: 4096, ..Access::default() };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
@@ -300,6 +300,23 @@ fn a_stale_mount_and_mapping_are_replaced() {
         scene.cluster.1.lock().unwrap().is_published = true;
         scene.calls(&[Call::Stage, Call::Publish]);
         assert_eq!(scene.machine.changes().iter().filter(|name| *name == "Unmount").count(), 1);
+    }
+}
+
+#[test]
+fn a_mounted_device_is_not_used_after_the_contents_were_replaced() {
+    for is_reconnected in [false, true] {
+        let scene = Scene::new(false, false);
+        scene.calls(&[Call::Stage]);
+        scene.cluster.1.lock().unwrap().contents.generation += 1;
+        if is_reconnected {
+            scene.steps.reconnect("v").unwrap();
+            assert!(scene.machine.state().connections.is_empty());
+        }
+        scene.calls(&[Call::Stage, Call::Stage]);
+        scene.check(Call::Stage);
+        let count = |change: &str| scene.machine.changes().iter().filter(|name| *name == change).count();
+        assert_eq!([count("Disconnect"), count("Unmount")], [1, 1]);
     }
 }
 

@@ -198,7 +198,11 @@ async fn make(client: Client, number: usize) -> Result<()> {
     let parameters = TicketParameters { allowed_hosts: vec![HOST.to_owned()], ..TicketParameters::default() };
     let node_id = format!("node-{}", number % 2 + 1);
     let ticket = Ticket { type_: TicketType::Api, node_id, parameters };
-    let spec = VolumeAttachmentSpec { volume: name.clone(), tickets: BTreeMap::from([("bench".to_owned(), ticket)]) };
+    let spec = VolumeAttachmentSpec {
+        volume: name.clone(),
+        tickets: BTreeMap::from([("bench".to_owned(), ticket)]),
+        ..Default::default()
+    };
     let attachment = VolumeAttachment::new(&name, spec);
     Api::namespaced(client, NAMESPACE).create(&PostParams::default(), &attachment).await?;
     Ok(())

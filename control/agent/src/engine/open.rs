@@ -458,7 +458,9 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
     // Upstream SPDK does not guarantee forced unit access.
     let was_durable = desired.options.write_through && !known.planes.values().any(|plane| build::is_upstream(plane));
-    let hosts_must_detach = params.hosts_must_detach && !was_durable;
+    // A write-intent bit is durable before the data, and is cleared only after a flush. Without one, no write was lost.
+    let was_flushed = params.meta.as_ref().is_some_and(|meta| meta.inherited.count() == 0);
+    let hosts_must_detach = params.hosts_must_detach && !was_durable && !was_flushed;
     let mut mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),
         uuid: build::mirror_uuid(&desired.uuid),

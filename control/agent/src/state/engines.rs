@@ -10,7 +10,7 @@
 //! *Failures.* An unreadable file counts as empty, and managers request the engines that they still need again (rule
 //! 25).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
 use addax_api::facts::VolumeFacts;
@@ -91,10 +91,6 @@ pub struct DesiredEngine {
     /// Whether the replicas have confirmed these facts.
     #[serde(default)]
     pub facts_recorded: bool,
-    /// Hosts that may have seen acknowledged writes that no replica has (acknowledgement, rule 1). They are denied
-    /// until they have detached.
-    #[serde(default)]
-    pub must_detach: BTreeSet<String>,
 }
 
 /// An engine that served on this node, and the boot in which it ran; see [`crate::machine::Machine`].
@@ -112,14 +108,24 @@ pub struct Served {
 impl DesiredEngine {
     /// Returns the admitted hosts, each with the keys with which it must authenticate.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
-        let admitted = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
+        let admitted = self.allowed_hosts.iter().filter(|host| !self.facts.denied_hosts.contains(host));
         admitted.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
     }
 
-    /// Treats hosts that are no longer on the allow-list as detached.
-    pub fn forget_detached(&mut self) {
-        let allowed = &self.allowed_hosts;
-        self.must_detach.retain(|host| allowed.contains(host));
+    /// Returns the allowed hosts that are denied until they have detached (acknowledgement, rule 1).
+    pub fn denied_hosts(&self) -> Vec<String> {
+        self.allowed_hosts.iter().filter(|host| self.facts.denied_hosts.contains(host)).cloned().collect()
+    }
+
+    /// Ends the denial of the hosts that the allow-list `before` had and the current one lacks. A manager removes a
+    /// denied host only when it has detached. A host that is on neither list stays denied.
+    pub fn forget_detached(&mut self, before: &[String]) {
+        let count = self.facts.denied_hosts.len();
+        self.facts.denied_hosts.retain(|host| self.allowed_hosts.contains(host) || !before.contains(host));
+        if self.facts.denied_hosts.len() < count {
+            self.facts.sequence += 1;
+            self.facts_recorded = false;
+        }
     }
 
     /// Remembers an instance as the most recent one. Only the most recent ones are kept.
@@ -149,19 +155,17 @@ mod tests {
 
     #[test]
     fn rule_01_a_host_that_must_detach_is_admitted_after_leaving_the_allow_list() {
-        let mut desired = DesiredEngine {
-            volume: "v".to_owned(),
-            size: 1,
-            allowed_hosts: vec!["h1".to_owned(), "h2".to_owned()],
-            must_detach: ["h1".to_owned(), "h2".to_owned()].into(),
-            ..DesiredEngine::default()
+        let mut desired = DesiredEngine::default();
+        desired.facts.denied_hosts = vec!["h1".to_owned(), "h2".to_owned()];
+        let mut allow = |hosts: &[&str]| -> Vec<String> {
+            let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+            let before = std::mem::replace(&mut desired.allowed_hosts, hosts);
+            desired.forget_detached(&before);
+            desired.admitted_hosts().into_keys().map(str::to_owned).collect()
         };
-        desired.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
-        desired.forget_detached();
-        assert!(desired.admitted_hosts().into_keys().eq(["h3"]));
-        desired.allowed_hosts = vec!["h1".to_owned()];
-        desired.forget_detached();
-        assert!(desired.must_detach.is_empty() && desired.admitted_hosts().into_keys().eq(["h1"]));
+        assert_eq!(allow(&["h1", "h3"]), ["h3"]);
+        assert_eq!(allow(&["h3"]), ["h3"]);
+        assert_eq!(allow(&["h1", "h2"]), ["h1"], "h2 was never removed from the list");
     }
 
     #[test]

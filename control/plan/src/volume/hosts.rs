@@ -2,12 +2,14 @@
 //!
 //! *Rules.* The allowed hosts are those in the volume's spec and those in the tickets for the engine's node. With a
 //! node-local frontend, only that node is allowed. A Secret that the volume names for a host takes precedence over one
-//! that a ticket names.
+//! that a ticket names. A host whose block device belongs to contents that were since replaced is not allowed, because its
+//! kernel would reconnect that device.
 //!
 //! *Invariant.* A host and its Secret reach the engine in the same update, so the host is never admitted without
 //! authentication.
 
 use addax_api::access::{AccessPolicy, Frontend};
+use addax_api::contents::ContentsVersion;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
@@ -24,6 +26,12 @@ pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &
     let all = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| found.spec.tickets.values());
     let volume = pass.old;
     all.filter(move |ticket| ticket.node_id == node && is_eligible(volume, ticket))
+}
+
+/// Whether the host still has a block device from before a revert, a restore or a forced open.
+fn has_stale_device(pass: &Pass<'_>, host: &str) -> bool {
+    let device = pass.observed.attachments.get(pass.name).and_then(|found| found.spec.devices.get(host));
+    device.is_some_and(|device| ContentsVersion::of(&pass.new).replaces(device))
 }
 
 /// The allowed hosts and the access policy for a new engine on that node.
@@ -49,6 +57,8 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
     }
     hosts.sort();
     hosts.dedup();
+    hosts.retain(|host| !has_stale_device(pass, host));
+    access_policy.host_secrets.retain(|host, _| hosts.contains(host));
     let own = spec.host_secrets.iter().filter(|(host, _)| hosts.contains(host));
     access_policy.host_secrets.extend(own.map(|(host, secret)| (host.clone(), secret.clone())));
     (hosts, access_policy)
@@ -94,6 +104,8 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
     pass.status().connected_hosts = engine.map(|status| status.connected_hosts.clone()).unwrap_or_default();
     let denied = engine.and_then(|status| patch::some(status.denied_hosts.iter().cloned()));
     let problem = engine.map(|status| status.access_error.as_str()).filter(|problem| !problem.is_empty());
+    let requested = tickets(pass, &pass.old.spec.node_id).flat_map(|ticket| &ticket.parameters.allowed_hosts);
+    let stale = patch::some(requested.filter(|host| has_stale_device(pass, host)).cloned());
     if let Some(problem) = problem {
         pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem);
     } else if let Some(hosts) = denied {
@@ -104,6 +116,13 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
             pass.name
         );
         pass.set_condition(CONDITION_ACCESSIBLE, false, "HostDenied", &message);
+    } else if let Some(hosts) = stale {
+        let message = format!(
+            "host {hosts} is not admitted, because it may still have a device from before the volume was reverted, restored \
+             or forced open; run `addax connect {}` on the host, which replaces that device",
+            pass.name
+        );
+        pass.set_condition(CONDITION_ACCESSIBLE, false, "StaleDevice", &message);
     } else {
         condition::remove(&mut pass.status().conditions, CONDITION_ACCESSIBLE);
     }

@@ -494,3 +494,36 @@ fn a_deletion_writes_its_point_of_no_return_before_anything_goes() {
     let (_, after) = step(after, 2);
     assert!(after.volumes.get("v").is_none());
 }
+
+#[test]
+fn connected_and_denied_hosts_are_reported() {
+    let mut seen = attached();
+    let mut object = seen.engines.get("v-e").unwrap().clone();
+    let reported = object.status.get_or_insert_default();
+    reported.connected_hosts = vec!["nqn.a".to_owned()];
+    reported.denied_hosts = vec!["nqn.b".to_owned()];
+    seen.engines.put(object.into());
+    let (_, after) = step(seen, 0);
+    assert_eq!(status(&after).connected_hosts, ["nqn.a"]);
+    let message = message(&after, "Accessible");
+    assert!(message.starts_with("host nqn.b is denied") && message.contains("addax volume detach v"), "{message}");
+}
+
+#[test]
+fn a_host_is_not_allowed_while_its_device_belongs_to_replaced_contents() {
+    for (generation, allowed) in [(2, vec![]), (3, vec!["nqn.h"])] {
+        let mut seen = attached().with(attachment("v").ticket("cli", TicketType::Api, "n1"));
+        let mut object = seen.volumes.get("v").unwrap().clone();
+        object.status.get_or_insert_default().facts.get_or_insert_default().generation = 3;
+        let mut device = addax_api::contents::ContentsVersion::of(&object);
+        device.generation = generation;
+        seen.volumes.put(object.into());
+        let mut object = seen.attachments.get("v").unwrap().clone();
+        object.spec.tickets.get_mut("cli").unwrap().parameters.allowed_hosts = vec!["nqn.h".to_owned()];
+        object.spec.devices.insert("nqn.h".to_owned(), device);
+        seen.attachments.put(object.into());
+        let (_, after) = step(seen, 0);
+        assert_eq!(after.engines.get("v-e").unwrap().spec.allowed_hosts, allowed);
+        assert_eq!(message(&after, "Accessible").contains("addax connect v"), allowed.is_empty());
+    }
+}

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use e2e::cluster::{HOST, LocalCluster};
 use e2e::engine::Engine;
+use e2e::nvme_tcp::HOST_NQN;
 use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -250,4 +251,37 @@ fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
     run("volume create r --size 16MiB --replicas 1 --reservations");
     let error = cluster.attach("r", "node-1", 60).unwrap_err().to_string();
     assert!(error.contains("capability 'reservations'"), "{error}");
+}
+
+#[test]
+fn a_connected_host_is_shown_and_loses_its_access_only_after_confirmation() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let wait_connected = |host: &str| {
+        cluster.wait("v", "connected", |found| found["status"]["connectedHosts"] == json!([host])).unwrap();
+    };
+    cli("volume create v --size 16MiB --replicas 1");
+    let host = e2e::disks::connect(&cluster, "v");
+    wait_connected(HOST_NQN);
+    let connected = format!("host {HOST_NQN} is connected");
+    assert!(cli("volume show v").contains(&connected));
+    let is_refused = |args: &[&str]| {
+        let error = crate::disks::refused(&cluster, args);
+        assert!(error.contains(&connected) && error.contains("--yes"), "{error}");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| is_refused(&["volume", "detach", "v"]));
+        is_refused(&["volume", "attach", "v", "--node", "node-1"]);
+    });
+    drop(host);
+    cli("volume detach v");
+
+    cli("volume set v --frontend nbd");
+    let endpoints = cluster.json(&["volume", "attach", "v", "--node", "node-1"]).unwrap();
+    let socket = endpoints[0]["path"].as_str().unwrap().trim_start_matches("nbd+unix:///?socket=");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _client = runtime.block_on(addax_backup_store::nbd::Client::connect(Path::new(socket), "")).unwrap();
+    wait_connected("nqn.2026-11.io.addax:host:local");
+    cli("volume detach v --yes");
+    assert!(cluster.volume("v").unwrap()["status"]["connectedHosts"].is_null());
 }

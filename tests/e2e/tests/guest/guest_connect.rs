@@ -99,11 +99,12 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
 
     // The guest's root is in memory, so the test carries the state over the reboot. The volume moves in between.
     let state = client.run("tar -c /var/lib/addax-connect | base64");
-    drop(client);
-    hosts.run(1, "volume move data --node node-2").unwrap();
-    // All nodes also lose power, after which the engine denies the client until it has detached (rule 1).
+    // All nodes also lose power just after a write, so every engine denies the client until it has detached (rule 1).
+    client.run("dd if=/dev/zero of=/mnt/unflushed bs=4k count=1 oflag=direct");
     [1, 2, 3].into_iter().for_each(|node| hosts.kill(node));
+    drop(client);
     [1, 2, 3].into_iter().for_each(|node| hosts.boot(node).unwrap());
+    hosts.run(1, "volume move data --node node-2 --timeout 180").unwrap();
     let client = Client::boot(&hosts, &archive);
     client.run(&format!("echo '{state}' | base64 -d | tar -C / -x; {FOLLOW}"));
     client
@@ -111,6 +112,21 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     assert!(client.run("cat /follow.log").contains("all replicas lost power"));
     assert_eq!(client.run("addax connect data --kubeconfig /kubeconfig 2>/dev/null"), "/dev/nvme0n1");
     assert!(client.run("! addax disconnect data 2>&1").contains("is in use"));
+
+    // The kernel must not reconnect the mounted device to the reverted volume, whichever command attaches it.
+    let attach =
+        format!("volume attach data --node node-2 --host-nqn {}", client.run("cat /var/lib/addax-connect/hostnqn"));
+    hosts.wait_healthy(3);
+    client.run("sync; kill -STOP $(pidof addax)");
+    for command in
+        ["snapshot create data --name s", "volume detach data --yes", "snapshot revert data s --yes", &attach]
+    {
+        hosts.run(1, command).unwrap();
+    }
+    wait(|| hosts.status()["conditions"].to_string(), |conditions| conditions.contains("StaleDevice"));
+    client.run("kill -CONT $(pidof addax); until grep -q 'was reverted' /follow.log; do sleep 1; done");
+    wait(|| hosts.status(), |status| status["connectedHosts"][0].is_string());
+    client.run("! dd if=/mnt/kept of=/dev/null bs=4k count=1 iflag=direct");
     assert_eq!(client.run("umount /mnt; addax disconnect data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
 }

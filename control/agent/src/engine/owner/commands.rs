@@ -96,9 +96,9 @@ impl Owner {
             let text = format!("volume '{}' has the UUID {}, not {}", asked.volume, self.desired.uuid, asked.uuid);
             return Err(AgentError::Exists(text));
         }
-        let DesiredEngine { instances, served, must_detach, own_port, .. } = self.desired.clone();
+        let DesiredEngine { instances, served, own_port, .. } = self.desired.clone();
         let access_policy = asked.access_policy.clone().after(&self.desired.access_policy);
-        let mut desired = DesiredEngine { instances, served, must_detach, own_port, access_policy, ..asked };
+        let mut desired = DesiredEngine { instances, served, own_port, access_policy, ..asked };
         desired.facts = self.desired.facts.clone();
         desired.facts_recorded = self.desired.facts_recorded;
         if matches!(self.phase, Phase::Lost(_)) {
@@ -110,7 +110,6 @@ impl Owner {
             // A running or adoptable mirror reconnects with its existing keys and keeps its frontend.
             (desired.leg_keys, desired.frontend) = (self.desired.leg_keys.clone(), self.desired.frontend);
         }
-        desired.forget_detached();
         // Keep replicas that still have a leg, even if the manager omits them.
         if let Phase::Open(open) = &self.phase {
             for replica in open.legs.iter().map(|leg| &leg.replica) {
@@ -141,10 +140,7 @@ impl Owner {
                 *until = Instant::now();
             }
             Phase::Opening(_) => {}
-            Phase::Open(_) if hosts_changed => {
-                self.allow_hosts().await?;
-                self.settle_hosts().await;
-            }
+            Phase::Open(_) if hosts_changed => self.allow_hosts().await?,
             Phase::Open(_) => {}
         }
         Ok(())
@@ -156,11 +152,11 @@ impl Owner {
             access_policy: access_policy.after(&self.desired.access_policy),
             ..self.desired.clone()
         };
-        desired.forget_detached();
+        if matches!(self.phase, Phase::Open(_)) {
+            desired.forget_detached(&self.desired.allowed_hosts);
+        }
         self.keep(desired).await?;
-        self.allow_hosts().await?;
-        self.settle_hosts().await;
-        Ok(())
+        self.allow_hosts().await
     }
 
     async fn allow_hosts(&mut self) -> Result<(), AgentError> {

@@ -26,8 +26,23 @@ const EJECT_AFTER: Duration = Duration::from_secs(3);
 impl Owner {
     /// Records the facts that must be durable before the allow-list is applied.
     pub(super) async fn settle_facts(&mut self) -> Result<(), AgentError> {
-        let has_hosts = !self.desired.allowed_hosts.is_empty();
-        self.record_facts(|facts| if has_hosts { facts.admit_hosts() } else { Ok(()) }).await
+        if matches!(&self.phase, Phase::Open(open) if open.hosts_must_detach) {
+            // Until the denial is durable, the superblocks must show the power loss to the next engine (rule 1).
+            self.record_facts(|_| Ok(())).await?;
+            if let Phase::Open(open) = &mut self.phase {
+                open.device.hosts_detached().await?;
+                open.hosts_must_detach = false;
+            }
+        }
+        let allowed = self.desired.allowed_hosts.clone();
+        self.record_facts(|facts| {
+            if !allowed.is_empty() {
+                facts.admit_hosts()?;
+            }
+            facts.attach_hosts(&allowed);
+            Ok(())
+        })
+        .await
     }
 
     /// Changes the facts, and returns once they are durable on the replicas. A change that is refused must leave the

@@ -22,7 +22,7 @@
 //!   request has failed, the owner reopens the volume with a new mirror, unless a manager repeats the stop request.
 //! - If all replicas may have lost acknowledged writes, the hosts that may have seen those writes are denied. Each host
 //!   stays denied until a manager removes it from the allow-list, which shows that it has detached. It may then be
-//!   added again (acknowledgement, rule 1).
+//!   added again (acknowledgement, rule 1). The replicas store the denial, so every later engine applies it (rule 30).
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
 //! within the mirror's grace period. A rebuild target without a leg is reconnected. Both are retried with a backoff
@@ -124,7 +124,7 @@ struct Open {
     planes: BTreeMap<String, String>,
     frozen: bool,
     resyncing: bool,
-    /// The mirror waits for hosts to detach.
+    /// The mirror keeps the evidence of a power loss, because the replicas have not recorded the denied hosts yet.
     hosts_must_detach: bool,
     /// Data corruption that the mirror has detected.
     integrity: Option<MirrorIntegrity>,

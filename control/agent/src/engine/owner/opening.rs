@@ -32,7 +32,7 @@ use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
 use crate::engine::{checkpoints, facts, frontend};
 use crate::error::AgentError;
 use crate::membership_store::{config_to_mirror, mirror_to_config};
-use crate::state::{DesiredEngine, Served};
+use crate::state::Served;
 use crate::supervise::Plane;
 use crate::supervise::process::ProcessId;
 
@@ -152,39 +152,11 @@ impl Owner {
         self.served_by = Some(process).filter(ProcessId::is_alive);
         let (instance, machine) = (opened.identity.instance.clone(), &self.context.machine);
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
-        let mut desired = DesiredEngine { served: Some(served), ..self.desired.clone() };
-        // An adopted mirror keeps its list of hosts that must detach.
-        let keeps_list = self.desired.served == desired.served && !desired.must_detach.is_empty();
-        match (opened.hosts_must_detach, keeps_list) {
-            (true, true) => {}
-            (true, false) => desired.must_detach = desired.allowed_hosts.iter().cloned().collect(),
-            (false, _) => desired.must_detach.clear(),
-        }
-        if !desired.must_detach.is_empty() {
-            tracing::error!(volume = %desired.volume, hosts = ?desired.must_detach,
-                "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
-        }
-        self.desired = desired;
+        self.desired.served = Some(served);
         self.published.send_replace(self.desired.clone());
         if let Err(error) = self.requests.put(&self.desired).await {
-            // If the agent restarts now, it errs on the safe side: it denies all hosts, or waits for a lease
-            // unnecessarily.
+            // If the agent restarts now, it errs on the safe side and waits for a lease unnecessarily.
             tracing::error!(volume = %self.desired.volume, %error, "cannot persist the serving engine");
-        }
-    }
-
-    /// Notifies the mirror once all hosts that were attached before its creation have detached.
-    pub(super) async fn settle_hosts(&mut self) {
-        let Phase::Open(open) = &mut self.phase else { return };
-        if !open.hosts_must_detach || !self.desired.must_detach.is_empty() {
-            return;
-        }
-        match open.device.hosts_detached().await {
-            Ok(()) => open.hosts_must_detach = false,
-            Err(error) => {
-                tracing::warn!(volume = %self.desired.volume, %error, "cannot notify the mirror that all hosts have detached");
-                self.schedule_repair();
-            }
         }
     }
 
@@ -255,7 +227,12 @@ impl Owner {
     }
 
     /// Starts serving an open mirror.
-    async fn enter_open(&mut self, opened: Opened) {
+    async fn enter_open(&mut self, mut opened: Opened) {
+        if opened.hosts_must_detach {
+            opened.facts.deny_attached_hosts(&self.desired.allowed_hosts);
+            tracing::error!(volume = %self.desired.volume, hosts = ?opened.facts.denied_hosts,
+                "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
+        }
         if self.desired.facts != opened.facts {
             self.desired.facts = opened.facts.clone();
             self.desired.facts_recorded = false;
@@ -310,7 +287,6 @@ impl Owner {
         }));
         self.settle_replica_count().await;
         self.export().await;
-        self.settle_hosts().await;
         self.signals.stale();
     }
 

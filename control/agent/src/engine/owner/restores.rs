@@ -13,8 +13,8 @@ use addax_api::facts::{Binding, PartialRestore};
 
 use super::{Owner, Phase};
 use crate::backup::JobExport;
-use crate::engine::{BegunRestore, SettledReplicas};
 use crate::engine::build::mirror_name;
+use crate::engine::{BegunRestore, SettledReplicas};
 use crate::error::AgentError;
 use crate::rpc::LegState;
 use crate::supervise::Plane;

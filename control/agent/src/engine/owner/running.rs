@@ -58,7 +58,6 @@ impl Owner {
         open.config = mirror.config;
         open.legs = mirror.legs;
         (open.frozen, open.resyncing) = (mirror.frozen, mirror.resyncing);
-        open.hosts_must_detach = mirror.hosts_must_detach;
         open.integrity = mirror.integrity;
         (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
         // Upstream SPDK passes no flush to the disk, so a power loss alone can undo a checkpoint there (rule 28).
@@ -112,10 +111,8 @@ impl Owner {
 
     fn needs_repair(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
-        let undetached = open.hosts_must_detach && self.desired.must_detach.is_empty();
         open.unexported.is_some()
             || (!self.desired.facts_recorded && !open.closing)
-            || undetached
             || self.unsent_replica_count().is_some()
             || !self.lost_legs().is_empty()
             || !self.unconnected_targets().is_empty()
@@ -172,7 +169,6 @@ impl Owner {
         if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || !self.desired.facts_recorded) {
             self.export().await;
         }
-        self.settle_hosts().await;
         self.settle_replica_count().await;
         for member in self.lost_legs() {
             self.reconnect_leg(&member).await;

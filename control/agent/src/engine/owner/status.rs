@@ -83,7 +83,7 @@ impl Owner {
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
             allowed_hosts: self.desired.allowed_hosts.clone(),
             connected_hosts: connected.into_iter().collect(),
-            denied_hosts: self.desired.must_detach.iter().cloned().collect(),
+            denied_hosts: self.desired.denied_hosts(),
             access_policy: Some(self.desired.access_policy.describe()),
             access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),

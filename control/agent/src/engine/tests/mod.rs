@@ -489,12 +489,19 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     let engines = cluster.nodes[0].services.engines.clone();
     engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [other]);
-    let told = |state: &crate::testing::data_plane::FakeState| !state.called("hosts_detached").is_empty();
-    assert!(!told(&cluster.nodes[0].plane.state.lock().unwrap()));
-    engines.set_hosts(allow(vec![other.to_owned()])).await.unwrap();
-    assert!(told(&cluster.nodes[0].plane.state.lock().unwrap()));
-    let engine = engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
-    assert_eq!(cluster.nodes[0].admitted(), [HOST, other]);
+    // The replicas pass the denial on to an engine on another node, even through one that allows no host.
+    engines.stop("v").await.unwrap();
+    let engines = cluster.nodes[1].services.engines.clone();
+    engines.start(pb::StartEngineRequest { allowed_hosts: Vec::new(), ..cluster.request() }).await.unwrap();
+    cluster.nodes[1].running().await;
+    engines.stop("v").await.unwrap();
+    assert_eq!(cluster.open(1).await.denied_hosts, [HOST]);
+    assert!(cluster.nodes[1].admitted().is_empty());
+    // A detach ends the denial for later engines too.
+    engines.set_hosts(allow(Vec::new())).await.unwrap();
+    engines.stop("v").await.unwrap();
+    let engine = cluster.open(0).await;
+    assert_eq!(cluster.nodes[0].admitted(), [HOST]);
     assert!(engine.denied_hosts.is_empty(), "{engine:?}");
 }
 

@@ -535,7 +535,12 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     let refusing = |e: &pb::Engine| e.epoch >= 3 && e.state() == pb::State::Running && e.denied_hosts == [HOST];
     cluster.nodes[0].wait_engine("refusing", refusing).await;
     assert!(!cluster.write(0).await, "a host is served that may remember what no copy has");
-    assert!((0..NODES).all(|number| told(number, &cluster) != "boot-3"), "the next engine has to refuse it too");
+    for node in &cluster.nodes {
+        let is_recorded = |replica: &pb::Replica| {
+            addax_api::facts::VolumeFacts::parse(&replica.facts).is_some_and(|facts| facts.denied_hosts == [HOST])
+        };
+        node.wait_replica("the denial for the next engine", is_recorded).await;
+    }
     for hosts in [Vec::new(), vec![HOST.to_owned()]] {
         let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, access_policy: None };
         cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
@@ -547,6 +552,28 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     assert!((0..NODES).all(|number| told(number, &cluster) == "boot-3"));
     cluster.close(0).await;
     cluster.assert_equal_images();
+    cluster.finish().await;
+}
+
+/// Rule 1: a power loss cannot lose writes of a volume that has none, so no host is denied.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rule_01_a_volume_without_unflushed_writes_denies_no_host() {
+    let _turn = TURN.lock().await;
+    start_log();
+    let mut cluster = Cluster::start(engine()).await;
+    assert!(is_healthy(&cluster.open(0).await));
+    cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;
+    for number in 0..NODES {
+        cluster.nodes[number].lose_power().await;
+    }
+    for number in (0..NODES).rev() {
+        let membership_store = Arc::new(cluster.membership_store.clone());
+        cluster.nodes[number].run_agent("boot-2", membership_store).await;
+        cluster.nodes[number].wait_replica("exported", |r| r.state() == pb::State::Running).await;
+    }
+    let engine = cluster.nodes[0].wait_engine("open again", |e| e.epoch >= 2 && e.state() == pb::State::Running).await;
+    assert!(engine.denied_hosts.is_empty() && cluster.write(0).await, "{engine:?}");
+    cluster.close(0).await;
     cluster.finish().await;
 }
 
