@@ -142,7 +142,9 @@ impl Agent {
     /// See [`RunError`].
     pub async fn run(config: AgentConfig, client: kube::Client, shutdown: CancellationToken) -> Result<(), RunError> {
         let mut agent = Self::start(config, Arc::new(KubeStore::new(client.clone())), &shutdown).await?;
-        agent.services.declarations = Some(Declarations { client, node: agent.config.node.clone() });
+        let declarations = Declarations { client, node: agent.config.node.clone() };
+        agent.services.replicas.enable_verification(declarations.clone(), agent.config.tls.clone());
+        agent.services.declarations = Some(declarations);
         agent.serve(shutdown).await
     }
 

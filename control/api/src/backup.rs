@@ -114,7 +114,16 @@ impl BackupSpec {
     }
 }
 
+/// Reason of the `Ready` condition of a completed backup that is known to have missing or corrupt blocks.
+pub const REASON_CORRUPT: &str = "Corrupt";
+
 impl Backup {
+    /// Returns whether the backup or its backing image is known to have missing or corrupt blocks.
+    pub fn is_corrupt(&self) -> bool {
+        let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));
+        ready.is_some_and(|ready| ready.reason == REASON_CORRUPT)
+    }
+
     /// The default sector size of a volume that is restored from this backup, in bytes.
     pub fn sector_size(&self) -> u32 {
         let recorded = self.status.as_ref().map(|status| status.sector_size);

@@ -10,6 +10,7 @@ use crate::Time;
 use crate::backing_image::MAX_NAME;
 use crate::backup::{BackupState, DeletionPolicy};
 use crate::backup_target::default_name;
+use crate::backup_volume::BackupVerifyStatus;
 use crate::condition::Condition;
 use crate::types::is_default;
 
@@ -61,6 +62,12 @@ pub struct BackupBackingImageSpec {
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("imported cannot change"))]
     pub imported: bool,
+
+    /// ID of a request to verify the stored blocks, and to repair them if the cluster has the image. Each new value
+    /// starts a verification.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub verify: String,
 }
 
 impl BackupBackingImageSpec {
@@ -119,6 +126,10 @@ pub struct BackupBackingImageStatus {
     /// Time at which the backup was completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub completed_at: Option<Time>,
+
+    /// Status of the current or most recent verification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<BackupVerifyStatus>,
 
     /// Conditions of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -14,6 +14,8 @@ use crate::types::{Address, DesiredState, InstanceState, is_default};
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
 /// Reason of [`CONDITION_INSTANCE_READY`]: the disk has too little unreserved space to create the replica.
 pub const REASON_NO_SPACE: &str = "NoSpace";
+/// Reason of [`CONDITION_INSTANCE_READY`]: the snapshot of a linked clone is corrupt on the replica's disk.
+pub const REASON_CORRUPT_SOURCE: &str = "CorruptSource";
 /// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 

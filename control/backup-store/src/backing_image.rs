@@ -7,6 +7,7 @@
 //! - `backing-image.cfg` is written once, after all blocks. There is no in-progress marker, because Longhorn would
 //!   mistake an abandoned one for a backup. The shared lock protects the blocks until then.
 //! - An image is not deleted while a volume that is based on it has a backup, even an unfinished one.
+//! - The pool has one record of bad blocks, like a volume (see `verify`).
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -122,7 +123,7 @@ fn cfg_key(name: &str) -> String {
 }
 
 /// The pool has the same layout as the blocks of a volume.
-fn block_pool() -> VolumeDir {
+pub(crate) fn block_pool() -> VolumeDir {
     VolumeDir { name: BACKING_IMAGE_VOLUME.to_owned(), root: ROOT.to_owned() }
 }
 
@@ -130,7 +131,7 @@ fn block_pool() -> VolumeDir {
 pub struct BackingImageFile {
     store: Store,
     info: BackingImageInfo,
-    blocks: Vec<Entry>,
+    pub(crate) blocks: Vec<Entry>,
     /// The offset and data of the block that was read last, which serves small sequential reads.
     recent: Mutex<Option<(u64, Bytes)>>,
 }
@@ -139,6 +140,15 @@ impl BackingImageFile {
     /// Describes the image.
     pub fn info(&self) -> &BackingImageInfo {
         &self.info
+    }
+
+    /// Returns the number of blocks that a verification or a restore found missing or corrupt.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub async fn known_bad_blocks(&self) -> Result<u64> {
+        let bad = self.store.bad_blocks(&block_pool()).await?.or_default();
+        Ok(self.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64)
     }
 
     /// Returns the block at an aligned offset, and the number of bytes that were downloaded.
@@ -152,7 +162,14 @@ impl BackingImageFile {
             return Ok((vec![0; length as usize].into(), 0));
         };
         let checksum = self.blocks[index].checksum;
-        let (data, transferred) = self.store.block(&block_pool(), offset, checksum, length, &Pool::default()).await?;
+        let dir = block_pool();
+        let found = self.store.block(&dir, offset, checksum, length, &Pool::default()).await;
+        if found.as_ref().is_err_and(|error| error.bad_offset().is_some())
+            && let Err(error) = self.store.update_bad_blocks(&dir, |record| record.extend([checksum])).await
+        {
+            tracing::debug!(image = self.info.name, %error, "cannot record the bad block");
+        }
+        let (data, transferred) = found?;
         let data = Bytes::from(data);
         *locked(&self.recent) = Some((offset, data.clone()));
         Ok((data, transferred))
@@ -304,6 +321,7 @@ impl Store {
 
     /// Stores the raw contents of an image, unless the store has an image that [matches](BackingImageInfo::matches)
     /// `identity`. If a different image has the name, a suffix is added. Repeating the call resumes the upload.
+    /// The blocks of a matching image are not checked; [`verify_backing_image`](Self::verify_backing_image) does that.
     /// `sector_size` is recorded with a new image, and is 0 if it is unknown.
     ///
     /// # Errors
@@ -346,6 +364,14 @@ impl Store {
         let result = transfer.run(Box::pin(guarded)).await;
         lock.release().await;
         result
+    }
+
+    /// Returns whether [`backup_backing_image`](Self::backup_backing_image) would find the image in the store.
+    ///
+    /// # Errors
+    /// As for that function.
+    pub async fn has_backing_image(&self, name: &str, identity: &str) -> Result<bool> {
+        Ok(matches!(self.find_slot(name, identity).await?, Slot::Stored(_)))
     }
 
     /// Requests the lock that keeps backing images and their blocks from being deleted.
@@ -397,6 +423,8 @@ impl Store {
         let checksum = self.hash_blocks(size, transfer, copy).await?;
         let mut blocks: Vec<Entry> = std::mem::take(&mut *locked(entries));
         blocks.sort_unstable_by_key(|entry| entry.offset);
+        let intact = std::mem::take(&mut *locked(seen));
+        self.update_bad_blocks(dir, |bad| bad.retain(|checksum| !intact.contains(checksum))).await?;
         Ok(ImageCfg {
             size,
             block_count: blocks.len() as u64,
@@ -472,6 +500,7 @@ impl Store {
                 }
             }
         }
+        self.update_bad_blocks(&dir, |bad| bad.retain(|checksum| !garbage.contains(checksum))).await?;
         let keys = garbage.into_iter().map(|checksum| dir.block(checksum)).collect();
         self.delete_all(keys).await
     }

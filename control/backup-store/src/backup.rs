@@ -250,12 +250,19 @@ impl Backup<'_> {
         self.lock.guard(commit).await
     }
 
-    /// Checks that the image still exists once no deletion is running. Later deletions see the backup's marker.
+    /// Checks that the image still exists once no deletion is running, and has no known bad blocks (rule 31).
+    /// Later deletions see the backup's marker.
     async fn confirm_backing_image(&self) -> Result<()> {
         let (Some((image, _)), Some(lock)) = (&self.request.backing_image, &self.image_lock) else { return Ok(()) };
         lock.acquired().await?;
         match self.store.backing_image(&image.name).await {
-            Ok(file) if file.info().checksum == image.checksum => Ok(()),
+            Ok(file) if file.info().checksum == image.checksum => match file.known_bad_blocks().await? {
+                0 => Ok(()),
+                bad => Err(Error::Inconsistent(format!(
+                    "backing image {} has {bad} missing or corrupt blocks",
+                    image.name
+                ))),
+            },
             Err(error @ Error::Target(_)) => Err(error),
             _ => Err(Error::Inconsistent(format!("backing image {} vanished during the backup", image.name))),
         }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use jiff::Timestamp;
 
+use crate::backing_image::block_pool;
 use crate::block::{Checksum, Compression};
 use crate::format::{Ancestor, BackupCfg, Labels, VolumeCfg, parse_time};
 use crate::layout::{self, VolumeDir, check_name, file_name, is_name};
@@ -109,7 +110,8 @@ pub struct BackupInfo {
     pub sequence: i64,
     /// The backup from which the volume was restored, followed by the ancestors of that backup.
     pub ancestors: Vec<Ancestor>,
-    /// The number of listed blocks that a verification or a restore found missing or corrupt.
+    /// The number of listed blocks that a verification or a restore found missing or corrupt. The result of
+    /// [`Store::backup_info`] includes those of the backing image.
     pub bad_blocks: u64,
 }
 
@@ -225,7 +227,23 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target fails.
     pub async fn backup_info(&self, volume: &str, backup: &str) -> Result<BackupInfo> {
-        Ok(self.describe(&VolumeDir::new(volume)?, backup).await?.0)
+        let (mut info, _) = self.describe(&VolumeDir::new(volume)?, backup).await?;
+        if let Some(name) = &info.backing_image
+            && !self.bad_blocks(&block_pool()).await?.or_default().is_empty()
+        {
+            match self.backing_image(name).await {
+                Ok(file) => info.bad_blocks += file.known_bad_blocks().await?,
+                Err(error @ Error::Target(_)) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(info)
+    }
+
+    /// Returns whether any block of the volume, or of any backing image, is recorded as missing or corrupt.
+    pub async fn has_bad_blocks(&self, volume: &str) -> Result<bool> {
+        Ok(!self.bad_blocks(&VolumeDir::new(volume)?).await?.or_default().is_empty()
+            || !self.bad_blocks(&block_pool()).await?.or_default().is_empty())
     }
 
     /// Like [`image`](Self::image), but opens only the backup with this [ID](BackupInfo::id).

@@ -4,15 +4,21 @@
 //! checksum, so any source is safe to use. Blocks that stay bad are recorded in `addax-bad-blocks.json` in the volume's
 //! directory, which Longhorn ignores; new backups upload those blocks again instead of inheriting them. Like a restore,
 //! a verification requests a shared lock but does not need it.
+//!
+//! A backup also needs its backing image, all of which a restore in another cluster downloads. A bad block of the image
+//! therefore damages every backup that depends on the image. Such blocks are recorded in the images' block pool.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use crate::backing_image::block_pool;
 use crate::backup::{encode_block, read_block};
 use crate::block::{Checksum, Compression};
+use crate::format::{DEFAULT_BLOCK_SIZE, Entry};
 use crate::layout::VolumeDir;
 use crate::lock::{Kind, Lock};
+use crate::store::Fetched;
 use crate::transfer::{Meter, Pool, concurrently};
-use crate::{Error, Result, Source, Store, TargetError, Transfer};
+use crate::{BackingImageFile, BackupInfo, Error, Result, Source, Store, TargetError, Transfer};
 
 /// The number of a bad block's offsets at which the source is searched for the block's data.
 const REPAIR_OFFSETS: usize = 16;
@@ -28,7 +34,7 @@ pub struct VerifyReport {
     pub bad_blocks: u64,
     /// The checked backups that list bad blocks, with the ascending byte offsets of those blocks.
     pub damaged: BTreeMap<String, Vec<u64>>,
-    /// The backups whose configuration is unreadable, with the reason.
+    /// The backups whose configuration or backing image is missing or unreadable, with the reason.
     pub unreadable: BTreeMap<String, String>,
     /// Whether the store's record of bad blocks is up to date. It is not if the target is read-only or full.
     pub recorded: bool,
@@ -41,6 +47,13 @@ struct Usage {
     offsets: Vec<u64>,
 }
 
+fn add_usage(usages: &mut HashMap<Checksum, Usage>, entry: &Entry, block_size: u64, compression: Compression) {
+    let usage = usages.entry(entry.checksum).or_insert(Usage { block_size, compression, offsets: vec![] });
+    if usage.offsets.len() < REPAIR_OFFSETS && !usage.offsets.contains(&entry.offset) {
+        usage.offsets.push(entry.offset);
+    }
+}
+
 #[derive(PartialEq)]
 enum Verdict {
     Intact,
@@ -49,8 +62,8 @@ enum Verdict {
 }
 
 impl Store {
-    /// Verifies the blocks of the named backups, or of all complete backups of the volume, and repairs bad blocks from
-    /// `source` where it still holds their data. Damage is reported in the result, not as an error.
+    /// Verifies the blocks of the named backups, or of all complete backups of the volume, and of their backing
+    /// images. Repairs bad blocks from `source` where it still holds their data. Damage is reported in the result, not as an error.
     ///
     /// # Errors
     /// [`Error::NotFound`] or [`Error::InProgress`] for the volume or a named backup, [`Error::BadVolumeCfg`],
@@ -77,6 +90,56 @@ impl Store {
         lock.release().await;
         result
     }
+
+    /// Verifies the blocks of a backing image, and repairs bad blocks from `source` where it holds their data. A `quick`
+    /// verification downloads only the blocks that a listing lacks or that are recorded as bad. The report has the bad
+    /// offsets under the image's name.
+    ///
+    /// # Errors
+    /// As for [`backing_image`](Self::backing_image), or [`Error::Source`] or [`Error::Cancelled`].
+    pub async fn verify_backing_image(
+        &self,
+        name: &str,
+        source: Option<&dyn Source>,
+        quick: bool,
+        transfer: &Transfer,
+    ) -> Result<VerifyReport> {
+        let verify = async { self.verify_file(&self.backing_image(name).await?, source, quick, transfer).await };
+        transfer.run(verify).await
+    }
+
+    async fn verify_file(
+        &self,
+        file: &BackingImageFile,
+        source: Option<&dyn Source>,
+        quick: bool,
+        transfer: &Transfer,
+    ) -> Result<VerifyReport> {
+        let dir = block_pool();
+        let record = self.bad_blocks(&dir).await?;
+        let mut trusted = HashMap::new();
+        // A damaged record could name any block.
+        if quick && !matches!(record, Fetched::Damaged(_)) {
+            let bad = record.or_default();
+            trusted = self.list_blocks(&dir, &dir.blocks()).await?;
+            trusted.retain(|checksum, _| !bad.contains(checksum));
+        }
+        let mut usages = HashMap::new();
+        for entry in file.blocks.iter().filter(|entry| !trusted.contains_key(&entry.checksum)) {
+            add_usage(&mut usages, entry, DEFAULT_BLOCK_SIZE.min(file.info().size - entry.offset), Compression::Lz4);
+        }
+        let meter = Meter::new(transfer);
+        let verification = Verification { store: self, dir, source, transfer, meter, pool: Pool::default() };
+        let mut report = VerifyReport::default();
+        let verdicts = verification.check_all(usages, &mut report).await?;
+        let mut bad = BTreeSet::new();
+        for entry in file.blocks.iter().filter(|entry| verdicts.get(&entry.checksum) == Some(&Verdict::Bad)) {
+            bad.insert(entry.checksum);
+            report.damaged.entry(file.info().name.clone()).or_default().push(entry.offset);
+        }
+        verification.record(&verdicts, bad, &mut report).await?;
+        Ok(report)
+    }
 }
 
 fn is_unwritable(error: &Error) -> bool {
@@ -97,6 +160,7 @@ impl Verification<'_> {
         let mut report = VerifyReport::default();
         let mut usages: HashMap<Checksum, Usage> = HashMap::new();
         let mut checked = Vec::new();
+        let mut dependents: BTreeMap<String, Vec<BackupInfo>> = BTreeMap::new();
         for name in names {
             let image = match self.store.image(&self.dir.name, &name).await {
                 Ok(image) => image,
@@ -107,26 +171,16 @@ impl Verification<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            let (block_size, compression) = (image.info().block_size, image.info().compression);
+            let info = image.info();
             for entry in &image.0.cfg.blocks {
-                let usage = usages.entry(entry.checksum).or_insert(Usage { block_size, compression, offsets: vec![] });
-                if usage.offsets.len() < REPAIR_OFFSETS && !usage.offsets.contains(&entry.offset) {
-                    usage.offsets.push(entry.offset);
-                }
+                add_usage(&mut usages, entry, info.block_size, info.compression);
+            }
+            if let Some(backing_image) = &info.backing_image {
+                dependents.entry(backing_image.clone()).or_default().push(info.clone());
             }
             checked.push(name);
         }
-
-        self.transfer.progress.start(usages.values().map(|usage| usage.block_size).sum());
-        let width = self.store.width(usages.values().map(|usage| usage.block_size).max().unwrap_or(1));
-        let check = |(checksum, usage): (Checksum, Usage)| async move {
-            let verdict = self.check(checksum, &usage).await?;
-            self.transfer.progress.advance(usage.block_size);
-            Ok((checksum, verdict))
-        };
-        let verdicts: HashMap<_, _> = concurrently(Vec::from_iter(usages), width, check).await?.into_iter().collect();
-        report.checked_blocks = verdicts.len() as u64;
-        report.repaired_blocks = verdicts.values().filter(|verdict| **verdict == Verdict::Repaired).count() as u64;
+        let verdicts = self.check_all(usages, &mut report).await?;
 
         // The maps are read again, which also leaves out the blocks of backups that were deleted meanwhile.
         let mut bad = BTreeSet::new();
@@ -140,6 +194,69 @@ impl Verification<'_> {
                 }
             }
         }
+        self.record(&verdicts, bad, &mut report).await?;
+        for (name, backups) in dependents {
+            self.check_backing_image(&name, backups, &mut report).await?;
+        }
+        Ok(report)
+    }
+
+    /// Verifies a backing image, and adds the result to that of the backups that depend on it.
+    async fn check_backing_image(&self, name: &str, backups: Vec<BackupInfo>, report: &mut VerifyReport) -> Result<()> {
+        let file = match self.store.backing_image(name).await {
+            Ok(file) => file,
+            Err(error @ Error::Target(_)) => return Err(error),
+            Err(error) => {
+                // Longhorn does not always store the image. Only its backups lack an exact size.
+                let needed = backups.into_iter().filter(|info| info.exact_size || !matches!(error, Error::NotFound(_)));
+                report.unreadable.extend(needed.map(|info| (info.name, error.to_string())));
+                return Ok(());
+            }
+        };
+        let found = self.store.verify_file(&file, self.source, false, self.transfer).await?;
+        report.checked_blocks += found.checked_blocks;
+        report.repaired_blocks += found.repaired_blocks;
+        report.bad_blocks += found.bad_blocks;
+        report.recorded &= found.recorded;
+        for BackupInfo { name: backup, backing_image_checksum: expected, .. } in backups {
+            if !expected.is_empty() && expected != file.info().checksum {
+                report.unreadable.insert(backup, format!("backing image {name} has different contents in the store"));
+            } else if let Some(offsets) = found.damaged.get(name) {
+                let all = report.damaged.entry(backup).or_default();
+                all.extend(offsets);
+                all.sort_unstable();
+                all.dedup();
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks and repairs the blocks, and counts them in the report.
+    async fn check_all(
+        &self,
+        usages: HashMap<Checksum, Usage>,
+        report: &mut VerifyReport,
+    ) -> Result<HashMap<Checksum, Verdict>> {
+        self.transfer.progress.start(usages.values().map(|usage| usage.block_size).sum());
+        let width = self.store.width(usages.values().map(|usage| usage.block_size).max().unwrap_or(1));
+        let check = |(checksum, usage): (Checksum, Usage)| async move {
+            let verdict = self.check(checksum, &usage).await?;
+            self.transfer.progress.advance(usage.block_size);
+            Ok((checksum, verdict))
+        };
+        let verdicts: HashMap<_, _> = concurrently(Vec::from_iter(usages), width, check).await?.into_iter().collect();
+        report.checked_blocks = verdicts.len() as u64;
+        report.repaired_blocks = verdicts.values().filter(|verdict| **verdict == Verdict::Repaired).count() as u64;
+        Ok(verdicts)
+    }
+
+    /// Replaces the checked blocks in the store's record with the bad ones, and counts those in the report.
+    async fn record(
+        &self,
+        verdicts: &HashMap<Checksum, Verdict>,
+        bad: BTreeSet<Checksum>,
+        report: &mut VerifyReport,
+    ) -> Result<()> {
         report.bad_blocks = bad.len() as u64;
         let update = self.store.update_bad_blocks(&self.dir, |record| {
             record.retain(|checksum| !verdicts.contains_key(checksum));
@@ -150,7 +267,7 @@ impl Verification<'_> {
             Err(error) if is_unwritable(&error) => {}
             Err(error) => return Err(error),
         }
-        Ok(report)
+        Ok(())
     }
 
     async fn check(&self, checksum: Checksum, usage: &Usage) -> Result<Verdict> {

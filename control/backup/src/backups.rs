@@ -210,6 +210,10 @@ impl<'a> Source<'a> {
                 return Ok(());
             }
             Some(job) if job.failed_with(&[Code::InvalidArgument]) => return Err(Obstacle::Failed(job.error.clone())),
+            // Each attempt reads another replica, so no replica has an intact snapshot.
+            Some(job) if job.data_losses as usize >= self.taken.replicas.len().max(1) => {
+                return Err(Obstacle::Failed(job.error.clone()));
+            }
             // An unavailable target must not delay the deletion of a snapshot indefinitely.
             Some(job) if job.state != State::Running && is_deleted(self.snapshot) => {
                 return Err(Obstacle::Failed(format!("snapshot {} was deleted; {}", name(self.snapshot), job.error)));

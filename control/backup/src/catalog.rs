@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy};
+use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy, REASON_CORRUPT};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
 use addax_api::history::History;
@@ -26,7 +26,8 @@ use tonic::Code;
 
 use crate::backups::{self, is_unfinished};
 use crate::history;
-use crate::job::State;
+use crate::image_backups::image_below;
+use crate::job::{Job, State};
 use crate::observed::{Listing, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
 use crate::restore;
@@ -35,8 +36,6 @@ use crate::restore;
 pub const STORED_LABEL_JOB: &str = "RecurringJob";
 /// Reason of the `Ready` condition of a backup that the latest listing lacks.
 const MISSING: &str = "Missing";
-/// Reason of the `Ready` condition of a backup with bad blocks.
-const CORRUPT: &str = "Corrupt";
 /// Reason of the `Ready` condition of a backup whose name another backup has taken in the store.
 const REPLACED: &str = "Replaced";
 /// Maximum number of objects that one plan imports, so that a large store does not delay other work.
@@ -106,19 +105,41 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
     status.backing_image = info.backing_image.clone();
     status.labels = info.labels.clone().into_iter().collect();
     // Only a verification can tell that a corrupt backup has been repaired.
-    if !is_corrupt(backup) {
+    if info.bad_blocks > 0 {
+        set_corrupt(backup, now);
+    } else if !backup.is_corrupt() {
         set_intact(backup, now);
     }
 }
 
-fn is_corrupt(backup: &Backup) -> bool {
-    let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
-    ready.is_some_and(|ready| ready.reason == CORRUPT)
+fn set_corrupt(backup: &mut Backup, now: Timestamp) {
+    let message = "the backup or its backing image has missing or corrupt blocks; `addax backup verify` repairs them if \
+                   the cluster has their data, and `addax backup export --keep-going` recovers the rest";
+    let status = backup.status.get_or_insert_default();
+    condition::set(&mut status.conditions, CONDITION_READY, false, REASON_CORRUPT, message, now);
 }
 
 fn set_intact(backup: &mut Backup, now: Timestamp) {
     let status = backup.status.get_or_insert_default();
     condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now);
+}
+
+/// Returns the status of the verification request with this ID, given its job.
+pub fn verify_status(id: &str, job: Option<&Job>) -> BackupVerifyStatus {
+    let mut status = BackupVerifyStatus { id: id.to_owned(), ..BackupVerifyStatus::default() };
+    let Some(job) = job else { return status };
+    status.progress = job.percent();
+    status.error.clone_from(&job.error);
+    status.finished =
+        job.state == State::Finished || job.failed_with(&[Code::NotFound, Code::InvalidArgument, Code::DataLoss]);
+    if job.state == State::Finished {
+        let result = job.update.verification.clone().unwrap_or_default();
+        status.checked_blocks = signed(result.checked_blocks);
+        status.repaired_blocks = signed(result.repaired_blocks);
+        status.bad_blocks = signed(result.bad_blocks);
+        status.corrupt_backups = result.corrupt_backups.into_iter().take(CORRUPT_BACKUPS_MAX).collect();
+    }
+    status
 }
 
 /// Whether this cluster began the backup and did not see it complete, so that the store may hold its marker.
@@ -439,20 +460,10 @@ impl Catalog<'_> {
             .as_ref()
             .filter(|request| !last.is_some_and(|last| last.id == request.id && last.finished))?;
         let id = format!("verify/{}/{}", uid(stored), request.id);
-        let mut status = BackupVerifyStatus { id: request.id.clone(), ..BackupVerifyStatus::default() };
         let job = plan.job(&id);
-        if let Some(job) = job {
-            (status.progress, status.error) = (job.percent(), job.error.clone());
-            status.finished = job.state == State::Finished
-                || job.failed_with(&[Code::NotFound, Code::InvalidArgument, Code::DataLoss]);
-            if job.state == State::Finished {
-                let result = job.update.verification.clone().unwrap_or_default();
-                self.mark_corrupt(plan, &request.backup, &result);
-                status.checked_blocks = signed(result.checked_blocks);
-                status.repaired_blocks = signed(result.repaired_blocks);
-                status.bad_blocks = signed(result.bad_blocks);
-                status.corrupt_backups = result.corrupt_backups.into_iter().take(CORRUPT_BACKUPS_MAX).collect();
-            }
+        let mut status = verify_status(&request.id, job);
+        if let Some(job) = job.filter(|job| job.state == State::Finished) {
+            self.mark_corrupt(plan, &request.backup, &job.update.verification.clone().unwrap_or_default());
         }
         if !status.finished && plan.is_due(&id) {
             let (observed, read_only) = (plan.observed, self.target.spec.read_only);
@@ -465,6 +476,8 @@ impl Catalog<'_> {
                 backup: request.backup.clone(),
                 replica: replica.map_or("", |replica| name(*replica)).to_owned(),
                 read_only,
+                backing_image: volume.zip(replica).and_then(|(volume, replica)| image_below(observed, volume, replica)),
+                stored_image: String::new(),
             });
             if let Some(replica) = replica {
                 plan.start(&id, name(self.target), &replica.spec.node_id, task);
@@ -483,10 +496,7 @@ impl Catalog<'_> {
         {
             let (mut new, stored) = ((*old).clone(), old.location().backup);
             if corrupt.contains(&stored) {
-                let message = "the backup has missing or corrupt blocks that could not be repaired; \
-                               `addax backup export --keep-going` recovers the rest";
-                let conditions = &mut new.status.get_or_insert_default().conditions;
-                condition::set(conditions, CONDITION_READY, false, CORRUPT, message, plan.now);
+                set_corrupt(&mut new, plan.now);
             } else if scope.is_empty() || scope == stored {
                 set_intact(&mut new, plan.now);
             }

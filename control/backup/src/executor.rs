@@ -249,6 +249,7 @@ impl Executor {
             began: Timestamp::now(),
             deleting: if let Task::Delete(task) = &task { task.backups.clone() } else { Vec::new() },
             failures: earlier.failures,
+            data_losses: earlier.data_losses,
             error: earlier.error,
             ..Job::default()
         };

@@ -1,4 +1,4 @@
-//! The BackupBackingImages of one target: new backups, objects that mirror the listing, and deletion.
+//! The BackupBackingImages of one target: new backups, objects that mirror the listing, verification and deletion.
 //!
 //! *Invariants.* A stored image is deleted only because its object was deleted with the policy `Delete`. The store
 //! refuses that while a volume backup depends on the image. An object has the finalizer only with that policy.
@@ -18,10 +18,14 @@ use pb::job::Task;
 use tonic::Code;
 
 use crate::backups::is_new;
-use crate::job::State;
+use crate::catalog::verify_status;
+use crate::job::{Job, State};
 use crate::observed::{Listing, Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_held, is_legal_name, signed, time_of};
 use crate::recurring::{is_unfinished, unwritable};
+
+/// Number of failed attempts after which [`refresh`] reports a stored image as incomplete.
+const REFRESH_FAILURES_MAX: u32 = 6;
 
 /// The key of a stored image in [`Observed::changed`]. No stored volume can have this name.
 pub fn location(target: &str, stored: &str) -> BackupReference {
@@ -104,6 +108,7 @@ pub fn plan(plan: &mut Plan, target: &str) {
                 plan.update(old, &new);
             }
             (Some(_), _) if !exists => plan.delete(old),
+            (Some(stored), _) if is_verifying(old) => verify(plan, old, stored),
             (Some(stored), Some(listing)) => mirror(plan, old, stored, listing),
             _ => {}
         }
@@ -159,20 +164,85 @@ fn upload(
         };
     }
     if plan.is_due(id) {
-        let is_usable = |copy: &&Replica| {
-            copy.holds_image() && !is_deleted(*copy) && observed.can_transfer_data(&copy.spec.node_id)
-        };
-        let copies: Vec<&Replica> = observed.replicas.of(&copy_volume_name(wanted)).filter(is_usable).collect();
-        let copy = job.map_or(0, |job| job.failures as usize).checked_rem(copies.len()).map(|index| copies[index]);
+        let copy = choose_copy(observed, wanted, job);
         let Some((copy, image)) = copy.zip(image.and_then(local_image)) else {
             return (status.state, "Waiting", format!("no ready node has a complete copy of backing image {wanted}"));
         };
         status.owner_id.clone_from(&copy.spec.node_id);
-        let task = pb::BackupImageTask { image: Some(image), replica: name(copy).to_owned() };
+        let task = pb::BackupImageTask { image: Some(image), replica: name(copy).to_owned(), quick: false };
         plan.start(id, target, &copy.spec.node_id, Task::BackupImage(task));
     }
     status.progress = job.map_or(0, |job| job.percent());
     (BackupState::InProgress, "InProgress", job.map(|job| job.error.clone()).unwrap_or_default())
+}
+
+/// Returns a copy of the image that a job can read. Each failure of the job moves on to the next copy.
+fn choose_copy<'a>(observed: &'a Observed, image: &str, job: Option<&Job>) -> Option<&'a Replica> {
+    let is_usable =
+        |copy: &&Replica| copy.holds_image() && !is_deleted(*copy) && observed.can_transfer_data(&copy.spec.node_id);
+    let copies: Vec<&Replica> = observed.replicas.of(&copy_volume_name(image)).filter(is_usable).collect();
+    job.map_or(0, |job| job.failures as usize).checked_rem(copies.len()).map(|index| copies[index])
+}
+
+/// Checks that the target still has the blocks of an image that was backed up earlier, and uploads those that are missing
+/// or known to be corrupt. Returns whether the stored image is complete, or `None` while the job with this ID runs.
+pub fn refresh(plan: &mut Plan, id: &str, target: &str, image: &BackingImage) -> Option<bool> {
+    let job = plan.job(id);
+    match job {
+        Some(job) if job.state == State::Finished => return Some(true),
+        Some(job) if job.failed_with(&[Code::InvalidArgument]) || job.failures >= REFRESH_FAILURES_MAX => {
+            return Some(false);
+        }
+        _ => {}
+    }
+    if plan.is_due(id) {
+        // Without a copy, nothing can be repaired, and the latest listing decides.
+        let Some(copy) = choose_copy(plan.observed, name(image), job) else { return Some(true) };
+        let task = pb::BackupImageTask { image: local_image(image), replica: name(copy).to_owned(), quick: true };
+        plan.start(id, target, &copy.spec.node_id, Task::BackupImage(task));
+    }
+    None
+}
+
+fn is_verifying(backup: &BackupBackingImage) -> bool {
+    let last = backup.status.as_ref().and_then(|status| status.verify.as_ref());
+    !backup.spec.verify.is_empty() && !last.is_some_and(|last| last.id == backup.spec.verify && last.finished)
+}
+
+/// Advances the requested verification of a stored image.
+fn verify(plan: &mut Plan, old: &BackupBackingImage, stored: &str) {
+    let observed = plan.observed;
+    let target = &old.spec.backup_target;
+    let id = format!("verify/{}/{}", uid(old), old.spec.verify);
+    let job = plan.job(&id);
+    let mut result = verify_status(&old.spec.verify, job);
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    if job.is_some_and(|job| job.state == State::Finished) {
+        if result.bad_blocks == 0 {
+            set_state(status, BackupState::Completed, "Completed", "", plan.now);
+        } else {
+            let message = format!("{} blocks are missing or corrupt, and could not be repaired", result.bad_blocks);
+            set_state(status, BackupState::Unavailable, "Unreadable", &message, plan.now);
+        }
+    }
+    if !result.finished && plan.is_due(&id) {
+        let read_only = unwritable(observed, target).is_some();
+        let source = observed.backing_images.iter().filter(|_| !read_only).find_map(|image| {
+            let local =
+                local_image(image).filter(|local| [&status.checksum, &status.origin].contains(&&local.identity))?;
+            Some((choose_copy(observed, name(image), job)?, local))
+        });
+        let task = pb::VerifyTask { stored_image: stored.to_owned(), read_only, ..pb::VerifyTask::default() };
+        if let Some((copy, image)) = source {
+            let task = pb::VerifyTask { replica: name(copy).to_owned(), backing_image: Some(image), ..task };
+            plan.start(&id, target, &copy.spec.node_id, Task::Verify(task));
+        } else if !plan.start_anywhere(&id, target, Task::Verify(task)) {
+            result.error = "no node is ready".to_owned();
+        }
+    }
+    status.verify = Some(result);
+    plan.update(old, &new);
 }
 
 /// Makes the object of a stored image agree with the listing.

@@ -53,6 +53,8 @@ pub struct Job {
     pub state: State,
     /// Number of failed attempts.
     pub failures: u32,
+    /// Number of consecutive attempts, up to the latest failed one, that found missing or corrupt data.
+    pub data_losses: u32,
     /// Message of the latest failure, which is kept while the next attempt has made no progress.
     pub error: String,
     /// The latest progress. Once the job has finished, this is the last update, with the result.
@@ -98,6 +100,7 @@ impl Job {
     pub fn fail(&mut self, status: &Status, now: Timestamp) {
         let backoff = BACKOFF_MAX_SECONDS.min(1 << self.failures.min(6));
         self.failures = self.failures.saturating_add(1);
+        self.data_losses = if status.code() == Code::DataLoss { self.data_losses.saturating_add(1) } else { 0 };
         self.ended = now;
         self.error = format!("node {}: {}", self.node, addax_api::redact::text(status.message()));
         self.state = State::Failed(Failure { code: status.code(), retry_at: after(now, backoff) });

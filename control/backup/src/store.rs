@@ -125,7 +125,9 @@ impl Wakes for BackupVolume {
 impl Wakes for Backup {
     fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
         let is_completed = |backup: &Self| backup.state() == BackupState::Completed;
-        new.is_none_or(|new| is_completed(new) && !old.is_some_and(is_completed)).then(|| self.location())
+        let is_repaired = |new: &Self| !new.is_corrupt() && old.is_some_and(Backup::is_corrupt);
+        new.is_none_or(|new| (is_completed(new) && !old.is_some_and(is_completed)) || is_repaired(new))
+            .then(|| self.location())
     }
 
     fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
@@ -161,7 +163,9 @@ impl Wakes for SystemBackup {
 
 impl Wakes for BackupBackingImage {
     fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
-        let has_changed = new.is_none() || old.is_some_and(|old| old.stored_name().is_none());
+        let verified = |backup: &Self| backup.status.as_ref()?.verify.clone().filter(|verify| verify.finished);
+        let has_changed =
+            new.is_none() || old.is_some_and(|old| old.stored_name().is_none() || verified(old) != verified(self));
         let stored = self.stored_name().filter(|_| has_changed)?;
         Some(image_backups::location(&self.spec.backup_target, stored))
     }

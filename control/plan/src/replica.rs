@@ -22,8 +22,8 @@ use std::collections::BTreeSet;
 
 use addax_api::condition;
 use addax_api::replica::{
-    CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_NO_SPACE, ReplicaSource, SnapshotCopy,
-    SnapshotProgress,
+    CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, REASON_NO_SPACE, ReplicaSource,
+    SnapshotCopy, SnapshotProgress,
 };
 use addax_api::volume::{Rollback, VolumeState};
 use addax_api::{DesiredState, InstanceState, Replica, ResourceExt, Volume};
@@ -154,6 +154,7 @@ impl Pass<'_> {
         let running = status.current_state == InstanceState::Running;
         let reason = match failure {
             _ if running => "Running",
+            _ if seen.is_some_and(|seen| seen.corrupt_source) => REASON_CORRUPT_SOURCE,
             Some(failure) if failure.no_space => REASON_NO_SPACE,
             _ => "NotRunning",
         };

@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* A listing omits only what the store reports as absent, and what exceeds its [limits](super::limits).
 //! Anything that cannot be read is listed with its error, or fails the job. The configuration file of a complete backup
-//! is downloaded again only if its modification time or size has changed.
+//! is downloaded again only if its modification time or size has changed, or while the store records bad blocks.
 
 use std::collections::HashMap;
 
@@ -135,6 +135,8 @@ impl Job<'_> {
         memory: &Semaphore,
     ) -> Result<(), Error> {
         let mut earlier = locked(&self.client.cache).get(volume).cloned().unwrap_or_default();
+        let has_bad_blocks = self.store.has_bad_blocks(volume).await?;
+        earlier.retain(|_, (_, (info, _))| !has_bad_blocks && info.bad_blocks == 0);
         let mut current = CachedBackups::new();
         for BackupEntry { name, modified, size } in entries {
             let (info, lacks_labels) = match earlier.remove(&name).filter(|(version, _)| *version == (modified, size)) {
@@ -213,6 +215,7 @@ pub(super) fn describe(info: BackupInfo) -> pb::BackupInfo {
         sector_size: u32::try_from(info.sector_size).unwrap_or(u32::MAX),
         size_bytes: info.stored_size,
         uploaded_bytes: info.uploaded_size,
+        bad_blocks: info.bad_blocks,
         incremental: info.incremental,
         id: info.id,
         volume_uid: info.volume_uid.unwrap_or_default(),

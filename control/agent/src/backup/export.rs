@@ -43,12 +43,12 @@ impl JobExport {
     }
 
     /// Connects to the export.
-    pub(super) async fn connect(self) -> Result<nbd::Client, AgentError> {
+    pub(crate) async fn connect(self) -> Result<nbd::Client, AgentError> {
         nbd::Client::connect(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 
     /// Returns the byte ranges of the export that may differ from zeroes.
-    pub(super) async fn allocated_extents(self) -> Result<Vec<Range<u64>>, AgentError> {
+    pub(crate) async fn allocated_extents(self) -> Result<Vec<Range<u64>>, AgentError> {
         nbd::allocated_extents(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 

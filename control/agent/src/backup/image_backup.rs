@@ -3,7 +3,7 @@
 //! *Invariants.* A volume's own image stands in for the image of a backup only if their checksums prove that they are
 //! equal. Otherwise the restore also downloads the image's data.
 
-use addax_backup_store::{BackingImageInfo, BackupInfo, Error};
+use addax_backup_store::{BackingImageInfo, BackupInfo, Error, Source, VerifyReport};
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
 use tonic::Status;
@@ -16,25 +16,56 @@ use crate::steps;
 
 impl Job<'_> {
     pub(super) async fn backup_image(&self, task: pb::BackupImageTask) -> Result<pb::JobUpdate, Status> {
-        let pb::BackupImageTask { image, replica } = task;
+        let pb::BackupImageTask { image, replica, quick } = task;
         let volume = self.services.hub.replica(&replica).map(|found| found.volume).unwrap_or_default();
-        let info = self.store_image(&volume, &replica, &image.unwrap_or_default()).await?;
+        let (info, bad) = self.store_image(&volume, &replica, &image.unwrap_or_default(), quick).await?;
+        if bad > 0 {
+            return Err(Status::invalid_argument(format!(
+                "the stored backing image {0} has {bad} missing or corrupt blocks, which the image in this cluster cannot \
+                 repair; delete it with `addax backup image rm {0}`, and back up the image again",
+                info.name
+            )));
+        }
         Ok(pb::JobUpdate { image_backups: vec![describe(info)], ..Default::default() })
     }
 
-    /// Backs up the image that a replica holds or is based on, unless the store has it.
+    /// Backs up the image that a replica holds or is based on, or repairs it if the store has it. Returns the
+    /// number of blocks that remain missing or corrupt. See `BackupImageTask` for `quick`.
     pub(super) async fn store_image(
         &self,
         volume: &str,
         replica: &str,
         image: &pb::LocalImage,
-    ) -> Result<BackingImageInfo, Status> {
+        quick: bool,
+    ) -> Result<(BackingImageInfo, u64), Status> {
         let source = ReplicaSource::open_image(self.services, volume, replica, image).await.map_err(local_error)?;
+        // An image that is uploaded now need not be downloaded again.
+        let was_stored = self.store.has_backing_image(&image.name, &image.identity).await.map_err(store_error)?;
         let upload =
             self.store.backup_backing_image(&image.name, &image.identity, image.sector_size, &source, &self.transfer);
         let info = Box::pin(upload).await.map_err(store_error)?;
         steps::before("image_backup_committed");
-        Ok(info)
+        let repair = self.store.verify_backing_image(&info.name, Some(&source), quick || !was_stored, &self.transfer);
+        let report = Box::pin(repair).await.map_err(store_error)?;
+        Ok((info, report.bad_blocks))
+    }
+
+    /// Verifies a stored image, and repairs it from the task's replica if there is one.
+    pub(super) async fn verify_image(&self, task: &pb::VerifyTask) -> Result<pb::JobUpdate, Status> {
+        let volume = self.services.hub.replica(&task.replica).map(|found| found.volume).unwrap_or_default();
+        let source = match task.backing_image.as_ref().filter(|_| !task.read_only) {
+            Some(image) => Some(
+                ReplicaSource::open_image(self.services, &volume, &task.replica, image).await.map_err(local_error)?,
+            ),
+            None => None,
+        };
+        let source = source.as_ref().map(|source| source as &dyn Source);
+        let verification = self.store.verify_backing_image(&task.stored_image, source, false, &self.transfer);
+        let VerifyReport { checked_blocks, repaired_blocks, bad_blocks, .. } =
+            Box::pin(verification).await.map_err(store_error)?;
+        let verification =
+            pb::Verification { checked_blocks, repaired_blocks, bad_blocks, corrupt_backups: Vec::new() };
+        Ok(pb::JobUpdate { verification: Some(verification), ..Default::default() })
     }
 
     pub(super) async fn list_image_backups(&self, limits: &Limits) -> Result<Vec<pb::ImageBackupInfo>, Status> {
@@ -44,7 +75,12 @@ impl Job<'_> {
             match self.store.backing_image(&name).await {
                 Ok(file) => {
                     let info = describe(file.info().clone());
+                    let bad = file.known_bad_blocks().await.map_err(store_error)?;
                     images.push(match check_size(&info) {
+                        Ok(()) if bad > 0 => {
+                            let error = format!("{bad} blocks are missing or corrupt; `addax backup image create` repairs them");
+                            pb::ImageBackupInfo { name, error, ..Default::default() }
+                        }
                         Ok(()) => info,
                         Err(error) => pb::ImageBackupInfo { name, error, ..Default::default() },
                     });

@@ -11,7 +11,7 @@
 //! - Each class of jobs has its own concurrency limit, which bounds memory. A waiting job sends updates, too.
 //! - Replicas and engines never wait for a job. If they remove its device, the job fails.
 //!
-//! *Failures.* The proto file lists the codes. Only an answer of the store yields a permanent one.
+//! *Failures.* The proto file lists the codes. Only a response of the store or a corrupt snapshot yields a permanent one.
 
 mod catalog;
 mod export;
@@ -41,6 +41,7 @@ use crate::error::AgentError;
 use crate::server::Services;
 use crate::steps;
 pub(crate) use export::JobExport;
+pub(crate) use read::{CHUNK_BYTES, chunks};
 use targets::{Client, Clients};
 
 /// Interval between the updates of a job.
@@ -175,7 +176,9 @@ impl pb::backups_server::Backups for Backups {
 fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
     match task {
         Task::Backup(task) => Some(format!("backup {} {} {}", target.name, task.volume, task.backup)),
-        Task::Verify(task) => Some(format!("verify {} {} {}", target.name, task.volume, task.backup)),
+        Task::Verify(task) => {
+            Some(format!("verify {} {} {} {}", target.name, task.volume, task.backup, task.stored_image))
+        }
         Task::ImportImage(task) => Some(format!("import {}", task.uid)),
         Task::Restore(task) => Some(format!("restore {}", task.volume)),
         _ => None,
@@ -301,7 +304,11 @@ fn store_error(error: Error) -> Status {
 
 /// Converts an error of this node. It is never permanent, because it says nothing about the store or other nodes.
 fn local_error(error: AgentError) -> Status {
-    let code = if matches!(error, AgentError::Forbidden(_) | AgentError::Refused(_)) { Code::FailedPrecondition } else { Code::Unavailable };
+    let code = if matches!(error, AgentError::Forbidden(_) | AgentError::Refused(_)) {
+        Code::FailedPrecondition
+    } else {
+        Code::Unavailable
+    };
     Status::new(code, error.to_string())
 }
 

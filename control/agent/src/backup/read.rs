@@ -1,6 +1,6 @@
 //! Sends the contents of a snapshot to `addax volume export`.
 //!
-//! *Invariant.* The stream ends with a message at the requested size only if all data before it was sent.
+//! *Invariant.* The stream ends with a message at the requested size only if all data before it was verified and sent.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::local_error;
 use crate::server::Services;
 
 /// Size and alignment of one read or write.
-pub(super) const CHUNK_BYTES: u64 = 1 << 20;
+pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 /// Longest wait for the client to accept a message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the offset and length of each chunk below `size` that one of the ascending extents touches.
-pub(super) fn chunks(extents: Vec<Range<u64>>, size: u64) -> impl Iterator<Item = (u64, usize)> + Send {
+pub(crate) fn chunks(extents: Vec<Range<u64>>, size: u64) -> impl Iterator<Item = (u64, usize)> + Send {
     let mut next = 0;
     let indices = extents.into_iter().flat_map(move |extent| {
         let first = (extent.start / CHUNK_BYTES).max(next);
@@ -38,6 +38,7 @@ pub(super) async fn send_snapshot(
     messages: &mpsc::Sender<Result<pb::SnapshotChunk, Status>>,
 ) -> Result<(), Status> {
     let uuid = snapshot.parse().map_err(|_| Status::invalid_argument("snapshot must be a UUID"))?;
+    let verifier = services.replicas.verifier(&replica, uuid).await.map_err(local_error)?;
     let export = || services.replicas.export_for_job(&replica, Some(uuid));
     let extents = export().await.map_err(local_error)?.allocated_extents().await.map_err(local_error)?;
     let connection = export().await.map_err(local_error)?.connect().await.map_err(local_error)?;
@@ -48,6 +49,9 @@ pub(super) async fn send_snapshot(
     let send = |offset, data| messages.send_timeout(Ok(pb::SnapshotChunk { offset, data }), SEND_TIMEOUT);
     for (offset, length) in chunks(extents, size) {
         let data = connection.read(offset, vec![0; length]).await.map_err(|error| failed(error.to_string()))?;
+        if let Some(verifier) = &verifier {
+            verifier.verify(offset, &data).await.map_err(local_error)?;
+        }
         // An empty message keeps the client from timing out during a long run of zeroes.
         let data = if is_zero(&data) { Vec::new() } else { data };
         send(offset, data).await.map_err(|error| failed(error.to_string()))?;

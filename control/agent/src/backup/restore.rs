@@ -101,7 +101,9 @@ impl Job<'_> {
         steps::before("restore_started");
         let (mode, allocated) = match (&base, contents) {
             (Some(base), _) => (Mode::Increment(base), Vec::new()),
-            (None, Some(Contents::Empty(true))) if unwritten_matches && begun.before.is_unwritten() => (Mode::Empty, Vec::new()),
+            (None, Some(Contents::Empty(true))) if unwritten_matches && begun.before.is_unwritten() => {
+                (Mode::Empty, Vec::new())
+            }
             (None, _) => {
                 // The flush completes only after the writes of earlier connections.
                 connection.flush().await.map_err(|error| store_error(Error::Sink(error)))?;

@@ -4,12 +4,13 @@
 //! - A job reads through one connection, which the data plane closes before it deletes the lvol or closes the disk.
 //! - A backup is incremental only if the API lists the replica as a holder of the base snapshot. The changed extents
 //!   come from the cluster maps of the two snapshots, so they are correct however the snapshots are related.
+//! - A backup stores no data that fails the replica's [`Verifier`] (verified copies, rule 31).
 //! - The store checks the checksum of every block that it repairs, so any lvol of the replica is a safe source.
 
 use std::io;
 use std::ops::Range;
 
-use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Source, nbd};
+use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 use uuid::Uuid;
@@ -17,6 +18,7 @@ use uuid::Uuid;
 use super::catalog::{describe, parse_time};
 use super::{Job, local_error, store_error};
 use crate::error::AgentError;
+use crate::replica::Verifier;
 use crate::server::Services;
 use crate::steps;
 
@@ -34,6 +36,8 @@ pub(super) struct ReplicaSource<'a> {
     /// Size in bytes. The lvol may be larger.
     size: u64,
     connection: nbd::Client,
+    /// Set for the snapshot of a backup, if the volume has checksums.
+    verifier: Option<Verifier>,
 }
 
 impl<'a> ReplicaSource<'a> {
@@ -47,7 +51,16 @@ impl<'a> ReplicaSource<'a> {
             return Err(AgentError::Forbidden(format!("replica '{replica}' belongs to '{other}', not to '{volume}'")));
         }
         let connection = services.replicas.export_for_job(replica, snapshot).await?.connect().await?;
-        Ok(Self { services, volume, replica, snapshot, image: None, size: connection.size(), connection })
+        Ok(Self {
+            services,
+            volume,
+            replica,
+            snapshot,
+            image: None,
+            size: connection.size(),
+            connection,
+            verifier: None,
+        })
     }
 
     /// Opens the backing image that a replica holds or is based on.
@@ -116,7 +129,14 @@ impl Source for ReplicaSource<'_> {
     }
 
     async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
-        self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error))
+        let data = self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error))?;
+        if let Some(verifier) = &self.verifier {
+            verifier.verify(offset, &data).await.map_err(|error| match error {
+                AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
+                error => self.failed(&error),
+            })?;
+        }
+        Ok(data)
     }
 
     async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
@@ -144,13 +164,20 @@ impl Job<'_> {
         steps::before("backup_started");
         let info = match self.open_snapshot(&task, snapshot, &mut request).await {
             Ok(mut source) => {
-                if let Some(image) = &task.backing_image {
-                    let stored = self.store_image(&task.volume, &task.replica, image).await?;
+                // Without an intact image in the store, the backup is self-contained.
+                if let Some(image) = &task.backing_image
+                    && let (stored, 0) = self.store_image(&task.volume, &task.replica, image, !task.full).await?
+                {
                     let reference = BackingImageReference { name: stored.name, checksum: stored.checksum };
                     request.backing_image = Some((reference, image.uuid.clone()));
                     source.image = image.uuid.parse().ok();
                 }
-                self.store.backup(&request, &source, &self.transfer).await.map_err(store_error)?
+                self.store.backup(&request, &source, &self.transfer).await.map_err(|error| match error {
+                    Error::Source(cause) if cause.kind() == io::ErrorKind::InvalidData => {
+                        Status::data_loss(cause.to_string())
+                    }
+                    error => store_error(error),
+                })?
             }
             Err(error) => {
                 // An earlier attempt may have finished without its caller learning of it.
@@ -184,21 +211,25 @@ impl Job<'_> {
             let text = format!("snapshot {snapshot} of replica '{replica}' has {} bytes, not {size}", source.size);
             return Err(AgentError::Forbidden(text));
         }
-        Ok(ReplicaSource { size: *size, ..source })
+        let verifier = self.services.replicas.verifier(replica, snapshot).await?;
+        Ok(ReplicaSource { size: *size, verifier, ..source })
     }
 
     pub(super) async fn verify(&self, task: &pb::VerifyTask) -> Result<pb::JobUpdate, Status> {
-        let pb::VerifyTask { volume, backup, replica, read_only } = task;
+        let pb::VerifyTask { volume, backup, replica, read_only, backing_image, stored_image } = task;
+        if !stored_image.is_empty() {
+            return self.verify_image(task).await;
+        }
         let only = Some(std::slice::from_ref(backup)).filter(|_| !backup.is_empty());
         let mut report = self.store.verify(volume, only, None, &self.transfer).await.map_err(store_error)?;
         let (checked_blocks, mut repaired_blocks) = (report.checked_blocks, 0);
         let mut corrupt_backups: Vec<String> = std::mem::take(&mut report.unreadable).into_keys().collect();
         let can_repair = !replica.is_empty() && !read_only && !report.damaged.is_empty();
-        let sources = if can_repair {
-            self.repair_sources(task, report.damaged.keys().cloned().collect()).await
-        } else {
-            Vec::new()
-        };
+        let mut sources = Vec::new();
+        if can_repair {
+            sources.extend(backing_image.as_ref().and_then(|image| image.uuid.parse::<Uuid>().ok()).map(Some));
+            sources.extend(self.repair_sources(task, report.damaged.keys().cloned().collect()).await);
+        }
         for snapshot in sources {
             let damaged: Vec<String> = report.damaged.keys().cloned().collect();
             if damaged.is_empty() {

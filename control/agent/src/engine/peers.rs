@@ -214,6 +214,27 @@ impl Peers {
         sent.map(tonic::Response::into_inner).map_err(|status| AgentError::Unavailable(status.message().to_owned()))
     }
 
+    /// Computes the checksums of a byte range of a replica's snapshot.
+    pub(crate) async fn hash_snapshot(
+        &self,
+        holder: &Holder,
+        snapshot: Uuid,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u32>, AgentError> {
+        if self.is_local(&holder.replica) {
+            return self.local.hash(&holder.replica, Some(snapshot), offset, length).await;
+        }
+        let name = holder.replica.clone();
+        let request = pb::HashSnapshotRequest { name, snapshot: snapshot.to_string(), offset, length: length as u32 };
+        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        match tokio::time::timeout(CALL_DEADLINE, client.hash_snapshot(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner().checksums),
+            Ok(Err(status)) => Err(AgentError::Unavailable(status.message().to_owned())),
+            Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
+        }
+    }
+
     fn client(&self, agent: &str) -> Result<ReplicasClient<Channel>, PromoteError> {
         let known = self.lock().get(agent).cloned();
         let channel = match known {

@@ -5,14 +5,16 @@
 //!
 //! *Invariants.* The replica record names the source before the lvol is created, and names the lvol once it is
 //! complete. An lvol that the record does not name is from an interrupted call: it was never exported, and is
-//! recreated. The agent never substitutes an empty lvol for the clone.
+//! recreated. The agent never substitutes an empty lvol for the clone. A clone does not inherit checksums, so a
+//! snapshot that has them is verified first (see `verify`).
 //!
 //! *Failures.* If the snapshot is missing, nothing is started ([`AgentError::Forbidden`]). If it was deleted after the
-//! record was written, the replica is permanently damaged.
+//! record was written, or is corrupt, the replica is permanently damaged.
 
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::owner::Owner;
@@ -24,6 +26,18 @@ use crate::state::{ReplicaSource, snapshot_lvol_name};
 /// Time for which one attempt waits for a busy snapshot, and the pause between its calls.
 const BUSY_DEADLINE: Duration = Duration::from_secs(1);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Time for which one attempt waits for the verification of the snapshot. It suffices for a small snapshot.
+const VERIFY_WAIT: Duration = Duration::from_millis(200);
+
+/// State of the verification of a linked clone's snapshot.
+#[derive(Debug)]
+pub(super) enum SourceCheck {
+    NotStarted,
+    Running(AbortOnDropHandle<Result<(), AgentError>>),
+    Intact,
+    Corrupt(AgentError),
+}
 
 /// Validates the source in a request.
 pub(super) fn parse(source: pb::ReplicaSource) -> Result<ReplicaSource, AgentError> {
@@ -52,6 +66,33 @@ impl Owner {
         }
         let text = format!("replica '{replica}' has no snapshot {snapshot} on the disk of replica '{}'", self.name);
         Err(AgentError::Forbidden(text))
+    }
+
+    /// Verifies the source snapshot in the background, and fails until it is known to be intact (rule 31).
+    pub(super) async fn verify_source(&mut self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
+        let ReplicaSource { replica, snapshot } = source;
+        // `clone_lvol` reports a missing snapshot.
+        if matches!(self.source_check, SourceCheck::NotStarted)
+            && self.replicas.may_have_checksums(replica)
+            && disk.plane.client.find_bdev(&alias(disk, source)).await?.is_some()
+        {
+            let task = tokio::spawn(self.replicas.clone().verify_snapshot(replica.clone(), *snapshot));
+            self.source_check = SourceCheck::Running(AbortOnDropHandle::new(task));
+        }
+        let task = match &mut self.source_check {
+            SourceCheck::NotStarted | SourceCheck::Intact => return Ok(()),
+            SourceCheck::Corrupt(error) => return Err(error.clone()),
+            SourceCheck::Running(task) => task,
+        };
+        let running = |_| AgentError::Unavailable(format!("verifying snapshot {snapshot} of replica '{replica}'"));
+        let result = tokio::time::timeout(VERIFY_WAIT, task).await.map_err(running)?;
+        let result = result.unwrap_or_else(|error| Err(AgentError::Internal(error.to_string())));
+        self.source_check = match &result {
+            Ok(()) => SourceCheck::Intact,
+            Err(error @ AgentError::Damaged(_)) => SourceCheck::Corrupt(error.clone()),
+            Err(_) => SourceCheck::NotStarted,
+        };
+        result
     }
 
     /// Creates the lvol of a replica whose record does not name one yet.

@@ -10,7 +10,8 @@
 //! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
 //!   took, and sources obey their node's rebuild rate limit.
-//! - A source keeps no state between parts. It connects and disconnects for each one.
+//! - A source verifies each part before it copies it (see `verify`).
+//! - A source needs no state between parts. It connects and disconnects for each one.
 //! - Nothing is copied while less than [`FREE_PERCENT`] of the disk is free, which leaves space for host writes. The
 //!   disk's [`Ledger`] admits each part.
 //!
@@ -42,7 +43,7 @@ const PART_DEADLINE: Duration = Duration::from_secs(30);
 const PART_SLACK: Duration = Duration::from_secs(10);
 /// Minimum and maximum size of a part in bytes, and the target duration of copying one part.
 const PART_MIN: u64 = 1 << 20;
-const PART_MAX: u64 = 64 << 20;
+pub(super) const PART_MAX: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(100);
 /// Percentage of a disk's clusters that copies leave free.
 const FREE_PERCENT: u64 = 10;

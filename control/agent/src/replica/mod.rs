@@ -24,6 +24,7 @@ mod permit;
 mod restore;
 mod rollback;
 mod snapshots;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -56,6 +57,7 @@ pub use copies::{Copier, CopyRequest, Holder, PartRequest};
 pub(crate) use export::serial;
 use owner::{Command, Owner};
 pub use permit::Permit;
+pub(crate) use verify::Verifier;
 
 /// Maximum number of queued calls per replica.
 const QUEUE_MAX: usize = 16;
@@ -168,6 +170,7 @@ pub struct Replicas {
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
     /// Permit that allows one snapshot copy at a time.
     copy_permit: Arc<Semaphore>,
+    verifiers: Arc<verify::Verifiers>,
 }
 
 impl Replicas {
@@ -178,7 +181,13 @@ impl Replicas {
     /// [`AgentError::Internal`] when the runtime is shutting down.
     pub async fn open(disks: Disks, context: ReplicaContext) -> Result<Self, AgentError> {
         let directory = context.directory.clone();
-        let replicas = Self { disks, context, owners: Arc::default(), copy_permit: Arc::new(Semaphore::new(1)) };
+        let replicas = Self {
+            disks,
+            context,
+            owners: Arc::default(),
+            copy_permit: Arc::new(Semaphore::new(1)),
+            verifiers: Arc::default(),
+        };
         for record in blocking(move || state::cached_replicas(&directory)).await? {
             if check_name("name", &record.replica).is_ok() && replicas.owner_on(&record.replica, &record.disk).is_ok() {
                 replicas.disks.look(&record.disk);
@@ -397,20 +406,30 @@ impl Replicas {
         call_owner(&handle, |reply| Command::Copy { request, copier, reply }).await
     }
 
-    /// Copies a part of a replica's snapshot onto another data plane's namespace.
+    /// Verifies a part of a replica's snapshot, and copies it onto another data plane's namespace.
     ///
     /// # Errors
     /// See [`AgentError`].
     pub async fn send_snapshot(
         &self,
         name: &str,
-        request: PartRequest,
+        mut request: PartRequest,
     ) -> Result<pb::SendSnapshotResponse, AgentError> {
         let handle = self.owner(name)?;
         let (snapshot, base) = (request.snapshot, request.base);
         // Copy outside the owner task, so that it stays responsive.
         let Located { disk, lvol, base } =
             call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        // Verify first, because the next source may not overwrite the same clusters of the target.
+        if let Some(verifier) = self.shared_verifier(name, snapshot).await? {
+            let cluster = disk.cluster_bytes.max(1);
+            let batch = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), request.first / cluster);
+            let mut clusters = batch.await?.differing_clusters;
+            request.most = request.most.min(copies::PART_MAX);
+            clusters.truncate(request.most.div_ceil(cluster).max(1) as usize);
+            let extents = clusters.into_iter().map(|index| index * cluster..(index + 1) * cluster).collect();
+            self.verify_extents(&verifier, snapshot, extents).await?;
+        }
         copies::send(&disk, lvol, base, request).await
     }
 
@@ -493,7 +512,7 @@ impl Replicas {
         self.disks.register(disk, name)?;
         owners.retain(|_, handle| !handle.commands.is_closed());
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
-        let owner = Owner::new(name, disk, self.disks.clone(), self.context.clone());
+        let owner = Owner::new(name, disk, self.clone());
         tokio::spawn(owner.run(queue));
         let handle = Handle { disk: disk.to_owned(), commands };
         owners.insert(name.to_owned(), handle.clone());

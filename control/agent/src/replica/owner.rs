@@ -40,6 +40,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use super::chains::{Located, REBASE_PAUSE, Rebase};
+use super::clones::SourceCheck;
 use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
 use super::flatten::Flattening;
@@ -47,7 +48,8 @@ use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
 use super::{
-    DesiredReplica, HeadRequest, Promotion, ReplicaContext, SnapshotRequest, export, foreign, host_nqn, rollback,
+    DesiredReplica, HeadRequest, Promotion, ReplicaContext, Replicas, SnapshotRequest, export, foreign, host_nqn,
+    rollback,
 };
 use crate::disk::{CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, NotReady, ReadyDisk, Usage};
 use crate::error::AgentError;
@@ -105,6 +107,10 @@ pub(super) struct Owner {
     disk_state: watch::Receiver<DiskState>,
     disk_usage: watch::Receiver<Arc<Usage>>,
     pub(super) context: ReplicaContext,
+    /// All replicas of the node. The owner task itself must not wait for their calls.
+    pub(super) replicas: Replicas,
+    /// The verification of the snapshot from which a linked clone is to be created.
+    pub(super) source_check: SourceCheck,
     pub(super) record: Option<ReplicaRecord>,
     /// The value of [`ReadyDisk::opening`] when the record was last compared with the disk.
     pub(super) restored: Option<Uuid>,
@@ -146,7 +152,8 @@ impl Timer {
 }
 
 impl Owner {
-    pub(super) fn new(name: &str, disk: &str, disks: Disks, context: ReplicaContext) -> Self {
+    pub(super) fn new(name: &str, disk: &str, replicas: Replicas) -> Self {
+        let disks = replicas.disks.clone();
         let (disk_state, disk_usage) = (disks.state(disk), disks.usage(disk));
         Self {
             name: name.to_owned(),
@@ -154,7 +161,9 @@ impl Owner {
             disks,
             disk_state,
             disk_usage,
-            context,
+            context: replicas.context.clone(),
+            replicas,
+            source_check: SourceCheck::NotStarted,
             record: None,
             restored: None,
             check: None,
@@ -747,6 +756,7 @@ impl Owner {
                 Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() }
             }
             Err(error @ AgentError::Damaged(_)) => Export::Damaged(error.to_string()),
+            Err(error) if matches!(self.source_check, SourceCheck::Running(_)) => Export::Waiting(error.to_string()),
             Err(error) => {
                 tracing::warn!(replica = %self.name, %error, "cannot export the replica yet");
                 Export::Waiting(error.to_string())
@@ -824,6 +834,7 @@ impl Owner {
             return self.save_lvol(record, foreign.uuid).await;
         }
         if let (None, Some(source)) = (record.lvol, &record.source) {
+            self.verify_source(disk, source).await?;
             let lvol = self.clone_lvol(disk, source, record.size).await?;
             return self.save_lvol(record, lvol).await;
         }
@@ -922,6 +933,7 @@ impl Owner {
             checked: self.checked.map(describe_rollback),
             facts: record.and_then(|record| record.facts.as_deref()).map(VolumeFacts::to_json).unwrap_or_default(),
             idle_ns: 0,
+            corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }
     }
 }

@@ -38,6 +38,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "DiscardHead"
                 | "DeleteReplicaSnapshot"
                 | "SendSnapshot"
+                | "HashSnapshot"
         ),
         Identity::CsiController => method == "CompareSnapshots",
         Identity::CsiNode(_) => false,
@@ -79,6 +80,7 @@ mod tests {
             ("Engines/StartEngine", "yyy---"),
             ("Replicas/DeleteReplica", "yyy---"),
             ("Replicas/ActivateReplica", "yyyy--"),
+            ("Replicas/HashSnapshot", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyy-y-"),
             ("Backups/RunJob", "yyy---"),
             ("Backups/UploadImage", "------"),

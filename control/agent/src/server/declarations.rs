@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::AgentError;
 use crate::membership_store::READ_DEADLINE;
+use crate::replica::Holder;
 
 /// What the API declares for one node.
 #[derive(Clone)]
@@ -28,15 +29,24 @@ impl std::fmt::Debug for Declarations {
 }
 
 impl Declarations {
+    /// Reads an object, or returns `None` if it does not exist.
+    pub(crate) async fn get<K>(&self, name: &str) -> Result<Option<K>, AgentError>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        let api = Api::<K>::namespaced(self.client.clone(), NAMESPACE);
+        let kind = K::kind(&());
+        let unavailable = |error: String| AgentError::Unavailable(format!("cannot read {kind} {name:?}: {error}"));
+        let read = tokio::time::timeout(READ_DEADLINE, api.get_opt(name)).await;
+        read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))
+    }
+
     async fn require<K>(&self, name: &str, subject: &str, declares: impl FnOnce(&K) -> bool) -> Result<K, AgentError>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
     {
-        let (api, kind) = (Api::<K>::namespaced(self.client.clone(), NAMESPACE), K::kind(&()));
-        let unavailable = |error: String| AgentError::Unavailable(format!("cannot read {kind} {name:?}: {error}"));
-        let read = tokio::time::timeout(READ_DEADLINE, api.get_opt(name)).await;
-        let object =
-            read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?;
+        let object = self.get::<K>(name).await?;
+        let kind = K::kind(&());
         let refusal =
             || AgentError::Forbidden(format!("{kind} {name:?} does not declare {subject}; change its spec first"));
         object.filter(declares).ok_or_else(refusal)
@@ -98,6 +108,26 @@ impl Declarations {
     /// Returns whether a Snapshot of the volume has this UUID and lists the replica as a holder. An lvol with the
     /// snapshot's name on any other replica may have been taken too late, and may hold other data (rule 19).
     pub(crate) async fn holds_snapshot(&self, volume: &str, replica: &str, uuid: &str) -> Result<bool, AgentError> {
+        Ok(self.holders(volume, uuid).await?.iter().any(|holder| holder == replica))
+    }
+
+    /// Returns the holders of a snapshot other than `replica`, with the addresses of their agents.
+    pub(crate) async fn other_holders(
+        &self,
+        volume: &str,
+        replica: &str,
+        uuid: &str,
+    ) -> Result<Vec<Holder>, AgentError> {
+        let mut holders = Vec::new();
+        for name in self.holders(volume, uuid).await?.into_iter().filter(|name| name != replica) {
+            let Some(other) = self.get::<addax_api::Replica>(&name).await? else { continue };
+            let status = self.get::<Node>(&other.spec.node_id).await?.and_then(|node| node.status);
+            holders.extend(status.map(|status| Holder { replica: name, agent: status.agent_address }));
+        }
+        Ok(holders)
+    }
+
+    async fn holders(&self, volume: &str, uuid: &str) -> Result<Vec<String>, AgentError> {
         let api = Api::<Snapshot>::namespaced(self.client.clone(), NAMESPACE);
         let params = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
         let unavailable =
@@ -105,7 +135,7 @@ impl Declarations {
         let read = tokio::time::timeout(READ_DEADLINE, api.list(&params)).await;
         let all =
             read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?;
-        let mut statuses = all.into_iter().filter_map(|snapshot| snapshot.status);
-        Ok(statuses.any(|status| status.uuid == uuid && status.replicas.contains_key(replica)))
+        let statuses = all.into_iter().filter_map(|snapshot| snapshot.status).filter(|status| status.uuid == uuid);
+        Ok(statuses.flat_map(|status| status.replicas.into_keys()).collect())
     }
 }

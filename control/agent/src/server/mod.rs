@@ -255,6 +255,13 @@ impl pb::replicas_server::Replicas for Services {
         }
     }
 
+    async fn hash_snapshot(&self, request: Request<pb::HashSnapshotRequest>) -> Answer<pb::HashSnapshotResponse> {
+        let pb::HashSnapshotRequest { name, snapshot, offset, length } = request.into_inner();
+        let hashed =
+            async { self.replicas.hash(&name, Some(parse_snapshot(&snapshot)?), offset, length as usize).await };
+        answer(hashed.await.map(|checksums| pb::HashSnapshotResponse { checksums }))
+    }
+
     async fn compare_snapshots(
         &self,
         request: Request<pb::CompareSnapshotsRequest>,

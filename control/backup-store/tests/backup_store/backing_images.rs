@@ -100,3 +100,52 @@ async fn a_damaged_block_is_neither_restored_nor_reused() -> Result<()> {
     assert!(get_image(&store, "os").await? == content("ij"));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn rule_31_a_bad_block_of_an_image_damages_its_backups_until_it_is_repaired() -> Result<()> {
+    let target = MemoryTarget::new();
+    let store = store(&target);
+    let transfer = Transfer::default();
+    let image = put_image(&store, "os", "ij").await;
+    let key = target.keys(".blk").remove(0);
+    let volume = clone_of("ij");
+    advance(&volume, "b1", "ab");
+    backup(&store, "b1", &image, &volume).await?;
+    target.put(&key, "truncated".into()).await?;
+
+    let report = store.verify(VOLUME, None, Some(&volume), &transfer).await?;
+    assert_eq!((report.checked_blocks, report.bad_blocks, report.damaged.len()), (4, 1, 1));
+    assert!(store.has_bad_blocks(VOLUME).await?);
+    assert_eq!(store.backup_info(VOLUME, "b1").await?.bad_blocks, 1);
+    assert!(matches!(backup(&store, "b2", &image, &volume).await, Err(Error::Inconsistent(_))));
+
+    let report = store.verify(VOLUME, None, Some(&clone_of("ij")), &transfer).await?;
+    assert_eq!((report.repaired_blocks, report.bad_blocks, report.damaged.len()), (1, 0, 0));
+    backup(&store, "b2", &image, &volume).await?;
+
+    target.delete(&target.keys("backing-image.cfg")[0]).await?;
+    assert_eq!(store.verify(VOLUME, None, None, &transfer).await?.unreadable.len(), 2);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quick_verification_of_an_image_repairs_missing_and_recorded_blocks() -> Result<()> {
+    let target = MemoryTarget::new();
+    let store = store(&target);
+    let transfer = Transfer::default();
+    put_image(&store, "os", "ijk").await;
+    let keys = target.keys(".blk");
+    let source = clone_of("ijk");
+    let repair = async |quick| {
+        let report = store.verify_backing_image("os", Some(&source), quick, &transfer).await.expect("verify");
+        (report.checked_blocks, report.repaired_blocks)
+    };
+    target.put(&keys[0], "truncated".into()).await?;
+    assert!(get_image(&store, "os").await.is_err(), "the restore records the block");
+    target.delete(&keys[1]).await?;
+    target.put(&keys[2], "truncated".into()).await?;
+    assert_eq!(repair(true).await, (2, 2));
+    assert_eq!(repair(false).await, (3, 1));
+    assert!(get_image(&store, "os").await? == content("ijk") && !store.has_bad_blocks(VOLUME).await?);
+    Ok(())
+}

@@ -30,7 +30,7 @@ use self::document::Document;
 pub use self::restore::plan_restore;
 pub use self::transfer::run;
 use crate::history;
-use crate::image_backups::backup_of;
+use crate::image_backups::{self, backup_of};
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
@@ -69,7 +69,7 @@ fn stored_name(backup: &SystemBackup) -> &str {
 }
 
 fn is_restorable(backup: &Backup) -> bool {
-    backup.state() == BackupState::Completed && !is_deleted(backup)
+    backup.state() == BackupState::Completed && !backup.is_corrupt() && !is_deleted(backup)
 }
 
 fn volume_backup_name(system: &SystemBackup, volume: &str) -> String {
@@ -250,9 +250,11 @@ fn advance(
     if let Some(why) = unwritable(observed, target) {
         return (BackupState::Failed, "TargetUnusable", why);
     }
+    let (refreshing, incomplete) = refresh_images(plan, system);
     if plan.job(id).is_none() {
         // Images come first, so that the backups of their volumes do not all upload them.
         let mut waiting = back_up_images(plan, system);
+        waiting.extend(refreshing);
         if waiting.is_empty() {
             waiting = back_up_volumes(plan, system);
         }
@@ -268,7 +270,7 @@ fn advance(
     if let Some(job) = job.filter(|job| job.state == State::Finished) {
         status.owner_id.clone_from(&job.node);
         job.update.system_backups.iter().for_each(|stored| describe(status, stored));
-        return match gaps(observed, system) {
+        return match gaps(observed, system, incomplete) {
             gaps if gaps.is_empty() => (BackupState::Completed, "Completed", gaps),
             gaps => (BackupState::Completed, "VolumesNotBackedUp", gaps),
         };
@@ -326,6 +328,27 @@ fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str
     waiting
 }
 
+/// Checks the images that the target had before this system backup, because it may have lost their blocks since (rule
+/// 31). Returns the images that are still being checked, and those that cannot be restored.
+fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a str>, Vec<&'a str>) {
+    let observed = plan.observed;
+    let target = &system.spec.backup_target;
+    let mut waiting = Vec::new();
+    let mut incomplete = Vec::new();
+    for image in document::images(observed).filter(|image| backup_of(observed, target, image).is_some()) {
+        let own = observed.image_backups.get(&hashed_name(name(image), &[uid(system), uid(image)]));
+        if own.is_some_and(|own| own.state() == BackupState::Completed) {
+            continue;
+        }
+        match image_backups::refresh(plan, &format!("{}/{}", uid(system), uid(image)), target, image) {
+            None => waiting.push(name(image)),
+            Some(false) => incomplete.push(name(image)),
+            Some(true) => {}
+        }
+    }
+    (waiting, incomplete)
+}
+
 /// Starts the next volume backups. Returns the volumes that are not done.
 fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
     let (observed, mut waiting) = (plan.observed, Vec::new());
@@ -346,7 +369,7 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a st
 }
 
 /// Describes the volumes for which the system backup has no backup, or an older one than requested.
-fn gaps(observed: &Observed, system: &SystemBackup) -> String {
+fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Vec<&'a str>) -> String {
     let (mut missing, mut older) = (Vec::new(), Vec::new());
     for volume in document::volumes(observed) {
         if document::source(observed, system, volume).is_none() {
@@ -360,6 +383,7 @@ fn gaps(observed: &Observed, system: &SystemBackup) -> String {
         document::images(observed).filter(|image| backup_of(observed, target, image).is_none()).map(name).collect();
     let groups = [
         ("these backing images have no backup", images),
+        ("the stored backups of these backing images are incomplete or could not be checked", incomplete_images),
         ("these volumes have no backup, and cannot be restored", missing),
         ("the backups of these volumes failed, so their earlier backups are used", older),
     ];

@@ -61,6 +61,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         allocated_bytes: bytes(replica.allocated_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
+        corrupt_source: replica.corrupt_source,
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),

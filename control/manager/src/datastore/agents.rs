@@ -384,6 +384,7 @@ mod tests {
 
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
+            corrupt_source: false,
             facts: None,
             checked: None,
             volume: String::new(),

@@ -291,6 +291,8 @@ pub struct AgentReplica {
     pub copied: BTreeSet<String>,
     /// The snapshot copy in progress.
     pub copying: Option<SnapshotProgress>,
+    /// Whether it is a linked clone that was not created, because its snapshot is corrupt.
+    pub corrupt_source: bool,
     /// The progress of flattening; `None` unless it was requested since the replica's disk was opened.
     pub flatten: Option<addax_api::replica::FlattenProgress>,
     /// The label that the replica stores on its disk, with `volume_uuid` left empty; `None` if the agent is too old to

@@ -22,7 +22,7 @@ pub(crate) mod flatten;
 
 use std::collections::BTreeSet;
 
-use addax_api::replica::{ReplicaSource, SOURCES_MAX};
+use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, ReplicaSource, SOURCES_MAX};
 use addax_api::setting::Settings;
 use addax_api::snapshot::CONDITION_READY;
 use addax_api::{NAMESPACE, Replica, ResourceExt, SnapshotStatus, VolumeSpec, condition};
@@ -159,8 +159,13 @@ pub fn places(
             Err(no_place) => unready("Unschedulable", format!("{no_place}; {MAKE_SPACE}")),
         };
     }
+    let rejected: Vec<&Replica> =
+        observed.replicas.of_volume(volume).filter(|copy| corruption(copy).is_some()).collect();
     let taken = |holder: &str| {
-        present.iter().any(|copy| copy.spec.sources.first().is_some_and(|source| source.replica == holder))
+        present
+            .iter()
+            .chain(&rejected)
+            .any(|copy| copy.spec.sources.first().is_some_and(|source| source.replica == holder))
     };
     let usable = |holder: &&Replica| !holder.is_deleting() && flatten::backing(holder).len() < SOURCES_MAX;
     let holders = status.replicas.keys().filter(|holder| !taken(holder)).filter_map(|name| observed.replicas.get(name));
@@ -182,6 +187,9 @@ pub fn places(
         begin.push(InitialReplica { place, sources, full_clone_of: String::new() });
     }
     if begin.len() < least {
+        if let Some(message) = rejected.iter().find_map(|copy| corruption(copy)) {
+            return unready(REASON_CORRUPT_SOURCE, message.to_owned());
+        }
         let least = spec.min_in_sync.max(1);
         let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
         let why = refusal.map(|why| format!(": {why}")).unwrap_or_default();
@@ -195,6 +203,12 @@ pub fn places(
         return unready("Unschedulable", message);
     }
     Ok(begin)
+}
+
+/// Returns the agent's error if it did not create a linked clone because the snapshot is corrupt on that disk.
+pub(crate) fn corruption(replica: &Replica) -> Option<&str> {
+    let ready = condition::get(&replica.status.as_ref()?.conditions, CONDITION_INSTANCE_READY)?;
+    (ready.reason == REASON_CORRUPT_SOURCE).then_some(ready.message.as_str())
 }
 
 /// UUID of the snapshot that a replica is cloned from.

@@ -90,6 +90,18 @@ fn initial_replicas_use_the_disks_of_the_snapshot_and_the_record_names_the_initi
 }
 
 #[test]
+fn rule_31_a_clone_skips_the_disks_on_which_its_snapshot_is_corrupt() {
+    let on = |node: &str, holder: &str| replica(&format!("c-{holder}"), "c").on(node, "d").sources(&[(holder, UUID)]);
+    let one_corrupt = seen().with(on("n1", "a").corrupt_source(-100));
+    let copies = created(&step(&one_corrupt).0);
+    assert_eq!(copies.iter().map(|copy| copy.spec.sources[0].replica.as_str()).collect::<Vec<_>>(), ["b"]);
+    let (_, after) = step(&one_corrupt.clone().with(on("n2", "b").running().fresh(true).made_as(UUID)));
+    assert_eq!(config(&after).unwrap().in_sync, ["c-b"]);
+    let all_corrupt = one_corrupt.with(on("n2", "b").corrupt_source(-100));
+    assert_eq!(waits(&all_corrupt), (REASON_CORRUPT_SOURCE.to_owned(), "why".to_owned()));
+}
+
+#[test]
 fn a_clone_that_cannot_be_created_reports_why() {
     let missing = seen().with(volume("c").source("other"));
     assert_eq!(waits(&missing).0, "NoSnapshot");

@@ -261,6 +261,7 @@ impl AgentBuilder {
 
     pub(crate) fn running_replica(mut self, name: &str, fresh: bool) -> Self {
         let replica = AgentReplica {
+            corrupt_source: false,
             facts: None,
             checked: None,
             volume: name.split("-r-").next().unwrap().to_owned(),
@@ -488,6 +489,21 @@ impl ReplicaBuilder {
     /// Makes the replica belong to an earlier Volume of the same name.
     pub(crate) fn of_an_earlier_volume(mut self) -> Self {
         self.0.metadata.owner_references = None;
+        self
+    }
+
+    pub(crate) fn corrupt_source(mut self, second: i64) -> Self {
+        use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE};
+        let conditions = &mut self.0.status.get_or_insert_default().conditions;
+        addax_api::condition::set(
+            conditions,
+            CONDITION_INSTANCE_READY,
+            false,
+            REASON_CORRUPT_SOURCE,
+            "why",
+            at(second),
+        );
+        self.0.status.get_or_insert_default().current_state = InstanceState::Error;
         self
     }
 

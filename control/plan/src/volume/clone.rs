@@ -5,7 +5,8 @@
 //! `minInSync`. The remaining replicas are created and rebuilt when the volume is attached, like lost ones.
 //!
 //! *Failures.* The `Scheduled` condition reports why the volume cannot be created yet. A replica that cannot be created
-//! is skipped if enough others can.
+//! is skipped if enough others can. One whose snapshot is corrupt is kept until the record is written, so that its disk
+//! is not chosen again.
 
 use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED};
 
@@ -18,6 +19,8 @@ use crate::source;
 /// `good` lists those that exist or are being created.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
+    let is_rejected = |name: &mut String| pass.replicas.get(name.as_str()).and_then(source::corruption).is_some();
+    let rejected: Vec<String> = good.extract_if(.., is_rejected).collect();
     // All replicas must be cloned from the same snapshot, or their data would differ.
     let snapshot = good.iter().find_map(|name| source::first(pass.replicas.get(name)?)).map(str::to_owned);
     let has_same_source = |name: &String| {
@@ -46,6 +49,9 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
             let (first, surplus) = good.split_at(good.len().min(wanted));
             surplus.iter().for_each(|name| pass.delete_replica(name));
             initialise(pass, first);
+            if pass.status().config.is_some() {
+                rejected.iter().for_each(|name| pass.delete_replica(name));
+            }
         }
         Ok(places) => {
             replenish::make(pass, places);

@@ -151,7 +151,8 @@ fn is_doomed(pass: &Pass<'_>, replica: &Replica) -> bool {
         // return and report (missing record, rule 21).
         return is_fresh(replica) == Some(true) || is_created_by(pass, replica);
     }
-    abandon_at(replica).is_some_and(|due| due <= pass.now)
+    // A new replica on the same disk would find the same corruption, so this one stays as a marker (see `clone`).
+    source::corruption(replica).is_none() && abandon_at(replica).is_some_and(|due| due <= pass.now)
 }
 
 /// Whether the replica was created for this Volume object rather than for an earlier one of the same name.

@@ -29,7 +29,7 @@ mod stamps;
 mod sums;
 mod superblock;
 
-pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bits, encode_bits};
+pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bit, decode_bits, encode_bits};
 pub use stamps::{STAMPS_PER_BLOCK, Stamp, decode_stamps, encode_stamps};
 pub use sums::{
     PageId, SUM_UNIT, SumsArea, decode_page, encode_page, page_in_series, page_series, page_stamp, page_tag, sum_blocks,
@@ -256,6 +256,17 @@ mod tests {
         assert!(Geometry::for_volume(u64::MAX, 4096).is_ok());
         assert_eq!(Geometry::new(10, 3), Err(MetaError::RegionBlocks(3)));
         assert!(Geometry::new(1 << 30, 1).is_err());
+    }
+
+    #[test]
+    fn one_bit_is_decoded_from_its_block_alone() {
+        let region = BITS_PER_BLOCK + 5000;
+        let mut bits = RegionBits::empty(2 * BITS_PER_BLOCK);
+        bits.insert(region);
+        let mut block = Vec::new();
+        encode_bits(&bits, 1, &mut block);
+        assert_eq!([region - 1, region, region + 1].map(|region| decode_bit(region, &block)), [false, true, false]);
+        assert!(decode_bit(0, &block), "the sector belongs to another block");
     }
 
     #[test]

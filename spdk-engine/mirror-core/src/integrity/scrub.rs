@@ -116,7 +116,8 @@ pub struct ScrubStatus {
 #[derive(Debug, Default)]
 pub(crate) struct Scrub {
     wanted: VecDeque<(u64, u32)>,
-    unrecoverable: VecDeque<(u64, u32)>,
+    /// First block, length and a digest of the expected checksums of each lost range. An overwrite changes the digest.
+    unrecoverable: VecDeque<(u64, u32, u32)>,
     window: Window,
     status: ScrubStatus,
     bytes_per_s: u64,
@@ -127,16 +128,29 @@ pub(crate) struct Scrub {
 }
 
 impl Scrub {
-    /// Queues a range in which a read found corruption.
+    /// Queues a range in which a read found corruption. This includes ranges with lost blocks, because those may have
+    /// been overwritten, and their neighbors may be repairable.
     pub(crate) fn want(&mut self, lba: u64, blocks: u32) {
         let end = lba + u64::from(blocks);
-        let is_hopeless = |(start, len): &(u64, u32)| lba <= *start && start + u64::from(*len) <= end;
         let Window { lba: start, blocks: len, .. } = self.window;
         let is_under_way = !self.is_quiesced() && start <= lba && end <= start + u64::from(len);
-        let known = self.wanted.contains(&(lba, blocks)) || self.unrecoverable.iter().any(is_hopeless) || is_under_way;
+        let known = self.wanted.contains(&(lba, blocks)) || is_under_way;
         if !known && self.wanted.len() < WANTED_MAX {
             self.wanted.push_back((lba, blocks));
         }
+    }
+
+    /// Remembers a lost range with its expected checksums. Returns whether the loss must be reported and counted.
+    fn record_loss(&mut self, lba: u64, blocks: u32, expected: impl Iterator<Item = u32>) -> bool {
+        let loss = (lba, blocks, expected.fold(0, |digest: u32, sum| digest.wrapping_mul(31).wrapping_add(sum)));
+        if self.unrecoverable.contains(&loss) {
+            return self.window.of_pass;
+        }
+        if self.unrecoverable.len() == UNRECOVERABLE_MAX {
+            self.unrecoverable.pop_front();
+        }
+        self.unrecoverable.push_back(loss);
+        true
     }
 
     /// Ends the pass. The current window still completes.
@@ -372,10 +386,17 @@ impl Mirror {
             (regions.0..=regions.1).for_each(|region| self.pages.lacks(region));
         }
         // Reversed, because parts are taken from the end of the list.
+        let start = lba;
         for (verdict, lba, blocks) in runs.into_iter().rev() {
             match verdict {
                 Finding::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
-                Finding::Report { legs, outcome } => self.report_corruption(legs, (lba, blocks), outcome, out),
+                Finding::Report { legs, outcome } => {
+                    let first = usize::try_from((lba - start) / u64::from(unit)).unwrap_or(usize::MAX);
+                    let expected = right.iter().copied().skip(first).take((blocks / unit) as usize);
+                    if outcome != CorruptionOutcome::Lost || self.scrub.record_loss(lba, blocks, expected) {
+                        self.report_corruption(legs, (lba, blocks), outcome, out);
+                    }
+                }
                 Finding::Fine | Finding::Learn(_) => {}
             }
         }
@@ -394,12 +415,6 @@ impl Mirror {
             CorruptionOutcome::Lost => found.lost += count,
             CorruptionOutcome::Undecided => found.undecided += count,
         });
-        if outcome == CorruptionOutcome::Lost {
-            if self.scrub.unrecoverable.len() == UNRECOVERABLE_MAX {
-                self.scrub.unrecoverable.pop_front();
-            }
-            self.scrub.unrecoverable.push_back((lba, blocks));
-        }
         out.extend(legs.iter().map(|leg| Action::Event(Event::Rot { leg, lba, blocks, outcome })));
     }
 

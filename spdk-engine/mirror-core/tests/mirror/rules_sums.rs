@@ -189,6 +189,25 @@ fn corruption_on_all_replicas_is_a_media_error_until_overwritten() {
 }
 
 #[test]
+fn a_read_that_covers_a_once_lost_block_still_leads_to_reports_and_repairs() {
+    let mut volume = Volume::new(&["a", "b"]);
+    let count = |volume: &Volume, outcome| volume.rot().iter().filter(|found| found.3 == outcome).count();
+    volume.write(8, 4, 7);
+    (volume.data[0][9], volume.data[1][9]) = (666, 666);
+    read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
+    volume.data[0][10] = 666;
+    read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
+    assert_eq!(volume.data[0][10], 7, "the neighbor of a lost block is repaired");
+    volume.write(9, 1, 8);
+    volume.data[1][9] = 666;
+    read_all_ways(&mut volume, 8, 4, &Ok(vec![7, 8, 7, 7]));
+    assert_eq!((count(&volume, CorruptionOutcome::Repaired), count(&volume, CorruptionOutcome::Lost)), (2, 2));
+    (volume.data[0][9], volume.data[1][9]) = (666, 666);
+    read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
+    assert_eq!(count(&volume, CorruptionOutcome::Lost), 4, "the loss of the new data is reported too");
+}
+
+#[test]
 fn the_next_engine_knows_what_the_disks_say_and_nothing_of_regions_that_were_live() {
     let mut volume = Volume::new(&["a", "b"]);
     volume.write(0, 8, 7);

@@ -88,6 +88,7 @@ service! {
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;
         list_replica_snapshots(ListReplicaSnapshotsRequest) -> ListReplicaSnapshotsResponse;
         compare_snapshots(CompareSnapshotsRequest) -> CompareSnapshotsResponse;
+        hash_snapshot(HashSnapshotRequest) -> HashSnapshotResponse;
         send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
     }
 }

@@ -170,6 +170,42 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
 }
 
 #[test]
+fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail() {
+    let bench = Bench::new("--checksums");
+    let cli = |line: &str| bench.cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
+    let mut host = bench.connect();
+    host.write(0, &data).unwrap();
+    host.flush().unwrap();
+    drop(host);
+    cli("volume detach data --yes").unwrap();
+    let store = bench.cluster.dir().join("store");
+    std::fs::create_dir(&store).unwrap();
+    cli(&format!("backup-target create default vfs://{}", store.display())).unwrap();
+    let file = bench.cluster.dir().join("export.raw");
+    let assert_holds_data = |volume: &str| {
+        cli(&format!("volume export {volume} --force --to {}", file.display())).unwrap();
+        assert!(std::fs::read(&file).unwrap().starts_with(&data), "{volume}");
+    };
+
+    // Only the replica that is tried last is intact.
+    let mut copies: Vec<&Copy> = bench.copies.iter().collect();
+    copies.sort_by_key(|copy| &copy.name);
+    copies[..2].iter().for_each(|copy| bench.corrupt_block(copy, 300));
+    cli("snapshot create data --name taken").unwrap();
+    assert_holds_data(VOLUME);
+    cli("backup create data --name good").unwrap();
+    cli("volume create restored --from-backup good --replicas 1").unwrap();
+    cli("volume create linked --from-snapshot taken --replicas 1").unwrap();
+    cli("volume create full --from-snapshot taken --full --replicas 1").unwrap();
+    ["restored", "linked", "full"].into_iter().for_each(assert_holds_data);
+
+    bench.corrupt_block(copies[2], 300);
+    let error = cli("backup create data --name bad --full").unwrap_err().to_string();
+    assert!(error.contains("does not match its checksum"), "{error}");
+}
+
+#[test]
 fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
     let bench = Bench::new("--write-through");
     let mut host = bench.connect();

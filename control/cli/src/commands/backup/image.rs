@@ -15,7 +15,7 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Back up a backing image. Nothing is uploaded if the target already has it.
+    /// Back up a backing image. If the target already has it, verify the stored blocks and repair them.
     #[command(after_help = "Example: addax backup image create debian")]
     Create {
         /// Name of the backing image.

@@ -60,9 +60,9 @@ pub enum BackupCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Download the stored blocks of backups and check them against their checksums.
+    /// Download the stored blocks of backups and backing images, and check them against their checksums.
     ///
-    /// In a cluster, missing and corrupt blocks are repaired if the volume still has their data. With the URL of a
+    /// In a cluster, missing and corrupt blocks are repaired if the volume or image still has their data. With the URL of a
     /// target, nothing is repaired.
     #[command(after_help = "Example: addax backup verify --volume data\n         addax backup verify --target \
         vfs:///mnt/backups\n\nExits with 0 if all selected backups can be restored, and with 1 otherwise.")]
@@ -331,6 +331,7 @@ fn row(backup: &Backup) -> Vec<String> {
     let status = backup.status.clone().unwrap_or_default();
     let state = match status.state {
         _ if backup.metadata.deletion_timestamp.is_some() => "deleting".to_owned(),
+        _ if backup.is_corrupt() => "corrupt".to_owned(),
         BackupState::InProgress => format!("inProgress ({} %)", status.progress),
         state => state.as_str().to_owned(),
     };

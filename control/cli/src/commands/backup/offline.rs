@@ -182,10 +182,15 @@ pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()>
 pub async fn verify(url: &str, only: Option<String>, name: Option<String>, format: Format, quiet: bool) -> Result<()> {
     let (store, mut reports) = (open(url, false)?, Vec::new());
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
+    let mut other_images =
+        if only.is_none() && name.is_none() { store.list_backing_images().await? } else { Vec::new() };
     for volume in volumes(&store, only).await? {
         let backups = store.list_backups(&volume).await?;
         if !backups.iter().any(|entry| name.as_ref().is_none_or(|name| entry.name == *name)) {
             continue;
+        }
+        if let Ok(info) = store.volume(&volume).await {
+            other_images.retain(|image| Some(image) != info.backing_image.as_ref());
         }
         let verification = store.verify(&volume, name.as_ref().map(std::slice::from_ref), None, &transfer);
         let mut report = verify::Report { backup_target: url.to_owned(), ..verify::Report::default() };
@@ -200,6 +205,24 @@ pub async fn verify(url: &str, only: Option<String>, name: Option<String>, forma
         }
         (report.volume, report.result.finished, report.result.progress) = (volume, true, 100);
         reports.push(report);
+    }
+    for backing_image in other_images {
+        let verification = store.verify_backing_image(&backing_image, None, false, &transfer);
+        let mut report = verify::Report { backup_target: url.to_owned(), ..verify::Report::default() };
+        match with_progress(quiet, format!("{backing_image}: verifying the backing image"), &transfer, verification)
+            .await
+        {
+            Ok(found) => {
+                report.result.checked_blocks = found.checked_blocks.cast_signed();
+                report.result.bad_blocks = found.bad_blocks.cast_signed();
+            }
+            Err(Error::NotFound(_) | Error::InProgress { .. }) => continue,
+            Err(error @ Error::Cancelled) => return Err(error.into()),
+            Err(error) => report.result.error = error.to_string(),
+        }
+        report.result.finished = true;
+        report.result.progress = 100;
+        reports.push(verify::Report { backing_image, ..report });
     }
     verify::conclude(&reports, format)
 }

@@ -1,9 +1,11 @@
-//! `addax backup verify` in a cluster: requests a verification of each selected BackupVolume and reports the results.
+//! `addax backup verify` in a cluster: requests a verification of each selected BackupVolume, and of the stored backing
+//! images that none of their backups depends on, and reports the results.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use addax_api::BackupVolume;
 use addax_api::backup_volume::BackupVerifyStatus;
+use addax_api::{Backup, BackupBackingImage, BackupVolume};
 use anyhow::{Context, Result, ensure};
 use kube::api::{Patch, PatchParams};
 use kube::{Client, ResourceExt};
@@ -15,17 +17,24 @@ use super::{Filter, all, request_id, require, target};
 use crate::commands::{api, api_error};
 use crate::output::{self, Format};
 
-/// The result for one volume in one target.
+/// The result for one volume or backing image in one target.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
     pub backup_target: String,
     pub volume: String,
+    /// Set instead of `volume` for an image that is verified by itself.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub backing_image: String,
     #[serde(flatten)]
     pub result: BackupVerifyStatus,
 }
 
 impl Report {
+    fn subject(&self) -> String {
+        if self.backing_image.is_empty() { self.volume.clone() } else { format!("image {}", self.backing_image) }
+    }
+
     fn is_intact(&self) -> bool {
         self.result.error.is_empty() && self.result.bad_blocks == 0 && self.result.corrupt_backups.is_empty()
     }
@@ -65,7 +74,15 @@ pub async fn run(
         let result = verify(client, &volume, &backup, limit, quiet).await;
         let result =
             result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });
-        reports.push(Report { backup_target: volume.spec.backup_target, volume: volume.spec.volume, result });
+        reports.push(Report {
+            backup_target: volume.spec.backup_target,
+            volume: volume.spec.volume,
+            result,
+            ..Report::default()
+        });
+    }
+    if filter.volume.is_none() {
+        reports.extend(verify_other_images(client, &filter, limit, quiet).await?);
     }
     conclude(&reports, format)
 }
@@ -74,9 +91,10 @@ pub async fn run(
 pub fn conclude(reports: &[Report], format: Format) -> Result<()> {
     ensure!(!reports.is_empty(), "there are no matching backups to verify; `addax backup ls` lists the backups");
     let header = ["volume", "target", "blocks", "repaired", "bad", "corrupt backups", "error"];
-    output::print(format, &header, reports, |Report { backup_target, volume, result }| {
+    output::print(format, &header, reports, |report| {
+        let Report { backup_target, result, .. } = report;
         vec![
-            volume.clone(),
+            report.subject(),
             backup_target.clone(),
             result.checked_blocks.to_string(),
             result.repaired_blocks.to_string(),
@@ -85,11 +103,11 @@ pub fn conclude(reports: &[Report], format: Format) -> Result<()> {
             result.error.clone(),
         ]
     })?;
-    let bad: Vec<&str> = reports.iter().filter(|report| !report.is_intact()).map(|r| r.volume.as_str()).collect();
+    let bad: Vec<String> = reports.iter().filter(|report| !report.is_intact()).map(Report::subject).collect();
     ensure!(
         bad.is_empty(),
-        "backups of these volumes are corrupt or could not be verified: {}; make a new backup with `addax backup create \
-         VOLUME --full`",
+        "backups of these volumes or images are corrupt or could not be verified: {}; make a new backup with `addax \
+         backup create VOLUME --full` or `addax backup image create IMAGE`",
         output::printable(&bad.join(", "))
     );
     Ok(())
@@ -115,16 +133,57 @@ async fn verify(
     volumes.patch(&name, &PatchParams::default(), &patch).await.map_err(api_error)?;
     follow(&volumes, &name, &format!("{}: verifying backups", volume.spec.volume), (limit, quiet), |found| {
         let found = found.context("the volume is no longer in the target")?;
-        Ok(match found.status.and_then(|status| status.verify).filter(|status| status.id == id) {
-            Some(status) if status.finished => Step::Done(status),
-            Some(status) => {
-                Step::Running { percent: status.progress, count: status.checked_blocks, note: status.error }
-            }
-            None => {
-                ensure!(found.spec.verify.is_some_and(|request| request.id == id), "another request replaced this one");
-                Step::waiting("")
-            }
-        })
+        let is_requested = found.spec.verify.is_some_and(|request| request.id == id);
+        progress(&id, found.status.and_then(|status| status.verify), is_requested)
     })
     .await
+}
+
+/// Verifies the stored backing images that no backup depends on. The others are verified with their backups.
+async fn verify_other_images(client: &Client, filter: &Filter, limit: Duration, quiet: bool) -> Result<Vec<Report>> {
+    let backups = all::<Backup>(client).await?.into_iter();
+    let mut covered: BTreeSet<(String, String)> =
+        backups.filter_map(|backup| Some((backup.spec.backup_target, backup.status?.backing_image))).collect();
+    let mut reports = Vec::new();
+    for image in all::<BackupBackingImage>(client).await? {
+        let backup_target = image.spec.backup_target.clone();
+        let Some(backing_image) = image.stored_name().map(str::to_owned) else { continue };
+        if filter.matches(&backup_target, "") && covered.insert((backup_target.clone(), backing_image.clone())) {
+            let result = verify_image(client, &image.name_any(), &backing_image, limit, quiet).await;
+            let result =
+                result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });
+            reports.push(Report { backup_target, backing_image, result, ..Report::default() });
+        }
+    }
+    Ok(reports)
+}
+
+async fn verify_image(
+    client: &Client,
+    name: &str,
+    stored: &str,
+    limit: Duration,
+    quiet: bool,
+) -> Result<BackupVerifyStatus> {
+    let images = api::<BackupBackingImage>(client);
+    let id = request_id();
+    let patch = Patch::Merge(json!({ "spec": { "verify": id } }));
+    images.patch(name, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    follow(&images, name, &format!("{stored}: verifying the backing image"), (limit, quiet), |found| {
+        let found = found.context("the image is no longer in the target")?;
+        progress(&id, found.status.and_then(|status| status.verify), found.spec.verify == id)
+    })
+    .await
+}
+
+/// Interprets the status of the request with this ID. `is_requested` is whether the spec still holds that request.
+fn progress(id: &str, status: Option<BackupVerifyStatus>, is_requested: bool) -> Result<Step<BackupVerifyStatus>> {
+    Ok(match status.filter(|status| status.id == id) {
+        Some(status) if status.finished => Step::Done(status),
+        Some(status) => Step::Running { percent: status.progress, count: status.checked_blocks, note: status.error },
+        None => {
+            ensure!(is_requested, "another request replaced this one");
+            Step::waiting("")
+        }
+    })
 }

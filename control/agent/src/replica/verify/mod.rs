@@ -1,0 +1,348 @@
+//! Verifies the data that backups, exports, clones and snapshot copies read from a snapshot (verified copies, rule 31).
+//!
+//! A volume's checksums describe its head. A [`Verifier`] applies them to each 4 KiB block of a snapshot as follows:
+//! 1. A block that matches the stored checksum is intact.
+//! 2. A block that differs from a current checksum, and that the head still shares, is corrupt.
+//! 3. Any other block was overwritten or repaired since the snapshot, or has no stored checksum. It is compared with the
+//!    other holders of the snapshot, and is rejected if all that respond have different data.
+//! 4. If no holder responds, the block is rejected only if this replica is known to have been repaired there.
+//!
+//! *Invariants.* Verification only reads, and needs no engine. Volumes without checksums are not verified.
+//!
+//! *Failures.* [`AgentError::Damaged`] means that this replica cannot provide the data, and that the caller should use
+//! another one. Every other error is temporary.
+
+mod page;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use addax_api::backing_image::image_of_copy;
+use addax_api::description::VolumeDescription;
+use addax_api::integrity::CorruptionOutcome;
+use addax_credentials::tls::TlsFiles;
+use engine_rpc::Capability;
+use mirror_core::checksum;
+use mirror_core::format::SUM_UNIT;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use self::page::{Page, Validity};
+use super::chains::Located;
+use super::owner::Command;
+use super::{Holder, Replicas, call_owner, invalid, not_found};
+use crate::backup::{CHUNK_BYTES, chunks};
+use crate::disk::ReadyDisk;
+use crate::engine::Peers;
+use crate::error::AgentError;
+use crate::server::Declarations;
+use crate::state::meta_lvol_name;
+
+const BLOCK_BYTES: usize = SUM_UNIT as usize;
+/// Time for which one verifier waits for pages. An engine saves the page of a region 5 seconds after its last write.
+const SETTLE_TIME: Duration = Duration::from_secs(7);
+const SETTLE_POLL: Duration = Duration::from_millis(200);
+/// Number of attempts to read the head while its page does not change.
+const ATTEMPTS: usize = 3;
+/// Time for which a holder is skipped after a failed request.
+const HOLDER_PAUSE: Duration = Duration::from_secs(30);
+/// Time for which the parts of a snapshot copy share one verifier.
+const REUSE_TIME: Duration = Duration::from_secs(60);
+/// Maximum number of snapshots that are verified concurrently for linked clones.
+const CLONE_CHECKS_MAX: usize = 2;
+
+/// The state that the verifiers of a node share.
+#[derive(Debug)]
+pub(super) struct Verifiers {
+    /// The API, and the certificates for other agents. Nothing is verified without them, which is for tests.
+    cluster: OnceLock<(Declarations, Option<TlsFiles>)>,
+    /// The verifiers of recent snapshot copies by replica and snapshot, with their creation times.
+    recent: Mutex<HashMap<(String, Uuid), (Instant, Option<Arc<Verifier>>)>>,
+    clone_checks: Semaphore,
+}
+
+impl Default for Verifiers {
+    fn default() -> Self {
+        Self { cluster: OnceLock::new(), recent: Mutex::default(), clone_checks: Semaphore::new(CLONE_CHECKS_MAX) }
+    }
+}
+
+/// The information with which the blocks of a snapshot are verified. Offsets are in bytes.
+#[tonic::async_trait]
+trait Evidence: std::fmt::Debug + Send + Sync {
+    /// Reads the stored checksums.
+    async fn page(&self, offset: u64) -> Result<Page, AgentError>;
+    /// Computes the checksums of the replica's head.
+    async fn head(&self, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
+    /// Computes the checksums of the snapshot on another replica.
+    async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
+}
+
+/// Verifies one snapshot of one replica. See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    evidence: Box<dyn Evidence>,
+    volume: String,
+    replica: String,
+    /// The other holders of the snapshot, each with the time of its latest failure.
+    holders: Vec<(Holder, Mutex<Option<Instant>>)>,
+    /// Byte ranges in which the replica's head was repaired. A repair leaves the corrupt data in the snapshots.
+    repaired: Vec<Range<u64>>,
+    /// End of the wait for unsettled pages, which begins at the first one.
+    settle_deadline: OnceLock<Instant>,
+}
+
+fn checksums_of(data: &[u8]) -> Vec<u32> {
+    data.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| checksum(block)).collect()
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Verifier {
+    /// Verifies data that was read from the snapshot at `offset`, which must be a multiple of 4096.
+    pub(crate) async fn verify(&self, mut offset: u64, mut data: &[u8]) -> Result<(), AgentError> {
+        while !data.is_empty() {
+            // A chunk lies within one region.
+            let (chunk, rest) = data.split_at(data.len().min((CHUNK_BYTES - offset % CHUNK_BYTES) as usize));
+            let found = checksums_of(chunk);
+            let page = self.compare_with_page(offset, &found).await?;
+            self.compare_with_holders(offset, &found, &page).await?;
+            offset += chunk.len() as u64;
+            data = rest;
+        }
+        Ok(())
+    }
+
+    /// Fails if a current checksum proves a block corrupt. Returns the page otherwise.
+    async fn compare_with_page(&self, offset: u64, found: &[u32]) -> Result<Page, AgentError> {
+        let mut page = self.settled_page(offset).await?;
+        for _ in 0..ATTEMPTS {
+            let differs = |block: usize| page.get(block).is_some_and(|expected| expected != found[block]);
+            if page.validity != Validity::Current || !(0..found.len()).any(differs) {
+                break;
+            }
+            let head = self.evidence.head(offset, found.len() * BLOCK_BYTES).await?;
+            let Some(block) = (0..found.len()).find(|block| differs(*block) && head.get(*block) == found.get(*block))
+            else {
+                break;
+            };
+            // A host may have written the region since the page was read.
+            let again = self.settled_page(offset).await?;
+            if again == page {
+                return Err(self.corrupt(offset, block, "does not match its checksum"));
+            }
+            page = again;
+        }
+        Ok(page)
+    }
+
+    async fn settled_page(&self, offset: u64) -> Result<Page, AgentError> {
+        loop {
+            let page = self.evidence.page(offset).await?;
+            if page.validity != Validity::Unsettled
+                || Instant::now() >= *self.settle_deadline.get_or_init(|| Instant::now() + SETTLE_TIME)
+            {
+                return Ok(page);
+            }
+            sleep(SETTLE_POLL).await;
+        }
+    }
+
+    /// Verifies the blocks that the page does not confirm.
+    async fn compare_with_holders(&self, offset: u64, found: &[u32], page: &Page) -> Result<(), AgentError> {
+        let mut doubtful: Vec<usize> =
+            (0..found.len()).filter(|block| page.get(*block) != Some(found[*block])).collect();
+        let mut witness = None;
+        for (holder, failed_at) in &self.holders {
+            if doubtful.is_empty() || locked(failed_at).is_some_and(|at| at.elapsed() < HOLDER_PAUSE) {
+                continue;
+            }
+            match self.evidence.holder(holder, offset, found.len() * BLOCK_BYTES).await {
+                Ok(theirs) => {
+                    doubtful.retain(|block| theirs.get(*block) != found.get(*block));
+                    witness = Some(&holder.replica);
+                }
+                Err(error) => {
+                    tracing::warn!(replica = self.replica, with = holder.replica, %error, "cannot compare a snapshot");
+                    *locked(failed_at) = Some(Instant::now());
+                }
+            }
+        }
+        if let (Some(other), Some(block)) = (witness, doubtful.first()) {
+            let why = format!("differs from replica '{other}', and no checksum confirms it");
+            return Err(self.corrupt(offset, *block, &why));
+        }
+        let was_repaired =
+            |block: &usize| self.repaired.iter().any(|range| range.contains(&(offset + (block * BLOCK_BYTES) as u64)));
+        match doubtful.into_iter().find(was_repaired) {
+            Some(block) => Err(self.corrupt(offset, block, "was corrupt on this replica, and no checksum confirms it")),
+            None => Ok(()),
+        }
+    }
+
+    fn corrupt(&self, offset: u64, block: usize, why: &str) -> AgentError {
+        let Self { volume, replica, .. } = self;
+        let offset = offset + (block * BLOCK_BYTES) as u64;
+        tracing::error!(volume, replica, offset, why, "data corruption detected in a snapshot");
+        AgentError::Damaged(format!(
+            "the snapshot is corrupt on replica '{replica}': the block at byte {offset} {why}; repair the volume with \
+             `addax volume verify {volume}`, and then take a new snapshot"
+        ))
+    }
+}
+
+/// A snapshot of a replica on this node.
+#[derive(Debug)]
+struct LocalSnapshot {
+    replicas: Replicas,
+    peers: Peers,
+    replica: String,
+    snapshot: Uuid,
+    disk: Arc<ReadyDisk>,
+    /// UUID and size in bytes of the metadata area.
+    area: Option<(String, u64)>,
+}
+
+#[tonic::async_trait]
+impl Evidence for LocalSnapshot {
+    async fn page(&self, offset: u64) -> Result<Page, AgentError> {
+        let Some((area, area_bytes)) = &self.area else { return Ok(Page::default()) };
+        let replica = self.replicas.context.hub.replica(&self.replica).ok_or_else(|| not_found(&self.replica))?;
+        let client = &self.disk.plane.client;
+        let read = |block: u64, blocks: u32| async move {
+            client.addax_mirror_read_metadata(area, block, blocks).await.map_err(AgentError::from)
+        };
+        page::read(&replica, offset, *area_bytes, read).await
+    }
+
+    async fn head(&self, offset: u64, length: usize) -> Result<Vec<u32>, AgentError> {
+        self.replicas.hash(&self.replica, None, offset, length).await
+    }
+
+    async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError> {
+        self.peers.hash_snapshot(holder, self.snapshot, offset, length).await
+    }
+}
+
+fn unreadable(replica: &str, error: &std::io::Error) -> AgentError {
+    AgentError::Unavailable(format!("cannot read replica '{replica}': {error}"))
+}
+
+impl Replicas {
+    /// Enables verification, which needs the API and the agents of other nodes.
+    pub(crate) fn enable_verification(&self, declarations: Declarations, tls: Option<TlsFiles>) {
+        self.verifiers.cluster.get_or_init(|| (declarations, tls));
+    }
+
+    /// Returns `false` if the replica is known to have no checksums. This spares most copies a request to the API.
+    pub(super) fn may_have_checksums(&self, name: &str) -> bool {
+        let description = self.context.hub.replica(name).and_then(|replica| replica.description);
+        self.verifiers.cluster.get().is_some()
+            && image_of_copy(name).is_none()
+            && VolumeDescription::parse(&description.unwrap_or_default()).spec.is_none_or(|spec| spec.checksums)
+    }
+
+    /// Returns the verifier of a snapshot, or `None` if the volume has no checksums or the replica is on upstream SPDK.
+    pub(crate) async fn verifier(&self, name: &str, snapshot: Uuid) -> Result<Option<Verifier>, AgentError> {
+        let cluster = self.verifiers.cluster.get().filter(|_| self.may_have_checksums(name));
+        let Some((declarations, tls)) = cluster else { return Ok(None) };
+        let handle = self.owner(name)?;
+        let Located { disk, .. } = call_owner(&handle, |reply| Command::LocateHead { reply }).await?;
+        if !disk.plane.can(Capability::Mirror) {
+            return Ok(None);
+        }
+        let volume = self.context.hub.replica(name).ok_or_else(|| not_found(name))?.volume;
+        let object = declarations.get::<addax_api::Volume>(&volume).await?;
+        if object.as_ref().is_some_and(|object| !object.spec.checksums) {
+            return Ok(None);
+        }
+        let integrity = object.and_then(|object| object.status?.integrity).unwrap_or_default();
+        let repaired = integrity
+            .corruptions
+            .iter()
+            .filter(|range| range.replica == name && range.outcome == CorruptionOutcome::Repaired)
+            .map(|range| range.offset.unsigned_abs()..range.offset.saturating_add(range.length).unsigned_abs())
+            .collect();
+        let holders = declarations.other_holders(&volume, name, &snapshot.to_string()).await?;
+        let holders = holders.into_iter().map(|holder| (holder, Mutex::default())).collect();
+        let area = disk.plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(name))).await?;
+        let area = area.map(|bdev| (bdev.uuid.clone(), bdev.size()));
+        let peers = Peers::new(self.clone(), tls.clone());
+        let replica = name.to_owned();
+        let local = LocalSnapshot { replicas: self.clone(), peers, replica: replica.clone(), snapshot, disk, area };
+        let evidence = Box::new(local);
+        Ok(Some(Verifier { evidence, volume, replica, holders, repaired, settle_deadline: OnceLock::new() }))
+    }
+
+    /// Like [`Self::verifier`], for a copy that consists of many requests. They would otherwise each query the API and
+    /// wait for pages.
+    pub(super) async fn shared_verifier(
+        &self,
+        name: &str,
+        snapshot: Uuid,
+    ) -> Result<Option<Arc<Verifier>>, AgentError> {
+        let key = (name.to_owned(), snapshot);
+        locked(&self.verifiers.recent).retain(|_, (created, _)| created.elapsed() < REUSE_TIME);
+        if let Some((_, verifier)) = locked(&self.verifiers.recent).get(&key) {
+            return Ok(verifier.clone());
+        }
+        let verifier = self.verifier(name, snapshot).await?.map(Arc::new);
+        locked(&self.verifiers.recent).insert(key, (Instant::now(), verifier.clone()));
+        Ok(verifier)
+    }
+
+    /// Reads and verifies ascending byte ranges of a snapshot, for a copy that does not pass through the agent.
+    pub(super) async fn verify_extents(
+        &self,
+        verifier: &Verifier,
+        snapshot: Uuid,
+        extents: Vec<Range<u64>>,
+    ) -> Result<(), AgentError> {
+        let name = &verifier.replica;
+        let connection = self.export_for_job(name, Some(snapshot)).await?.connect().await?;
+        for (offset, length) in chunks(extents, connection.size()) {
+            let data = connection.read(offset, vec![0; length]).await.map_err(|error| unreadable(name, &error))?;
+            verifier.verify(offset, &data).await?;
+        }
+        Ok(())
+    }
+
+    /// Verifies all data of a snapshot, from which a linked clone is about to be created.
+    pub(super) async fn verify_snapshot(self, name: String, snapshot: Uuid) -> Result<(), AgentError> {
+        let _permit = self.verifiers.clone_checks.acquire().await;
+        let Some(verifier) = self.verifier(&name, snapshot).await? else { return Ok(()) };
+        let extents = self.export_for_job(&name, Some(snapshot)).await?.allocated_extents().await?;
+        self.verify_extents(&verifier, snapshot, extents).await
+    }
+
+    /// Computes the checksums of a byte range of a snapshot, or of the head.
+    pub(crate) async fn hash(
+        &self,
+        name: &str,
+        snapshot: Option<Uuid>,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u32>, AgentError> {
+        if !offset.is_multiple_of(BLOCK_BYTES as u64) {
+            return Err(invalid("offset", &offset.to_string(), format!("a multiple of {BLOCK_BYTES} is allowed")));
+        }
+        if !length.is_multiple_of(BLOCK_BYTES) || length as u64 > CHUNK_BYTES {
+            let allowed = format!("a multiple of {BLOCK_BYTES} up to {CHUNK_BYTES} is allowed");
+            return Err(invalid("length", &length.to_string(), allowed));
+        }
+        let connection = self.export_for_job(name, snapshot).await?.connect().await?;
+        if offset.saturating_add(length as u64) > connection.size() {
+            let allowed = format!("the range must end within {} bytes", connection.size());
+            return Err(invalid("offset", &offset.to_string(), allowed));
+        }
+        let data = connection.read(offset, vec![0; length]).await.map_err(|error| unreadable(name, &error))?;
+        Ok(checksums_of(&data))
+    }
+}

@@ -1,0 +1,96 @@
+//! The verdicts of a verifier, for one block whose contents are a repeated byte.
+
+use super::*;
+
+const WRITTEN: u8 = 1;
+const LATER: u8 = 2;
+const CORRUPT: u8 = 3;
+
+fn block(byte: u8) -> Vec<u32> {
+    checksums_of(&[byte; BLOCK_BYTES])
+}
+
+fn page(validity: Validity, byte: Option<u8>) -> Page {
+    Page { validity, checksums: byte.map(block).unwrap_or_default() }
+}
+
+#[derive(Debug)]
+struct Fake {
+    /// The results of successive reads. The last one is repeated.
+    pages: Mutex<Vec<Page>>,
+    head: u8,
+    /// The block of the other holder, or `None` if it is unreachable.
+    other: Option<u8>,
+}
+
+#[tonic::async_trait]
+impl Evidence for Fake {
+    async fn page(&self, _: u64) -> Result<Page, AgentError> {
+        let mut pages = locked(&self.pages);
+        Ok(if pages.len() > 1 { pages.remove(0) } else { pages[0].clone() })
+    }
+
+    async fn head(&self, _: u64, _: usize) -> Result<Vec<u32>, AgentError> {
+        Ok(block(self.head))
+    }
+
+    async fn holder(&self, _: &Holder, _: u64, _: usize) -> Result<Vec<u32>, AgentError> {
+        self.other.map(block).ok_or_else(|| AgentError::Unavailable("unreachable".to_owned()))
+    }
+}
+
+fn verifier(pages: &[Page], head: u8, other: Option<u8>) -> Verifier {
+    Verifier {
+        evidence: Box::new(Fake { pages: Mutex::new(pages.to_vec()), head, other }),
+        volume: "v".to_owned(),
+        replica: "a".to_owned(),
+        holders: vec![(Holder { replica: "b".to_owned(), agent: String::new() }, Mutex::default())],
+        repaired: Vec::new(),
+        settle_deadline: OnceLock::new(),
+    }
+}
+
+async fn accepts(verifier: &Verifier, snapshot: u8) -> bool {
+    let result = verifier.verify(0, &[snapshot; BLOCK_BYTES]).await;
+    assert!(matches!(result, Ok(()) | Err(AgentError::Damaged(_))), "{result:?}");
+    result.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_31_corrupt_blocks_are_rejected_and_later_writes_are_not_mistaken_for_corruption() {
+    let current = |byte| page(Validity::Current, Some(byte));
+    let active = |byte| page(Validity::Unsettled, byte);
+    for (case, pages, snapshot, head, other, expected) in [
+        ("intact", vec![current(WRITTEN)], WRITTEN, WRITTEN, Some(CORRUPT), true),
+        ("corrupt on the only replica", vec![current(WRITTEN)], CORRUPT, CORRUPT, None, false),
+        ("corrupt on all replicas", vec![current(WRITTEN)], CORRUPT, CORRUPT, Some(CORRUPT), false),
+        ("overwritten", vec![current(LATER)], WRITTEN, LATER, Some(WRITTEN), true),
+        ("overwritten on the only replica", vec![current(LATER)], WRITTEN, LATER, None, true),
+        ("repaired in the head", vec![current(WRITTEN)], CORRUPT, WRITTEN, Some(WRITTEN), false),
+        ("rewritten meanwhile", vec![current(LATER), active(Some(LATER))], WRITTEN, WRITTEN, None, true),
+        ("recently written", vec![active(None), active(None), current(WRITTEN)], CORRUPT, CORRUPT, None, false),
+        ("always active", vec![active(Some(LATER))], WRITTEN, WRITTEN, None, true),
+        ("always active and corrupt", vec![active(None)], CORRUPT, CORRUPT, Some(WRITTEN), false),
+        ("outdated page", vec![page(Validity::Outdated, Some(LATER))], WRITTEN, WRITTEN, None, true),
+    ] {
+        assert_eq!(accepts(&verifier(&pages, head, other), snapshot).await, expected, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repaired_block_needs_a_checksum_or_another_holder() {
+    let pages = [page(Validity::Current, Some(WRITTEN))];
+    let repaired =
+        |other| Verifier { repaired: std::iter::once(0..4096).collect(), ..verifier(&pages, WRITTEN, other) };
+    assert!(!accepts(&repaired(None), CORRUPT).await);
+    assert!(accepts(&repaired(None), WRITTEN).await);
+    assert!(accepts(&repaired(Some(LATER)), LATER).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_verifier_waits_for_active_regions_only_once() {
+    let verifier = verifier(&[page(Validity::Unsettled, None)], WRITTEN, None);
+    let start = Instant::now();
+    verifier.verify(0, &vec![WRITTEN; 3 << 20]).await.expect("verify");
+    assert!((SETTLE_TIME..SETTLE_TIME * 2).contains(&start.elapsed()));
+}
