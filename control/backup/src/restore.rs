@@ -37,7 +37,7 @@ use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::history;
 use crate::image_backups::{local_image, restored_spec};
 use crate::job::{Job, State};
-use crate::observed::{is_deleted, name, uid};
+use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, signed, time_of};
 
 /// Value of [`LABEL_RESTORE_POINT`] on a standby volume. The controller deletes these snapshots.
@@ -111,16 +111,18 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         plan.start(&id, &target, &node, Task::Restore(task));
     }
     if old.spec.standby.is_some() && !status.incomplete {
-        let version = |snapshot: &Snapshot| taken(snapshot).map(|status| status.tree_version);
-        let current = plan.observed.snapshots.get(&status.snapshot).and_then(version);
-        for snapshot in plan.observed.snapshots.of(volume) {
-            if is_standby_point(snapshot)
-                && (status.initialized || version(snapshot).is_some_and(|version| Some(version) < current))
-            {
-                plan.delete(snapshot);
-            }
-        }
+        superseded_points(plan.observed, volume, &status).into_iter().for_each(|point| plan.delete(point));
     }
+}
+
+/// The restore points that a standby volume with complete contents no longer needs.
+fn superseded_points<'a>(observed: &'a Observed, volume: &str, status: &RestoreStatus) -> Vec<&'a Snapshot> {
+    let version = |snapshot: &Snapshot| taken(snapshot).map(|status| status.tree_version);
+    let current = observed.snapshots.get(&status.snapshot).and_then(version);
+    let is_own =
+        |snapshot: &&Snapshot| snapshot.labels().get(LABEL_RESTORE_POINT).is_some_and(|label| label == POINT_STANDBY);
+    let is_older = |snapshot: &Snapshot| version(snapshot).is_some_and(|version| Some(version) < current);
+    observed.snapshots.of(volume).filter(is_own).filter(|point| status.initialized || is_older(point)).collect()
 }
 
 /// One plan of a volume's restore.
@@ -424,13 +426,8 @@ impl<'a> Pass<'_, 'a> {
             self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
         }
         if self.status.incomplete || !is_applied {
-            // The volume's reservation has space for one restore point in addition to the head.
-            let mut points =
-                self.plan.observed.snapshots.of(name(self.old)).filter(|snapshot| is_standby_point(snapshot));
-            if let Some(earlier) = points.find(|point| !self.status.incomplete && name(*point) != self.status.snapshot)
-            {
-                self.status.error = format!("waiting for the earlier restore point {} to be deleted", name(earlier));
-                return Err(Obstacle::Busy);
+            if has_data && !self.status.incomplete {
+                self.protect_contents()?;
             }
             self.status.phase = RestorePhase::Restoring;
             let base = Some(Contents::Base(self.status.restored_backup.clone()));
@@ -448,6 +445,23 @@ impl<'a> Pass<'_, 'a> {
             self.finish();
         }
         Ok(())
+    }
+
+    /// Succeeds once a standby volume has exactly one restore point of its complete contents. Its reservation has
+    /// space for that and for the next backup, but for no earlier restore point.
+    fn protect_contents(&mut self) -> Result<(), Obstacle> {
+        let volume = name(self.old);
+        if self.point().is_none() {
+            // The restore point was deleted, or the status that named it was lost.
+            let epoch = self.status.settled_epoch.to_string();
+            let point =
+                hashed_name(&format!("{volume}-standby"), &[uid(self.old), &self.status.restored_backup, &epoch]);
+            self.attach()?;
+            self.take_point(point, format!("contents of backup {}", self.status.restored_backup), POINT_STANDBY)?;
+        }
+        let Some(earlier) = superseded_points(self.plan.observed, volume, &self.status).pop() else { return Ok(()) };
+        self.status.error = format!("waiting for the earlier restore point {} to be deleted", name(earlier));
+        Err(Obstacle::Busy)
     }
 
     /// The latest listing that a standby volume may use. Except while it follows, that is one made for the purpose.
@@ -683,7 +697,8 @@ impl<'a> Pass<'_, 'a> {
         self.status.restored_backup = backup.name.clone();
         self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
         self.status.restored = Some(history::identity(backup));
-        self.status.restored_sequence = self.config().map_or(0, |config| sequence(config.epoch, config.snapshots.version));
+        self.status.restored_sequence =
+            self.config().map_or(0, |config| sequence(config.epoch, config.snapshots.version));
     }
 
     /// Admits hosts.
@@ -700,10 +715,6 @@ impl<'a> Pass<'_, 'a> {
             format!("the volume has the contents of backup {}, and hosts can connect", self.status.restored_backup);
         self.events.push((Severity::Normal, "RestoreCompleted", message));
     }
-}
-
-fn is_standby_point(snapshot: &Snapshot) -> bool {
-    snapshot.labels().get(LABEL_RESTORE_POINT).is_some_and(|label| label == POINT_STANDBY)
 }
 
 fn no_target(source: &BackupReference) -> Obstacle {

@@ -539,6 +539,27 @@ fn a_standby_volume_reports_a_newest_backup_that_is_unreadable_missing_or_older(
 }
 
 #[test]
+fn a_standby_volume_has_one_restore_point_before_it_applies_a_backup() {
+    let mut world = standby();
+    world.set("Volume", "v", json!({"status": {"restore": {"snapshot": null}}}));
+    let earlier = world.observed.snapshots.iter().next().unwrap().name_any();
+    world.set("Snapshot", &earlier, json!({"metadata": {"finalizers": ["addax.io"]}}));
+    world.list(&[stored("b1", 10), stored("b2", 20)]);
+    assert!(world.serve_ticket());
+    world.take_snapshots();
+    world.assert_idle();
+    assert!(world.restore().error.contains(&earlier) && !world.restore().incomplete);
+
+    world.set("Snapshot", &earlier, json!({"metadata": {"finalizers": null}}));
+    world.serve_ticket();
+    assert_eq!(contents(&world.started()), Some(Contents::Base("b1".to_owned())));
+    assert_eq!(
+        world.observed.snapshots.iter().map(ResourceExt::name_any).collect::<Vec<_>>(),
+        [world.restore().snapshot]
+    );
+}
+
+#[test]
 fn a_forced_activation_reverts_a_partly_applied_backup() {
     let mut world = standby();
     world.list(&[stored("b1", 10), BackupInfo { volume_size_bytes: 2 * MIB, ..stored("b2", 20) }]);

@@ -107,8 +107,9 @@ impl Pass<'_, '_> {
         }
         // The facts have only the ID. The rest of the identity is known while the backup has an object.
         let mut statuses = self.plan.observed.backups.iter().filter_map(|backup| backup.status.as_ref());
-        let known = statuses
-            .find(|status| status.identity.as_ref().is_some_and(|found| !found.id.is_empty() && found.id == facts.backup_id));
+        let known = statuses.find(|status| {
+            status.identity.as_ref().is_some_and(|found| !found.id.is_empty() && found.id == facts.backup_id)
+        });
         let identity = known.and_then(|status| status.identity.clone()).unwrap_or_default();
         self.status.restored = Some(BackupIdentity { id: facts.backup_id.clone(), ..identity });
         self.status.restored_backup.clone_from(&facts.backup);
