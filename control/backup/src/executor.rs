@@ -26,7 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use crate::job::{self, Call, Job, State};
-use crate::plan::{Action, Key, ObjectRef, access, plan};
+use crate::plan::{Action, Key, ObjectRef, plan};
 use crate::store::{Kind, Store, everything, is_needed};
 use crate::target;
 
@@ -37,7 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest wait for the cache to show a write. A plan of a stale cache is safe, because its patches conflict.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest timer, because the system clock may be changed meanwhile.
-const SLEEP_MAX: Duration = Duration::from_secs(60);
+pub const SLEEP_MAX: Duration = Duration::from_secs(60);
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -131,11 +131,11 @@ fn is_stale(error: &Error) -> bool {
 
 impl Executor {
     async fn reconcile(self: Arc<Self>, key: Key) {
-        let now = Timestamp::now();
-        let (actions, wake) = {
-            let observed = self.store.lock();
+        let (actions, wake, now) = {
+            let mut observed = self.store.lock();
+            let now = observed.set_time(Timestamp::now());
             let plan = plan(&observed, &key, now);
-            (plan.actions, plan.wake)
+            (plan.actions, plan.wake, now)
         };
         let delay = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or_default().min(SLEEP_MAX));
         let mut outcome = Outcome::Done(delay.map(|delay| Instant::now() + delay));
@@ -232,27 +232,19 @@ impl Executor {
         else {
             return;
         };
-        let access = found.as_ref().map(access).unwrap_or_default();
         let scope = found.as_ref().and_then(|target| match &task {
             Task::List(list) => Some(crate::scope::of(&observed, target, &list.volume)),
             // A system restore also lists the store.
             Task::GetSystemBackup(_) => Some(crate::scope::of(&observed, target, "")),
             _ => None,
         });
-        let job = observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
-        let is_retry = job.access == access && job.state != State::Finished;
-        let earlier = if is_retry { std::mem::take(job) } else { Job::default() };
-        *job = Job {
-            target: target.to_owned(),
-            access,
-            node: node.clone(),
-            began: Timestamp::now(),
-            deleting: if let Task::Delete(task) = &task { task.backups.clone() } else { Vec::new() },
-            failures: earlier.failures,
-            data_losses: earlier.data_losses,
-            error: earlier.error,
-            ..Job::default()
-        };
+        let now = observed.set_time(Timestamp::now());
+        observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default().begin(
+            found.as_ref(),
+            &node,
+            &task,
+            now,
+        );
         let cancelled = self.end.child_token();
         self.running().insert((key.clone(), id.clone()), cancelled.clone().drop_guard());
         self.store.queue.add(key.clone());
@@ -275,13 +267,14 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn edit(&self, edit: impl FnOnce(&mut Job)) {
+    fn edit(&self, edit: impl FnOnce(&mut Job, Timestamp)) {
         let store = &self.executor.store;
         let mut observed = store.lock();
+        let now = observed.set_time(Timestamp::now());
         // Jobs are cancelled under the same lock, so a replaced attempt cannot write to the entry of its successor.
         let job = observed.jobs.get_mut(&self.key).and_then(|jobs| jobs.get_mut(&self.id));
         let Some(job) = job.filter(|_| !self.cancelled.is_cancelled()) else { return };
-        edit(job);
+        edit(job, now);
         if let (Key::Target(name), State::Finished) = (&self.key, &job.state) {
             store.wake(target::record_listing(&mut observed, name, &self.id));
         }
@@ -289,7 +282,7 @@ impl Attempt {
     }
 
     fn progress(&self, update: addax_proto::backup_v1::JobUpdate) {
-        self.edit(|job| {
+        self.edit(|job, _| {
             if update.done_bytes > 0 {
                 job.error.clear();
             }
@@ -298,14 +291,9 @@ impl Attempt {
     }
 
     fn end(&self, outcome: Result<job::Outcome, Status>) {
-        self.edit(|job| match outcome {
-            Ok((update, volumes)) => {
-                (job.state, job.update, job.volumes) = (State::Finished, update, volumes);
-                job.ended = Timestamp::now();
-                job.error.clear();
-            }
-            Err(status) => {
-                job.fail(&status, Timestamp::now());
+        self.edit(|job, now| {
+            job.end(outcome, now);
+            if job.state != State::Finished {
                 tracing::warn!(key = ?self.key, job = self.id, error = job.error, "a job failed");
             }
         });

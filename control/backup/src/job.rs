@@ -20,7 +20,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use crate::observed::name;
-use crate::plan::after;
+use crate::plan::{access, after};
 
 /// Longest wait for the next update. An agent sends one at least every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -94,6 +94,38 @@ impl Job {
     /// Whether the latest attempt failed with one of the codes.
     pub fn failed_with(&self, codes: &[Code]) -> bool {
         matches!(&self.state, State::Failed(failure) if codes.contains(&failure.code))
+    }
+
+    /// Begins an attempt. It inherits the failures of the previous one, unless that has finished or the target has changed.
+    pub fn begin(&mut self, target: Option<&BackupTarget>, node: &str, task: &pb::job::Task, now: Timestamp) {
+        let access = target.map(access).unwrap_or_default();
+        let is_retry = self.access == access && self.state != State::Finished;
+        let earlier = if is_retry { std::mem::take(self) } else { Self::default() };
+        *self = Self {
+            target: target.map_or("", name).to_owned(),
+            access,
+            node: node.to_owned(),
+            began: now,
+            deleting: if let pb::job::Task::Delete(task) = task { task.backups.clone() } else { Vec::new() },
+            failures: earlier.failures,
+            data_losses: earlier.data_losses,
+            error: earlier.error,
+            ..Self::default()
+        };
+    }
+
+    /// Records the outcome of an attempt.
+    pub fn end(&mut self, outcome: Result<Outcome, Status>, now: Timestamp) {
+        match outcome {
+            Ok((update, volumes)) => {
+                self.state = State::Finished;
+                self.update = update;
+                self.volumes = volumes;
+                self.ended = now;
+                self.error.clear();
+            }
+            Err(status) => self.fail(&status, now),
+        }
     }
 
     /// Records a failed attempt.

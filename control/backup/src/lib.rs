@@ -22,6 +22,7 @@ mod executor;
 mod history;
 mod image_backups;
 mod import;
+mod injected;
 mod job;
 mod observed;
 mod plan;
@@ -31,6 +32,8 @@ mod scope;
 mod store;
 mod system;
 mod target;
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;
 

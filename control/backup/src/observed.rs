@@ -11,11 +11,12 @@ use addax_api::{
     condition, node,
 };
 use addax_proto::backup_v1 as pb;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::job::Job;
+use crate::injected::Bug;
+use crate::job::{Job, State};
 use crate::plan::Key;
 
 /// Number of non-empty listings from which an imported backup must be absent before its object is removed.
@@ -43,6 +44,8 @@ macro_rules! observed {
             pub listings: BTreeMap<String, Listing>,
             /// When a backup's object was last seen to complete or disappear. The volume is empty for a system backup.
             pub changed: BTreeMap<BackupReference, Timestamp>,
+            /// The latest reading of the clock (see [`Observed::set_time`]).
+            pub time: Timestamp,
         }
 
         $(impl Watched for $kind {
@@ -161,6 +164,33 @@ impl Listing {
 }
 
 impl Observed {
+    /// Records a reading of the clock, and returns it. Every time that is kept in memory must pass through here.
+    ///
+    /// If the clock was set back, those times move back with it. Otherwise an old listing would count as newer than any
+    /// later one, and retries would wait until the clock has caught up.
+    pub fn set_time(&mut self, now: Timestamp) -> Timestamp {
+        let previous = std::mem::replace(&mut self.time, now);
+        if now >= previous || Bug::IgnoreClockSteps.is_enabled() {
+            return now;
+        }
+        // The extra millisecond keeps the moved times before the new ones.
+        let step = previous.duration_since(now) + SignedDuration::from_millis(1);
+        let move_back = |time: &mut Timestamp| *time = time.checked_sub(step).unwrap_or(Timestamp::MIN);
+        for job in self.jobs.values_mut().flat_map(BTreeMap::values_mut) {
+            move_back(&mut job.began);
+            move_back(&mut job.ended);
+            if let State::Failed(failure) = &mut job.state {
+                move_back(&mut failure.retry_at);
+            }
+        }
+        for listing in self.listings.values_mut() {
+            move_back(&mut listing.began);
+            listing.non_empty.iter_mut().for_each(move_back);
+        }
+        self.changed.values_mut().for_each(move_back);
+        now
+    }
+
     /// The target with this name, unless it is being deleted.
     pub fn target(&self, name: &str) -> Option<&BackupTarget> {
         self.targets.get(name).filter(|target| !is_deleted(*target))

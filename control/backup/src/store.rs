@@ -327,7 +327,8 @@ fn apply<K: Wakes>(store: &Store, name: &str, object: Option<DynamicObject>) {
         Err(error) => return tracing::error!(kind = %K::kind(&()), name, %error, "the object cannot be read"),
     };
     let mut observed = store.lock();
-    store.wake(record(&mut observed, name, new, Timestamp::now()));
+    let now = observed.set_time(Timestamp::now());
+    store.wake(record(&mut observed, name, new, now));
     drop(observed);
     store.changes.send_replace(());
 }

@@ -36,7 +36,7 @@ struct Started {
     task: Task,
 }
 
-fn merge(value: &mut Value, patch: &Value) {
+pub fn merge(value: &mut Value, patch: &Value) {
     let Value::Object(fields) = patch else { return *value = patch.clone() };
     if !value.is_object() {
         *value = json!({});

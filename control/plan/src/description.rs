@@ -40,12 +40,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.former_lineages.extend(ended.map(|record| record.lineage.clone()));
     description.former_lineages.remove(&config.lineage);
     description.uuid = volume.uuid().to_owned();
-    description.spec = Some(VolumeSpec {
-        from_backup: unfinished_restore(volume),
-        // A request to activate the volume is not stored, because it could be carried out much later.
-        standby: volume.is_standby().then_some(Standby::Follow),
-        ..portable_spec(&volume.spec, config.size)
-    });
+    description.spec = Some(spec_for_adoption(volume, config.size));
     description.labels = labels(volume);
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
@@ -64,6 +59,16 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     }
     let call = (text != *stored).then_some(AgentCall::SetReplicaDescription { name, description: text })?;
     Some(agent.ask(&replica.spec.node_id, call, now))
+}
+
+/// The spec that a description stores for a volume of `size` bytes, and that the volume has after an adoption.
+pub fn spec_for_adoption(volume: &Volume, size: i64) -> VolumeSpec {
+    VolumeSpec {
+        from_backup: unfinished_restore(volume),
+        // A request to activate the volume is not stored, because it could be carried out much later.
+        standby: volume.is_standby().then_some(Standby::Follow),
+        ..portable_spec(&volume.spec, size)
+    }
 }
 
 /// The backup that the volume is being restored from. A volume that is adopted with this backup in its description

@@ -20,7 +20,7 @@ pub mod adoption;
 pub mod attachment;
 pub mod capacity;
 mod chain;
-mod description;
+pub mod description;
 pub mod engine;
 mod engine_image;
 pub mod event_recorder;

@@ -12,10 +12,14 @@ use addax_api::restore::{RestorePhase, RestoreStatus};
 use addax_plan::model::action::Severity;
 
 use super::Pass;
+use crate::injected::Bug;
 
 impl Pass<'_, '_> {
     /// Makes one correction. Returns false if the status agrees with the facts.
     pub(super) fn follow_facts(&mut self) -> bool {
+        if Bug::IgnoreFacts.is_enabled() {
+            return false;
+        }
         let old = self.old;
         let awaits_source = old.spec.from_backup.is_some() && !self.status.initialized;
         let is_active = awaits_source || self.status.incomplete || self.status.phase == RestorePhase::Restoring;

@@ -10,6 +10,7 @@ use addax_proto::backup_v1::{BackupInfo, VolumeInfo};
 
 use super::Obstacle;
 use crate::history;
+use crate::injected::Bug;
 
 fn place(source: &BackupReference) -> String {
     format!("volume {} in backup target {}", source.volume, source.backup_target)
@@ -76,7 +77,8 @@ pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference)
     };
     let identity = history::identity(backup);
     let differs = |wanted: &str, found: &str| !wanted.is_empty() && wanted != found;
-    if differs(&wanted.id, &identity.id) || differs(&wanted.volume_uid, &identity.volume_uid) {
+    let is_namesake = differs(&wanted.id, &identity.id) || differs(&wanted.volume_uid, &identity.volume_uid);
+    if is_namesake && !Bug::RestoreNamesake.is_enabled() {
         return Err(Obstacle::Failed(format!(
             "backup {} of {} is not the requested backup, but another one of the same name",
             backup.name,

@@ -26,11 +26,14 @@ use jiff::Timestamp;
 use pb::job::Task;
 use tonic::Code;
 
-use self::document::Document;
+pub use self::document::Document;
 pub use self::restore::plan_restore;
+#[cfg(test)]
+pub use self::transfer::choose_backup;
 pub use self::transfer::run;
 use crate::history;
 use crate::image_backups::{self, backup_of};
+use crate::injected::Bug;
 use crate::job::State;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
@@ -69,7 +72,9 @@ fn stored_name(backup: &SystemBackup) -> &str {
 }
 
 fn is_restorable(backup: &Backup) -> bool {
-    backup.state() == BackupState::Completed && !backup.is_corrupt() && !is_deleted(backup)
+    backup.state() == BackupState::Completed
+        && (!backup.is_corrupt() || Bug::CountCorruptBackups.is_enabled())
+        && !is_deleted(backup)
 }
 
 fn volume_backup_name(system: &SystemBackup, volume: &str) -> String {
@@ -92,7 +97,9 @@ pub fn newest_backup<'a>(
     let completed_at = |backup: &Backup| Some(backup.status.as_ref()?.completed_at.as_ref()?.0);
     let in_target = observed.backups.of(volume).filter(|backup| backup.spec.backup_target == target);
     let complete = in_target.filter(|backup| is_restorable(backup) && completed_at(backup) <= Some(time));
-    history::of_objects(complete, "").newest_of(uuid).map(|entry| entry.backup)
+    let history = history::of_objects(complete, "");
+    let newest = if Bug::CountNamesakes.is_enabled() { history.newest() } else { history.newest_of(uuid) };
+    newest.map(|entry| entry.backup)
 }
 
 /// The backup of the volume that the system backup refers to if its objects are read at `time`.
@@ -127,7 +134,7 @@ fn writer(stored: &pb::SystemBackupInfo) -> String {
 }
 
 /// Whether the object stands for another document than the stored one of its name.
-fn is_namesake(backup: &SystemBackup, stored: &pb::SystemBackupInfo) -> bool {
+pub fn is_namesake(backup: &SystemBackup, stored: &pb::SystemBackupInfo) -> bool {
     let own = backup.status.as_ref().map_or("", |status| &status.stored_uid);
     !own.is_empty() && stored.error.is_empty() && own != writer(stored)
 }
@@ -337,7 +344,7 @@ fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a st
     let mut incomplete = Vec::new();
     for image in document::images(observed).filter(|image| backup_of(observed, target, image).is_some()) {
         let own = observed.image_backups.get(&hashed_name(name(image), &[uid(system), uid(image)]));
-        if own.is_some_and(|own| own.state() == BackupState::Completed) {
+        if own.is_some_and(|own| own.state() == BackupState::Completed) || Bug::TrustStoredImages.is_enabled() {
             continue;
         }
         match image_backups::refresh(plan, &format!("{}/{}", uid(system), uid(image)), target, image) {

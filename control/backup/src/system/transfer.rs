@@ -214,7 +214,7 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
 
 /// Replaces the volume's backup with the newest stored one of the same volume if it has been deleted. Returns a note in
 /// that case.
-pub(super) fn choose_backup(volume: &mut Volume, stored: &pb::VolumeInfo) -> Option<String> {
+pub fn choose_backup(volume: &mut Volume, stored: &pb::VolumeInfo) -> Option<String> {
     let from: &mut BackupReference = volume.spec.from_backup.as_mut().filter(|from| !from.backup.is_empty())?;
     let is_wanted = |backup: &pb::BackupInfo| from.id.is_empty() || !backup.complete || backup.id == from.id;
     if stored.backups.iter().any(|backup| backup.name == from.backup && is_wanted(backup)) {

@@ -1,0 +1,41 @@
+//! Deliberate defects that the property test must find. Outside of tests no defect can be enabled.
+
+/// A defect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A restore accepts any backup that has the requested name (rule 29).
+    RestoreNamesake,
+    /// A system backup refers to the backups of an earlier volume of the same name (rule 29).
+    CountNamesakes,
+    /// Listings keep their times when the clock is set back, so an old listing seems to be the newest (rule 29).
+    IgnoreClockSteps,
+    /// A status that was lost or rolled back is not corrected from the facts on the replicas (rule 30).
+    IgnoreFacts,
+    /// The simulated agents do not record on the replicas that a host was admitted (rule 30).
+    #[cfg(test)]
+    ForgetHosts,
+    /// A system backup refers to a backup that is known to be corrupt (rule 31).
+    CountCorruptBackups,
+    /// A system backup does not check the blocks of a backing image that was stored earlier (rule 31).
+    TrustStoredImages,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The defect that is enabled on this thread.
+    pub static ENABLED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+impl Bug {
+    /// Whether a test has enabled the defect.
+    #[cfg(test)]
+    pub fn is_enabled(self) -> bool {
+        ENABLED.get() == Some(self)
+    }
+
+    /// Whether a test has enabled the defect.
+    #[cfg(not(test))]
+    pub fn is_enabled(self) -> bool {
+        false
+    }
+}

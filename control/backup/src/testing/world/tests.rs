@@ -1,0 +1,320 @@
+//! The property test, its generator, the tests of its strength, and the histories that once failed.
+//!
+//! A generated history consists of episodes, such as a failover, in which any step may be missing, cut short or followed
+//! by a fault. A failing history is reduced to the steps that it needs, and is printed with a trace.
+
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+
+use addax_api::system_backup::VolumeBackups::{Always, IfNotPresent};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::{TestRunner, contextualize_config};
+
+use super::World;
+use super::oracle::Reached;
+use super::steps::Operation::*;
+use super::steps::Pace::{Settle, Ticks};
+use super::steps::{Name, Operation, Step};
+use crate::injected::{Bug, ENABLED};
+
+/// Number of histories of the property test, unless `PROPTEST_CASES` is set.
+const CASES: u32 = 24;
+/// Number of histories within which a situation must be reached, or an injected bug must be found.
+const SEARCH_MAX: usize = 200;
+/// Maximum number of steps. The number of a step must fit into seven bits.
+const STEPS_MAX: usize = 80;
+
+const DATA: Name = "data";
+const COPY: Name = "copy";
+
+fn volume() -> impl Strategy<Value = Name> {
+    select(&[DATA, DATA, DATA, COPY][..])
+}
+
+fn fault() -> impl Strategy<Value = Operation> {
+    prop_oneof![
+        3 => (0..4_usize).prop_map(Restart),
+        3 => (0..14_usize).prop_map(Interrupt),
+        2 => select(&[-9000_i64, -2, 2, 9000][..]).prop_map(Skew),
+        1 => (0..16_usize).prop_map(LoseBlock),
+        1 => (0..2_usize).prop_map(LoseImageBlock),
+        3 => Just(SaveObjects),
+        2 => Just(RollBack),
+        1 => Just(LoseStatus),
+        1 => Just(LoseObjects),
+    ]
+}
+
+fn command() -> impl Strategy<Value = Operation> {
+    (volume(), 0..4_usize, 1..4_usize).prop_flat_map(|(volume, index, count)| {
+        select(vec![
+            Create(volume),
+            CreateOnImage(volume),
+            Write(volume, index, count),
+            Trim(volume, index),
+            Attach(volume),
+            Detach(volume),
+            Delete(volume),
+            DeleteSnapshots(volume),
+            BackUp(volume, ""),
+            BackUp(volume, "daily"),
+            DeleteBackup(index),
+            BackUpImage,
+            Restore(volume, index),
+            RestoreInPlace(volume, index),
+            CancelRestore(volume),
+            CreateStandby(volume, index),
+            Follow(volume, index),
+            Activate(volume),
+            ForceActivate(volume),
+            RunBackupJob,
+            RunSystemJob,
+            BackUpSystem(Always),
+            BackUpSystem(IfNotPresent),
+            RestoreSystem(index),
+            Verify(volume),
+            ListStore,
+            Wait(310),
+        ])
+    })
+}
+
+/// The operations of an episode, each with whether it happens in the other cluster, and whether the two then swap roles.
+fn episode() -> impl Strategy<Value = (Vec<(bool, Operation)>, bool)> {
+    let loss = select(&[RollBack, RollBack, LoseStatus, LoseObjects][..]);
+    let activation = select(&[Activate(DATA), Activate(DATA), ForceActivate(DATA)][..]);
+    let create = select(&[Create(DATA), CreateOnImage(DATA)][..]);
+    (0..4_usize, 1..5_usize, loss, activation, create).prop_flat_map(|(index, count, loss, activation, create)| {
+        let here = |operations: &[Operation]| Vec::from_iter(operations.iter().map(|operation| (false, *operation)));
+        let there = |operations: &[Operation]| Vec::from_iter(operations.iter().map(|operation| (true, *operation)));
+        let write = Write(DATA, index, count);
+        let back_up = BackUp(DATA, "");
+        let standby = there(&[Delete(DATA), ListStore, CreateStandby(DATA, 0)]);
+        let change = here(&[write, back_up]);
+        let take_over = there(&[activation, write, back_up]);
+        let failovers = [
+            [&standby[..], &change, &take_over].concat(),
+            // The standby volume's base is replaced by a namesake.
+            [
+                here(&[BackUp(DATA, "daily")]),
+                standby.clone(),
+                here(&[DeleteBackup(0), write, BackUp(DATA, "daily")]),
+                take_over.clone(),
+            ]
+            .concat(),
+            // A clock is corrected while the standby volume follows.
+            [
+                here(&[Skew(9000), write, back_up]),
+                standby.clone(),
+                here(&[Skew(-9000)]),
+                there(&[Skew(-2)]),
+                change.clone(),
+                take_over.clone(),
+            ]
+            .concat(),
+            // The API objects are lost before or after the activation.
+            [standby.clone(), there(&[SaveObjects]), change.clone(), there(&[ListStore, loss]), take_over.clone()]
+                .concat(),
+            [standby.clone(), there(&[SaveObjects]), take_over.clone(), there(&[write, loss])].concat(),
+            // The old primary keeps making backups, and then follows the new one.
+            [
+                standby.clone(),
+                take_over.clone(),
+                here(&[RunBackupJob, Delete(DATA), ListStore, CreateStandby(DATA, 1), activation]),
+            ]
+            .concat(),
+        ];
+        let others = [
+            // The followed volume is replaced by a namesake.
+            [
+                standby.clone(),
+                here(&[Delete(DATA), create, write, back_up]),
+                there(&[ListStore, Follow(DATA, 0), activation]),
+            ]
+            .concat(),
+            [standby, change.clone(), there(&[Interrupt(3 + index + count), ListStore, activation])].concat(),
+            // The other cluster restores from an outdated listing.
+            [
+                here(&[BackUp(DATA, "daily")]),
+                there(&[ListStore]),
+                here(&[DeleteBackup(0), write, BackUp(DATA, "daily")]),
+                there(&[Restore(COPY, 0)]),
+            ]
+            .concat(),
+            here(&[Delete(COPY), Restore(COPY, index), SaveObjects, Write(COPY, index, count), loss]),
+            here(&[write, Interrupt(2 + index + count), RestoreInPlace(DATA, index), CancelRestore(DATA), write]),
+            here(&[write, RestoreInPlace(DATA, index), SaveObjects, write, loss]),
+            here(&[write, LoseBlock(index), RestoreInPlace(DATA, 0), Verify(DATA), back_up]),
+            here(&[Delete(DATA), create, write, BackUpSystem(IfNotPresent)]),
+            here(&[
+                RunBackupJob,
+                Skew(-2 * index as i64),
+                write,
+                RunBackupJob,
+                BackUpSystem(IfNotPresent),
+                RunBackupJob,
+                RunBackupJob,
+            ]),
+            here(&[RunSystemJob, write, RunSystemJob]),
+            here(&[
+                write,
+                DeleteSnapshots(DATA),
+                LoseBlock(index),
+                Verify(DATA),
+                ListStore,
+                BackUpSystem(IfNotPresent),
+            ]),
+            here(&[
+                Delete(DATA),
+                CreateOnImage(DATA),
+                write,
+                back_up,
+                ListStore,
+                LoseImageBlock(index),
+                BackUpSystem(IfNotPresent),
+            ]),
+            [here(&[write, BackUpSystem(Always)]), there(&[Delete(DATA), ListStore, RestoreSystem(index)])].concat(),
+            here(&[Attach(DATA), Delete(DATA), write, back_up, Detach(DATA), Delete(DATA), Restore(DATA, 0)]),
+        ];
+        let failovers = failovers.into_iter().map(|operations| (operations, true));
+        select(failovers.chain(others.into_iter().map(|operations| (operations, false))).collect::<Vec<_>>())
+    })
+}
+
+/// A step's pace, whether the step is omitted, and another step that follows it.
+fn disturbance() -> impl Strategy<Value = (super::steps::Pace, bool, Option<Step>)> {
+    let pace = || prop_oneof![4 => Just(Settle), 1 => (0..28_u32).prop_map(Ticks)];
+    let extra = (0..2_usize, prop_oneof![fault(), command()], pace());
+    (pace(), prop::bool::weighted(0.03), prop::option::weighted(0.25, extra))
+}
+
+fn history() -> impl Strategy<Value = Vec<Step>> {
+    (any::<bool>(), vec(episode(), 2..5), vec(disturbance(), STEPS_MAX)).prop_map(
+        |(has_image, episodes, disturbances)| {
+            let create = if has_image { CreateOnImage(DATA) } else { Create(DATA) };
+            let mut steps = Vec::from([create, Write(DATA, 1, 3), BackUp(DATA, "")].map(|first| (0, first, Settle)));
+            let mut disturbances = disturbances.into_iter();
+            let mut primary = 0;
+            for (operations, swaps) in episodes {
+                for ((is_there, operation), (pace, is_omitted, extra)) in operations.into_iter().zip(&mut disturbances)
+                {
+                    steps.extend((!is_omitted).then_some((primary ^ usize::from(is_there), operation, pace)));
+                    steps.extend(extra);
+                }
+                primary ^= usize::from(swaps);
+            }
+            steps.truncate(STEPS_MAX);
+            steps
+        },
+    )
+}
+
+fn histories(mut runner: TestRunner) -> impl Iterator<Item = Vec<Step>> {
+    let strategy = history();
+    std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
+}
+
+fn run(history: &[Step]) -> World {
+    let mut world = World::new(false);
+    world.live_through(history);
+    world
+}
+
+/// The message of the check that the history fails, if there is one.
+fn violation(history: &[Step]) -> Option<String> {
+    let panic = catch_unwind(|| drop(run(history))).err()?;
+    Some(panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied())?.to_owned())
+}
+
+/// Removes each step without which the history still fails the same check.
+fn reduce(mut history: Vec<Step>, message: &str) -> Vec<Step> {
+    let check = |message: &str| format!("{message:.24}");
+    loop {
+        let length = history.len();
+        for index in (0..length).rev() {
+            let shorter = [&history[..index], &history[index + 1..]].concat();
+            if violation(&shorter).is_some_and(|found| check(&found) == check(message)) {
+                history = shorter;
+            }
+        }
+        if history.len() == length {
+            return history;
+        }
+    }
+}
+
+#[test]
+fn rules_29_to_31_volumes_and_backups_hold_what_was_promised() {
+    let config = contextualize_config(ProptestConfig::with_cases(CASES));
+    let cases = config.cases as usize;
+    for history in histories(TestRunner::new(config)).take(cases) {
+        if let Some(message) = violation(&history) {
+            let history = reduce(history, &message);
+            println!("This history fails: {history:?}");
+            World::new(true).live_through(&history);
+            panic!("the history fails only sometimes: {message}");
+        }
+    }
+}
+
+#[test]
+fn the_histories_reach_every_situation() {
+    let mut counts: BTreeMap<Reached, usize> = Reached::ALL.iter().map(|situation| (*situation, 0)).collect();
+    for history in histories(TestRunner::deterministic()).take(SEARCH_MAX) {
+        run(&history).oracle.reached.iter().for_each(|situation| *counts.get_mut(situation).unwrap() += 1);
+        if counts.values().all(|count| *count >= 2) {
+            return println!("{counts:?}");
+        }
+    }
+    panic!("some situations are too rare: {counts:?}");
+}
+
+/// Asserts that the generated histories expose the defect through a check whose message contains `expected`.
+fn assert_found(bug: Bug, expected: &str) {
+    ENABLED.set(Some(bug));
+    let mut histories = histories(TestRunner::deterministic()).take(SEARCH_MAX).enumerate();
+    let found = histories.find_map(|(index, history)| Some((index, violation(&history)?, history)));
+    ENABLED.set(None);
+    let (index, message, history) = found.expect("the defect was not found");
+    println!("history {index} exposes the defect");
+    assert!(message.contains(expected), "{message}");
+    run(&history);
+}
+
+#[test]
+fn the_property_test_finds_the_restore_of_a_namesake() {
+    assert_found(Bug::RestoreNamesake, "rule 29");
+}
+
+#[test]
+fn the_property_test_finds_a_system_backup_of_a_namesake() {
+    assert_found(Bug::CountNamesakes, "rule 29: a system backup refers to another volume's data");
+}
+
+#[test]
+fn the_property_test_finds_that_a_corrected_clock_is_ignored() {
+    assert_found(Bug::IgnoreClockSteps, "rule 29");
+}
+
+#[test]
+fn the_property_test_finds_that_the_facts_are_ignored() {
+    assert_found(Bug::IgnoreFacts, "rule 30");
+}
+
+#[test]
+fn the_property_test_finds_that_hosts_are_not_recorded() {
+    assert_found(Bug::ForgetHosts, "rule 30: a restore has overwritten the writes of a host");
+}
+
+#[test]
+fn the_property_test_finds_a_system_backup_of_a_corrupt_backup() {
+    assert_found(Bug::CountCorruptBackups, "rule 31: a complete system backup refers to a corrupt backup");
+}
+
+#[test]
+fn the_property_test_finds_a_system_backup_of_a_lost_image() {
+    assert_found(Bug::TrustStoredImages, "rule 31: the image of a complete system backup");
+}
