@@ -15,6 +15,8 @@ use crate::{Volume, VolumeConfig};
 
 /// Maximum length of `pastRequests`.
 const PAST_REQUESTS_MAX: usize = 100;
+/// The prefix of a forced open in `pastRequests`.
+const FORCED_OPEN: &str = "forceOpen/";
 
 /// Facts about a volume that every in-sync replica stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -76,7 +78,7 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub request: String,
 
-    /// Up to 100 earlier reverts and restores in place, oldest first. They are never carried out again.
+    /// Up to 100 earlier reverts, restores in place and forced opens, oldest first. They are never carried out again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_requests: Vec<String>,
 }
@@ -201,8 +203,23 @@ impl VolumeFacts {
         }
     }
 
+    /// Records that the request with this ID has forced the volume open.
+    pub fn forced_open(&mut self, id: &str) {
+        self.remember(&format!("{FORCED_OPEN}{id}"));
+        self.raise_generation();
+    }
+
+    /// Checks that the request with this ID has not forced the volume open before.
+    ///
+    /// # Errors
+    /// [`Refusal::Repeated`] if it has.
+    pub fn check_forced_open(&self, id: &str) -> Result<(), Refusal> {
+        let request = format!("{FORCED_OPEN}{id}");
+        if self.past_requests.contains(&request) { Err(Refusal::Repeated(request)) } else { Ok(()) }
+    }
+
     /// Records that the contents were replaced.
-    pub fn raise_generation(&mut self) {
+    fn raise_generation(&mut self) {
         // A plain counter could repeat a value that only lost replicas have seen.
         self.generation = self.generation.saturating_add(1).max(self.epoch);
     }

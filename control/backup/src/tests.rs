@@ -559,6 +559,57 @@ fn a_standby_volume_has_one_restore_point_before_it_applies_a_backup() {
     );
 }
 
+/// Reports facts from a later epoch than the status has seen.
+fn report_facts(world: &mut World, facts: Value) {
+    world.set("Volume", "v", json!({"status": {"facts": {"epoch": 9, "lineage": "l"}}}));
+    world.set("Volume", "v", json!({"status": {"facts": facts}}));
+    world.settle();
+}
+
+#[test]
+fn rule_30_a_standby_volume_whose_replicas_have_served_a_host_is_neither_reverted_nor_written() {
+    let mut world = standby();
+    let status = json!({"restore": {"incomplete": true, "phase": "restoring"}});
+    world.set("Volume", "v", json!({"spec": {"standby": "forceActivate"}, "status": status}));
+    report_facts(&mut world, json!({"sealed": true, "hostEpoch": 9}));
+    assert!(!world.volume().is_restoring() && world.volume().spec.revert.is_none());
+    world.list(&[stored("b1", 10), BackupInfo { volume_size_bytes: 2 * MIB, ..stored("b2", 20) }]);
+    assert!(!world.serve_ticket() && world.volume().spec.size.unsigned_abs() == MIB);
+    world.assert_idle();
+}
+
+#[test]
+fn rule_30_a_restore_in_place_is_void_after_a_later_host_and_is_not_repeated() {
+    let mut world = World::new(json!({}));
+    world.request_restore("r1", 60);
+    world.begin_restore(&[stored("b1", 10)]);
+    report_facts(&mut world, json!({"sealed": true, "hostEpoch": 9, "pastRequests": ["restore/r1"]}));
+    assert!(!world.serve_ticket() && !world.volume().is_restoring() && world.volume().spec.revert.is_none());
+
+    world.set("Volume", "v", json!({"status": {"restore": null, "config": {"epoch": 9}}}));
+    world.assert_idle();
+    assert_eq!((world.restore().phase, world.volume().is_restoring()), (RestorePhase::Failed, false));
+}
+
+#[test]
+fn rule_30_a_partial_restore_that_the_status_has_forgotten_is_undone() {
+    let mut world = World::new(json!({}));
+    world.request_restore("r1", 60);
+    world.begin_restore(&[stored("b1", 10)]);
+    let partial = json!({"request": "restore/r1", "backup": "b1", "snapshot": world.restore().snapshot});
+    world.set("Volume", "v", json!({"spec": {"restore": null}, "status": {"restore": null, "config": {"epoch": 9}}}));
+    report_facts(&mut world, json!({"sealed": true, "request": "restore/r1", "partial": partial}));
+    world.revert();
+    assert!(!world.volume().is_restoring());
+}
+
+#[test]
+fn rule_30_a_restored_volume_that_has_lost_its_status_does_not_need_its_backup() {
+    let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}}));
+    report_facts(&mut world, json!({"backup": "b1"}));
+    assert_eq!((world.restore().restored_backup.as_str(), world.volume().is_restoring()), ("b1", false));
+}
+
 #[test]
 fn a_forced_activation_reverts_a_partly_applied_backup() {
     let mut world = standby();

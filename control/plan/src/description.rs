@@ -133,12 +133,20 @@ pub(crate) fn find_snapshot<'a>(observed: &'a Observed, volume: &str, uuid: &str
 
 /// Creates a Snapshot object from an entry of a description. The object gets a generated name if the entry's name is
 /// invalid, belongs to another Snapshot, or is in `names`, the names that this reconcile has already used.
+/// An object that has only lost its status adopts the snapshot instead.
 pub(crate) fn create_snapshot(
     observed: &Observed,
     volume: &str,
     (uuid, entry): (&str, &SnapshotDescription),
     names: &mut BTreeSet<String>,
 ) -> Action {
+    let recreated = observed.snapshots.get(&entry.name).filter(|object| has_lost_status(observed, object, volume));
+    if let Some(object) = recreated.filter(|_| names.insert(entry.name.clone())) {
+        return Action::PatchSpec {
+            object: object.reference(),
+            patch: serde_json::json!({"spec": {"adoptedUUID": uuid}}),
+        };
+    }
     let is_free = name::validate_label("", &entry.name, name::MAX_LABEL).is_ok()
         && observed.snapshots.get(&entry.name).is_none()
         && names.insert(entry.name.clone());
@@ -154,6 +162,22 @@ pub(crate) fn create_snapshot(
     snapshot.labels_mut().extend(entry.labels.clone());
     patch::hold(&mut snapshot.metadata);
     Action::Create(Box::new(Object::Snapshot(snapshot)))
+}
+
+/// Whether the object was recreated without its status before the volume was recovered. Taking it again would give its
+/// name to the volume's current data (irreversible facts, rule 30).
+fn has_lost_status(observed: &Observed, snapshot: &Snapshot, volume: &str) -> bool {
+    let created = snapshot.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let status = observed.volumes.get(volume).and_then(|volume| volume.status.as_ref());
+    let precedes_recovery = status.is_none_or(|status| {
+        status.config.is_none() || status.recoveries.iter().any(|entry| Some(entry.at.0) >= created)
+    });
+    let is_untouched = snapshot.status.as_ref().is_none_or(|status| !status.is_taken() && status.attempts == 0);
+    snapshot.spec.volume == volume
+        && snapshot.spec.adopted_uuid.is_empty()
+        && !snapshot.is_deleting()
+        && is_untouched
+        && precedes_recovery
 }
 
 /// Fills in the status of a restored snapshot, unless the status already marks the snapshot as taken.

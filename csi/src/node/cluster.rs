@@ -54,7 +54,7 @@ impl Cluster for Api {
             tokio::try_join!(self.objects.find::<Volume>(volume), self.objects.find::<VolumeAttachment>(volume))
         })?;
         Ok(found.map(|found| {
-            let formatting = found.annotations().get(names::FORMATTING).cloned();
+            let formatting = formatting_of(&found);
             let contents = ContentsVersion::of(&found);
             let status = found.status.unwrap_or_default();
             Access {
@@ -73,7 +73,41 @@ impl Cluster for Api {
     }
 
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {
-        let patch = json!({"metadata": {"annotations": {names::FORMATTING: uuid}}});
+        let found = uuid.map(|_| self.runtime.block_on(self.objects.find::<Volume>(volume))).transpose()?.flatten();
+        let marker = uuid.zip(found).map(|(uuid, found)| format!("{uuid} {}", history_of(&found)));
+        let patch = json!({"metadata": {"annotations": {names::FORMATTING: marker}}});
         self.runtime.block_on(self.objects.patch::<Volume>(volume, patch)).map(drop)
+    }
+}
+
+/// Returns a value that changes when the Volume is recreated, or is recovered after a rollback.
+fn history_of(volume: &Volume) -> String {
+    let recovery = volume.status.as_ref().and_then(|status| status.recoveries.last());
+    format!("{}/{}", volume.uid().unwrap_or_default(), recovery.map_or("", |entry| entry.id.as_str()))
+}
+
+/// Returns the UUID in the volume's formatting marker. A marker that came back with a backup of the object is ignored,
+/// because the volume may have been used since (irreversible facts, rule 30).
+fn formatting_of(volume: &Volume) -> Option<String> {
+    let marker = volume.annotations().get(names::FORMATTING)?;
+    let (uuid, history) = marker.split_once(' ')?;
+    (history == history_of(volume)).then(|| uuid.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::VolumeSpec;
+
+    use super::*;
+
+    #[test]
+    fn rule_30_a_formatting_marker_is_void_on_a_recreated_volume() {
+        let mut volume = Volume::new("v", VolumeSpec::with_size(addax_api::MIB));
+        volume.metadata.uid = Some("first".to_owned());
+        let marker = format!("uuid {}", history_of(&volume));
+        volume.annotations_mut().insert(names::FORMATTING.to_owned(), marker);
+        assert_eq!(formatting_of(&volume).as_deref(), Some("uuid"));
+        volume.metadata.uid = Some("second".to_owned());
+        assert_eq!(formatting_of(&volume), None);
     }
 }

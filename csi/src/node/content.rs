@@ -14,6 +14,11 @@ pub const BLANK_HEAD: u64 = 8 << 20;
 /// Bytes at the end of a device that are zero when it is blank. RAID superblocks and partition tables are stored there.
 pub const BLANK_TAIL: u64 = 1 << 20;
 
+/// Offset of the time at which an ext4 file system was last mounted, which is 0 until its first mount.
+const EXT4_MOUNT_TIME: usize = 0x42c;
+/// Offset of the flag that `mkfs.xfs` clears last.
+pub const XFS_IN_PROGRESS: usize = 126;
+
 /// An on-disk format that the driver creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -45,6 +50,8 @@ pub enum Content {
     Blank,
     /// A recognized format and its UUID.
     Known(Format, String),
+    /// A file system whose superblock shows that it is not the remains of an interrupted format operation.
+    Finished(Format),
     /// Unrecognized data.
     Unknown,
 }
@@ -54,6 +61,14 @@ impl Content {
     pub fn signed(head: &[u8]) -> Option<Self> {
         let (format, _, _, at) =
             KNOWN.into_iter().find(|(_, at, magic, _)| head.get(*at..at + magic.len()) == Some(magic))?;
+        let is_finished = match format {
+            Format::FileSystem(FileSystem::Ext4) => head.get(EXT4_MOUNT_TIME..EXT4_MOUNT_TIME + 4)? != [0; 4],
+            Format::FileSystem(FileSystem::Xfs) => *head.get(XFS_IN_PROGRESS)? == 0,
+            _ => false,
+        };
+        if is_finished {
+            return Some(Self::Finished(format));
+        }
         let uuid = match format {
             Format::Luks => String::from_utf8_lossy(head.get(at..at + 36)?).into_owned(),
             Format::FileSystem(_) => Uuid::from_slice(head.get(at..at + 16)?).ok()?.to_string(),
@@ -62,11 +77,12 @@ impl Content {
     }
 
     /// Whether formatting would lose no data. `begun` is the UUID of an interrupted format operation, whose remains can
-    /// look like anything except a known format with a different UUID.
+    /// look like anything except a finished file system, or a known format with a different UUID.
     pub fn is_disposable(&self, begun: Option<&str>) -> bool {
         match self {
             Self::Blank => true,
             Self::Known(_, uuid) => begun == Some(uuid),
+            Self::Finished(_) => false,
             Self::Unknown => begun.is_some(),
         }
     }
@@ -74,7 +90,7 @@ impl Content {
     pub fn describe(&self) -> &'static str {
         match self {
             Self::Blank => "nothing",
-            Self::Known(format, _) => format.name(),
+            Self::Known(format, _) | Self::Finished(format) => format.name(),
             Self::Unknown => "data in an unknown format",
         }
     }

@@ -280,7 +280,7 @@ impl Steps {
         let (volume, holds, name) = (staging.volume, found.describe(), wanted.name());
         if !found.is_disposable(staging.formatting.as_deref()) {
             return match found {
-                Content::Known(format, _) => Ok(*format),
+                Content::Known(format, _) | Content::Finished(format) => Ok(*format),
                 _ => Err(Status::failed_precondition(format!(
                     "volume {volume} holds {holds}, not {name}; it was left unchanged"
                 ))),

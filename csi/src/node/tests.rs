@@ -218,6 +218,16 @@ fn a_stale_formatting_marker_does_not_allow_overwriting_a_newer_file_system() {
 }
 
 #[test]
+fn rule_30_a_formatting_marker_that_returns_does_not_allow_overwriting_its_finished_file_system() {
+    let scene = Scene::new(false, false);
+    scene.cluster.mark("v", Some(OTHER)).unwrap();
+    let outer = Layer::Made(Format::FileSystem(FileSystem::Xfs), OTHER.to_owned(), true);
+    scene.disk(|disk| *disk = Disk { outer, used: true, ..Disk::default() });
+    scene.calls(&[Call::Stage]);
+    scene.check(Call::Stage);
+}
+
+#[test]
 fn a_wrong_passphrase_opens_nothing() {
     let scene = Scene::new(false, true);
     scene.calls(&[Call::Stage, Call::Unstage]);

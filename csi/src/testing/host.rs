@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::node::content::{Format, KNOWN};
+use crate::node::content::{Format, KNOWN, XFS_IN_PROGRESS};
 use crate::node::host::{Change, Connection, Device, Host, Key, Mounted};
 use crate::parameters::LUKS_HEADER;
 use crate::pb::VolumeUsage;
@@ -341,13 +341,14 @@ impl Host for Machine {
         let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
         let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
         match state.layer(device)?.clone() {
-            Layer::Made(format, uuid, _) if offset == 0 => {
+            Layer::Made(format, uuid, is_complete) if offset == 0 => {
                 let (_, at, magic, uuid_at) =
                     KNOWN.into_iter().find(|known| known.0 == format).ok_or(io::ErrorKind::NotFound)?;
                 let binary = uuid::Uuid::parse_str(&uuid).map_err(io::Error::other)?;
                 let uuid = if format == Format::Luks { uuid.as_bytes() } else { binary.as_bytes() };
                 bytes[at..at + magic.len()].copy_from_slice(magic);
                 bytes[uuid_at..uuid_at + uuid.len()].copy_from_slice(uuid);
+                bytes[XFS_IN_PROGRESS] = u8::from(!is_complete);
             }
             layer if is_mapping || is_behind_header || layer == Layer::Noise => bytes[length - 1] = 1,
             _ => {}

@@ -24,7 +24,7 @@ pub(super) async fn merge(
     copies: Vec<VolumeFacts>,
 ) -> Result<VolumeFacts, AgentError> {
     let mut facts = copies.into_iter().max_by_key(VolumeFacts::version).unwrap_or_default();
-    let mut was_forced = false;
+    let mut forced_by = None;
     if facts.lineage != config.lineage.as_str() && config.epoch.0 > 1 {
         let history = membership_store.read_history(volume).await;
         let history = history
@@ -34,15 +34,15 @@ pub(super) async fn merge(
                 && entry.outcome == RecoveryOutcome::Done
                 && entry.to.as_ref().is_some_and(|to| to.epoch > facts.epoch)
         };
-        was_forced = history.accounts.iter().any(is_new_forced_open);
+        forced_by = history.accounts.into_iter().rfind(is_new_forced_open);
         if let Some(known) = &history.facts {
             facts.inherit(known);
         }
     }
     let head = config.tree.head.as_ref().map(|head| head.id.to_string()).unwrap_or_default();
     facts.opened(config.lineage.as_str(), config.epoch.0, &head);
-    if was_forced {
-        facts.raise_generation();
+    if let Some(entry) = forced_by {
+        facts.forced_open(&entry.id);
     }
     Ok(facts)
 }

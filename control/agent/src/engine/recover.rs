@@ -28,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use addax_api::Time;
+use addax_api::facts::VolumeFacts;
 use addax_api::name;
 use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_proto::engine_v1 as pb;
@@ -227,6 +228,7 @@ impl Work<'_> {
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let refused = |refusal: ForceRefusal| AgentError::Forbidden(refusal.to_string());
+        self.check_not_repeated().await?;
         let mut found = self.query_replicas().await;
         // Validate before raising the epoch, so that a rejected request fences nothing.
         self.decide_force(record, &found, chosen, None).map_err(refused)?;
@@ -249,6 +251,17 @@ impl Work<'_> {
             self.wait_for_lease_expiry(fenced).await;
         }
         self.conclude(Some(&raised), forced.config, entry).await
+    }
+
+    /// Rejects a forced open that the replicas remember although the recovery history does not (rule 30).
+    async fn check_not_repeated(&self) -> Result<(), AgentError> {
+        let members = self.request.replicas.values().flatten();
+        for found in join_all(members.map(|member| self.context.peers.replica(member))).await {
+            if let Some(facts) = found.ok().flatten().and_then(|replica| VolumeFacts::parse(&replica.facts)) {
+                facts.check_forced_open(&self.request.id)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the head that a replica serves (snapshots, rule 19).

@@ -261,6 +261,24 @@ fn rule_26_a_snapshot_that_a_restored_api_server_does_not_know_gets_its_object_b
 }
 
 #[test]
+fn rule_30_a_snapshot_that_is_recreated_without_its_status_is_not_taken_again() {
+    let mut seen = cluster(3);
+    seen.edit::<addax_api::Snapshot>("s", |snapshot| {
+        snapshot.status = None;
+        snapshot.metadata.creation_timestamp = Some(Time(at(0)));
+    });
+    let recovered = serde_json::json!(
+        {"id": "r", "action": "recover", "outcome": "done", "message": "", "requestedBy": "me", "at": at(0)}
+    );
+    seen.edit::<Volume>("v", |volume| {
+        volume.status.as_mut().unwrap().recoveries.push(serde_json::from_value(recovered.clone()).unwrap());
+    });
+    run(&mut seen);
+    let status = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
+    assert_eq!((status.uuid.as_str(), status.replicas.len()), (SNAPSHOT, 3));
+}
+
+#[test]
 fn rule_25_a_recovery_reads_a_replica_that_is_newer_than_the_restored_record() {
     let mut seen = cluster(3);
     update_record(&mut seen, "l", &ALL[..2]);

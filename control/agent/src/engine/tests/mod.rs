@@ -16,6 +16,7 @@ use serde_json::json;
 
 mod access;
 mod expansion;
+mod facts;
 mod recovery;
 
 const SIZE: u64 = 1 << 20;

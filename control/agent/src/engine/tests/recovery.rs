@@ -80,6 +80,23 @@ impl Cluster {
 }
 
 #[tokio::test]
+async fn rule_30_a_forced_open_changes_the_generation_and_is_not_repeated_without_its_history() {
+    let cluster = Cluster::used(2).await;
+    let mut old = cluster.membership_store.get("v").unwrap();
+    old.in_sync = ids(&["v-r-0"]);
+    old.config_number = ConfigNumber(4);
+    cluster.membership_store.put("v", old);
+    cluster.remember(&superblock("v-r-1", 2, &NAMES[..2], ReplicaState::Member));
+    cluster.nodes[0].kill_plane();
+    cluster.ask(1, cluster.force("f1", "v-r-1")).await.unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
+    let stored = VolumeFacts::parse(&cluster.nodes[1].services.hub.replica(NAMES[1]).unwrap().facts).unwrap();
+    let facts = crate::engine::facts::merge(&cluster.membership_store, "v", &record, vec![stored]).await.unwrap();
+    assert!(facts.sealed && facts.generation > 0);
+    assert!(facts.check_forced_open("f1").is_err() && facts.check_forced_open("f2").is_ok());
+}
+
+#[tokio::test]
 async fn forced_open_fences_the_stale_replica_and_quarantines_the_lost_ones() {
     let cluster = Cluster::used(3).await;
     let mut old = cluster.membership_store.get("v").unwrap();

@@ -204,3 +204,27 @@ fn a_volume_that_is_being_restored_can_be_reverted_only_to_its_restore_point() {
         assert_eq!(revert(&step(&seen, 0).0).phase, phase);
     }
 }
+
+fn with_facts(seen: Observed, facts: addax_api::facts::VolumeFacts) -> Observed {
+    let mut seen = seen;
+    let mut object = seen.replicas.get("b").unwrap().clone();
+    object.status.get_or_insert_default().facts = Some(Box::new(facts));
+    seen.replicas.put(Arc::new(object));
+    seen
+}
+
+#[test]
+fn rule_30_a_revert_that_the_replicas_remember_is_rejected_without_its_status() {
+    let facts = addax_api::facts::VolumeFacts { past_requests: vec!["revert/r1".to_owned()], ..Default::default() };
+    let (seen, calls) = step(&with_facts(asked(), facts), 0);
+    assert_eq!((revert(&seen).phase, calls), (RevertPhase::Rejected, vec![]));
+}
+
+#[test]
+fn rule_30_a_revert_in_a_rolled_back_status_fails_if_a_host_was_admitted_later() {
+    let (seen, _) = step(&asked(), 0);
+    let facts = addax_api::facts::VolumeFacts { epoch: 9, host_epoch: 9, ..Default::default() };
+    let (seen, calls) = step(&open(with_facts(seen, facts), 10, &[]), 1);
+    assert_eq!(revert(&seen).phase, RevertPhase::Failed);
+    assert!(!calls.iter().any(|call| matches!(call, AgentCall::RevertVolume(_))));
+}
