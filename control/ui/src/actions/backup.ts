@@ -300,6 +300,13 @@ export function targetActions(target: BackupTarget): Actions {
     advanced: false,
   }));
   return [
+    target.spec.suspend === true && {
+      label: "Resume",
+      title: `Resume backup target ${name}`,
+      description: "Agents connect to the URL of the target with the credentials in its Secret. Check both first.",
+      command: () => addax("backup-target resume", name),
+      run: () => patchSpec("BackupTarget", name, { suspend: null, sync: requestId() }),
+    },
     {
       label: "Synchronize",
       title: `Synchronize backup target ${name}`,
@@ -365,7 +372,9 @@ export const systemBackupActions = (backup: SystemBackup): Actions => [
     label: "Restore",
     title: `Restore system backup ${nameOf(backup)}`,
     confirm: nameOf(backup),
-    description: "Addax creates the stored objects and restores their volumes. Existing volumes are never replaced.",
+    description:
+      "Addax creates the stored objects and restores their volumes. Existing volumes are never replaced. " +
+      "Backup targets and recurring jobs start suspended.",
     command: () => addax("system-backup restore", nameOf(backup)),
     run: () => create("SystemRestore", storedName("restore"), { spec: { systemBackup: nameOf(backup) } }),
   },

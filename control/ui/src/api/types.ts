@@ -165,7 +165,7 @@ export type Backup = Resource<
   }
 >;
 export type BackupTarget = Resource<
-  { url: string; readOnly?: boolean; credentialSecret?: string },
+  { url: string; readOnly?: boolean; suspend?: boolean; credentialSecret?: string },
   { lastSyncedAt: string }
 >;
 export type BackupVolume = Resource<
@@ -185,7 +185,7 @@ export type BackupVolume = Resource<
 export type SystemBackup = Resource<{ backupTarget: string }, { state: string; createdAt: string; volumes: number }>;
 export type SystemRestore = Resource<
   { systemBackup: string },
-  { state: string; volumes: number; restoredVolumes: number }
+  { state: string; volumes: number; restoredVolumes: number; review?: string[] }
 >;
 export type RecurringJob = Resource<
   { task: string; schedule: string; timeZone: string; groups?: string[]; retain?: number; suspend: boolean },

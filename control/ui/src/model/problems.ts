@@ -116,7 +116,8 @@ export function nodeProblems(node: Node): Problem[] {
 
 export function targetProblems(target: BackupTarget): Problem[] {
   const cause = sentence(obstacle(target.status, "Available"));
-  const remedy = "Check the URL and the credentials of the target, and synchronize it.";
+  const step = target.spec.suspend ? "resume" : "synchronize";
+  const remedy = `Check the URL and the credentials of the target, and ${step} it.`;
   return cause
     ? [{ severity: "warning", object: `Backup target ${nameOf(target)}`, href: "/backups", cause, remedy }]
     : [];

@@ -9,6 +9,7 @@ import { Page, Section } from "../components/widgets";
 import { condition, isTrue, nameOf, obstacle } from "../model/objects";
 
 function targetState({ spec, status }: BackupTarget) {
+  if (spec.suspend) return "suspended";
   if (!condition(status, "Available")) return "pending";
   return !isTrue(status, "Available") ? "unavailable" : spec.readOnly ? "read-only" : "available";
 }
@@ -16,7 +17,11 @@ function targetState({ spec, status }: BackupTarget) {
 const TARGET_COLUMNS: Column<BackupTarget>[] = [
   { title: "Name", value: nameOf },
   { title: "URL", value: ({ spec }) => spec.url },
-  statusColumn("State", targetState, ({ status }) => obstacle(status, "Available")),
+  statusColumn(
+    "State",
+    targetState,
+    ({ status }) => obstacle(status, "Available") || condition(status, "Limited")?.message,
+  ),
   timeColumn("Last synchronized", ({ status }) => status?.lastSyncedAt),
 ];
 
@@ -34,7 +39,7 @@ const RESTORE_COLUMNS: Column<SystemRestore>[] = [
   statusColumn(
     "State",
     ({ status }) => status?.state ?? "pending",
-    ({ status }) => obstacle(status, "Ready"),
+    ({ status }) => obstacle(status, "Ready") || status?.review?.join(". "),
   ),
   { title: "Restored volumes", value: ({ status }) => `${status?.restoredVolumes ?? 0}/${status?.volumes ?? 0}` },
 ];

@@ -34,4 +34,5 @@ mod sectors;
 mod snapshots;
 mod space;
 mod system_backups;
+mod untrusted_store;
 mod upgrade;
