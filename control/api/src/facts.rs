@@ -2,7 +2,7 @@
 //! (irreversible facts, rule 30; ADR 55).
 //!
 //! The agent of the engine's node changes the facts with the methods of [`VolumeFacts`], and makes each change durable
-//! on the replicas before it acts on it. Controllers read a copy in `status.facts`, which may be behind.
+//! on the replicas before it acts on it. Controllers read them in `status.facts`, which may be behind.
 //!
 //! *Invariants.* A sealed volume stays sealed. No host is admitted while a restore is partly applied. A request that
 //! a host or another request has followed is never carried out again.

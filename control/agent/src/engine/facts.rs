@@ -16,7 +16,7 @@ use crate::error::AgentError;
 use crate::membership_store::MembershipStore;
 use crate::state::DesiredEngine;
 
-/// Returns the facts of the engine in `config`, given the copies on the in-sync replicas.
+/// Returns the facts of the engine in `config`, given those that the in-sync replicas report.
 pub(super) async fn merge(
     membership_store: &dyn MembershipStore,
     volume: &str,

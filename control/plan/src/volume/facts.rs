@@ -1,6 +1,6 @@
 //! Copies the facts that the engine and the in-sync replicas report to `status.facts` (irreversible facts, rule 30).
 //!
-//! *Invariants.* The copy is made while the volume is detached or on hold too, so that a rolled-back status is
+//! *Invariants.* The status is updated while the volume is detached or on hold too, so that a rolled-back status is
 //! corrected without an attachment. It has an engine's facts no later than the status has that engine's endpoint.
 
 use super::Pass;
