@@ -23,6 +23,11 @@ spec:
             - sh
             - -ec
             - |
+              old=$(blockdev --getss /dev/old)
+              if [ "$old" != "$(blockdev --getss /dev/new)" ]; then
+                echo "the source has $old-byte sectors; recreate the PVC moved with a StorageClass that has sectorSize $old" >&2
+                exit 1
+              fi
               dd if=/dev/old of=/dev/new bs=4M conv=fsync
               dd if=/dev/new bs=4M iflag=direct | head -c "$(blockdev --getsize64 /dev/old)" | cmp /dev/old -
           volumeDevices: [{ name: old, devicePath: /dev/old }, { name: new, devicePath: /dev/new }]

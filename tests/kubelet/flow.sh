@@ -148,12 +148,12 @@ migration() {
 	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
 	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
 
-	device=$(on_node 'head -c 9999872 /dev/urandom >/old/device && /sbin/losetup -f --show /old/device')
+	device=$(on_node 'head -c 10002432 /dev/urandom >/old/device && /sbin/losetup --sector-size 4096 -f --show /old/device')
 	foreign raw Block "$device"
 	follow docs/guide/migrating.md 'A block device'
 	pod moved 'volumeDevices: [{name: data, devicePath: /dev/data}]'
 	await condition=Ready pod/moved
-	[ "$(inside moved 'head -c 9999872 /dev/data | md5sum')" = "$(on_node 'md5sum </old/device')" ]
+	[ "$(inside moved 'head -c 10002432 /dev/data | md5sum')" = "$(on_node 'md5sum </old/device')" ]
 	kubectl delete pod/moved pvc/{moved,raw} pv/raw
 	on_node "losetup -d $device && rm -r /old"
 	all_is_gone

@@ -41,6 +41,7 @@ fn an_image_moves_in_as_the_guide_says() {
     shell.args(["300", "sh", "-ec", &script]).current_dir(cluster.dir()).env("ADDAX_DIR", cluster.dir());
     let done = shell.env("PROGRAMS", program("addax").unwrap().with_file_name("")).output().unwrap();
     assert!(done.status.success(), "{done:?}");
+    assert_eq!(cluster.volume("imported").unwrap()["spec"]["sectorSize"], 512);
     let copies = cluster.images("imported", &[]).unwrap();
     assert_eq!(copies.len(), 3);
     for (_, copy) in copies {
