@@ -68,7 +68,7 @@ async fn connected_hosts_follow_the_events_of_the_data_plane() {
     for hosts in [vec![HOST.to_owned()], Vec::new()] {
         {
             let mut state = node.plane.state.lock().unwrap();
-            state.subsystems.get_mut(nqn).unwrap().sessions = hosts.iter().cloned().collect();
+            state.subsystems.get_mut(nqn).unwrap().sessions.clone_from(&hosts);
             state.event(json!({"type": "connections", "name": nqn}));
         }
         node.wait_engine("reported", |engine| engine.connected_hosts == hosts).await;
