@@ -147,7 +147,7 @@ impl Wakes for SystemBackup {
         new.is_none_or(|new| is_completed(new) && !old.is_some_and(is_completed)).then(|| BackupReference {
             backup_target: self.spec.backup_target.clone(),
             backup: stored.to_owned(),
-            ..BackupReference::default()..BackupReference::default()
+            ..BackupReference::default()
         })
     }
 

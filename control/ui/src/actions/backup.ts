@@ -42,10 +42,12 @@ export async function requireWritable(name: string) {
 
 /** Generates a name with 64 random bits, because several clusters may write to one store. */
 export const storedName = (prefix: string) => `${prefix}-${randomHex(8)}`;
-const locationOf = ({ metadata, spec }: Backup) => ({
+const referenceOf = ({ metadata, spec, status }: Backup) => ({
   backupTarget: spec.backupTarget,
   volume: spec.volume,
   backup: spec.storedName || metadata.name,
+  id: status?.identity?.id,
+  volumeUID: status?.identity?.volumeUID,
 });
 
 /** Returns the spec of a volume that is restored from a backup, and fails if the backup cannot be restored. */
@@ -58,7 +60,7 @@ export async function restorable(name: string) {
   );
   await get("BackupTarget", backup.spec.backupTarget);
   return {
-    fromBackup: locationOf(backup),
+    fromBackup: referenceOf(backup),
     size: Math.ceil((status.volumeSize || 1) / MIB) * MIB,
     sectorSize: status.sectorSize || 4096,
     // A store allows image names that Kubernetes does not.
@@ -188,7 +190,7 @@ export const verifyBackup = (backup: Backup): Action => ({
   description: "Addax downloads and checks the stored blocks, and repairs bad ones if the volume still has their data.",
   command: () => addax("backup verify", nameOf(backup)),
   async run() {
-    const [at, id] = [locationOf(backup), requestId()];
+    const [at, id] = [referenceOf(backup), requestId()];
     const stored = (await list("BackupVolume")).find(
       ({ spec }) => spec.backupTarget === at.backupTarget && spec.volume === at.volume,
     );

@@ -27,6 +27,8 @@ export interface BackupReference {
   backupTarget: string;
   volume: string;
   backup?: string;
+  id?: string;
+  volumeUID?: string;
 }
 
 interface VolumeSpec {
@@ -156,6 +158,7 @@ export type Backup = Resource<
   { volume: string; backupTarget: string; storedName?: string },
   {
     state: string;
+    identity: { id?: string; volumeUID: string };
     progress: number;
     size: number;
     volumeSize: number;
