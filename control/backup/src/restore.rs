@@ -611,9 +611,8 @@ impl<'a> Pass<'_, 'a> {
         if self.config().is_none() && held(self.old).is_none() && !self.old.is_adopting() {
             self.new.spec.size = self.old.spec.size.max(size);
         }
-        // A volume that omits its sector size is not created until this sets it.
-        let is_new = self.old.status.as_ref().is_none_or(|status| status.config.is_none());
-        if self.old.spec.sector_size == 0 && is_new {
+        // A volume that omits its sector size is not created until this sets it. Adopted replicas record their own.
+        if self.old.spec.sector_size == 0 && self.config().is_none() && !self.old.is_adopting() {
             self.new.spec.sector_size = valid_sector_size(backup.sector_size).unwrap_or(DEFAULT_SECTOR_SIZE);
         }
         let backing_image = self.backing_image(source, backup)?;

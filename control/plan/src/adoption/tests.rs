@@ -314,3 +314,16 @@ fn a_manifest_without_a_sector_size_adopts_that_of_the_replicas() {
     run(&mut seen);
     assert_eq!(seen.volumes.get("v").unwrap().spec.sector_size, 512);
 }
+
+#[test]
+fn a_volume_that_is_recreated_over_its_replicas_keeps_their_sector_size() {
+    let mut seen = cluster(1);
+    seen.edit::<Volume>("v", |volume| volume.spec.sector_size = 512);
+    run(&mut seen);
+    seen.edit::<Volume>("v", |volume| {
+        volume.spec.sector_size = 0;
+        volume.status = None;
+    });
+    run(&mut seen);
+    assert_eq!(seen.volumes.get("v").unwrap().spec.sector_size, 512);
+}

@@ -5,11 +5,13 @@
 //!
 //! *Failures.* The `Initialized` condition says which source the volume is waiting for.
 
+use addax_api::description::VolumeDescription;
 use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, DEFAULT_SECTOR_SIZE, valid_sector_size};
 
 use super::Pass;
 use crate::adoption::FoundVolume;
 use crate::model::action::Severity;
+use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::{image, source};
 
@@ -22,6 +24,8 @@ pub(super) fn inherit(pass: &mut Pass<'_>) -> bool {
     } else if pass.config().is_some() {
         // The volume is older than the field.
         Ok(DEFAULT_SECTOR_SIZE)
+    } else if let Some(recorded) = recorded(pass) {
+        Ok(recorded)
     } else if spec.from_backup.is_some() {
         return wait(pass, "backup");
     } else if spec.source.is_some() {
@@ -43,8 +47,18 @@ pub(super) fn inherit(pass: &mut Pass<'_>) -> bool {
     }
 }
 
+/// Returns the sector size on an existing replica, which a volume has if its object was recreated from a manifest. The
+/// source may have been deleted or replaced since.
+fn recorded(pass: &Pass<'_>) -> Option<u32> {
+    pass.replicas.iter().filter(|(_, replica)| !replica.is_deleting()).find_map(|(name, replica)| {
+        let label = pass.observed.agents.get(&replica.spec.node_id)?.replicas.get(name)?.label.as_ref()?;
+        valid_sector_size(VolumeDescription::parse(&label.description).spec?.sector_size)
+    })
+}
+
 fn wait(pass: &mut Pass<'_>, source: &str) -> bool {
-    let message = format!("waiting for the volume's {source} to determine spec.sectorSize");
+    let advice = if pass.replicas.is_empty() { "" } else { "; to recover the existing replicas, set that field" };
+    let message = format!("waiting for the volume's {source} to determine spec.sectorSize{advice}");
     pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
     false
 }
