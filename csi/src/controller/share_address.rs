@@ -31,8 +31,10 @@ fn object_name(volume: &str) -> String {
 }
 
 fn metadata(share: &ShareManager) -> ObjectMeta {
-    let (name, owner_references) = (Some(object_name(&share.name_any())), share.metadata.owner_references.clone());
-    ObjectMeta { name, owner_references, ..ObjectMeta::default() }
+    // The volume keeps the address between shares, and the share keeps it while the volume's deletion is pending.
+    let owners = share.owner_references().iter().cloned().chain(kube::Resource::owner_ref(share, &()));
+    let name = Some(object_name(&share.name_any()));
+    ObjectMeta { name, owner_references: Some(owners.collect()), ..ObjectMeta::default() }
 }
 
 /// Returns the IP address at which other nodes reach a node.

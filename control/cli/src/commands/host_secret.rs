@@ -149,7 +149,10 @@ fn new_keys(entries: impl IntoIterator<Item = &'static str>) -> Result<BTreeMap<
 
 /// Creates a Secret with keys for bidirectional DH-HMAC-CHAP that is deleted with `volume`. An existing one is kept as it is.
 pub(super) async fn generate(client: &Client, name: &str, volume: &Volume) -> Result<()> {
-    let owner_references = volume.owner_ref(&()).map(|owner| vec![owner]);
+    // The second owner keeps the garbage collector from deleting the Secret while the volume's deletion is pending.
+    let attachment = api::<addax_api::VolumeAttachment>(client).get_opt(&volume.name_any()).await.map_err(api_error)?;
+    let owners = volume.owner_ref(&()).into_iter().chain(attachment.and_then(|found| found.owner_ref(&())));
+    let owner_references = Some(owners.collect());
     let secret = Secret {
         metadata: ObjectMeta { name: Some(name.to_owned()), owner_references, ..ObjectMeta::default() },
         data: Some(new_keys([ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR])?),

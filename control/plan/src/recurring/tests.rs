@@ -13,6 +13,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::action::{Action, Object, ObjectRef};
 use crate::model::observed::NodeLease;
+use crate::model::observed::Tabled;
 use crate::ownership::{Verdict, claim, verdict};
 use crate::testing::builders::{apply, at, node, observed, recurring_job, snapshot, volume};
 use crate::volume::Pass;

@@ -59,7 +59,10 @@ async function chooseSecret(volume: Volume, attachment: Attachment | undefined, 
     secret = previous && (await find("Secret", previous)) ? previous : generated;
     if (secret === generated) {
       const data = { dhchapKey: btoa(newKey()), dhchapCtrlrKey: btoa(newKey()) };
-      await ignoring(409, create("Secret", generated, { data }, ownedBy("Volume", volume)));
+      const owners = ownedBy("Volume", volume);
+      // The second owner keeps the garbage collector from deleting the Secret while the volume's deletion is pending.
+      if (attachment) owners.ownerReferences.push(...ownedBy("VolumeAttachment", attachment).ownerReferences);
+      await ignoring(409, create("Secret", generated, { data }, owners));
     }
   }
   if (volume.spec.frontend === "rdma") {

@@ -15,6 +15,9 @@ fn a_pruned_volume_keeps_working_and_can_be_kept() {
     let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
     run("volume create v --size 16MiB --replicas 2");
     logs.snapshot(&cluster, &cluster.attach("v", "node-1", 60).unwrap(), "v", "before");
+    let secrets =
+        || api.list("secrets", &json!({})).iter().map(|one| one["metadata"]["uid"].clone()).collect::<Vec<_>>();
+    let keys = secrets();
     let engine = api.get("engines/v-e")["metadata"]["uid"].take();
 
     api.send("DELETE", "volumes/v", json!({"propagationPolicy": "Foreground"})).unwrap();
@@ -30,6 +33,7 @@ fn a_pruned_volume_keeps_working_and_can_be_kept() {
     run("volume keep v");
     assert_eq!(api.get("volumes/v")["metadata"]["deletionTimestamp"], Value::Null);
     cluster.attach("v", "node-1", 60).unwrap().check(&logs.of("v"), &[]).unwrap();
+    assert_eq!(secrets(), keys, "the host keeps its keys");
     logs.check_snapshot(&cluster, "before", "v");
     logs.check_snapshot(&cluster, "after", "v");
 }

@@ -5,6 +5,7 @@ use crate::testing::builders::{
 };
 use crate::volume::plan;
 use addax_api::engine::Mode;
+use addax_api::volume::VolumeState;
 use std::sync::Arc;
 
 const MODES: [(&str, Mode); 2] = [("a", Mode::RW), ("b", Mode::RW)];
