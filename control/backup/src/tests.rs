@@ -361,6 +361,16 @@ fn backups_of_a_volume_take_turns_and_only_the_newest_snapshot_is_kept() {
 }
 
 #[test]
+fn a_pending_deletion_does_not_stop_a_backup() {
+    let mut world = World::new(json!({}));
+    world.set("Volume", "v", json!({"metadata": {"finalizers": [addax_api::FINALIZER]}, "status": {"inUse": true}}));
+    world.delete("Volume", "v");
+    let job = world.begin_backup("b1");
+    world.settle();
+    assert!(world.job(&job).is_some());
+}
+
+#[test]
 fn a_backup_is_retried_on_another_replica_and_fails_when_its_volume_is_deleted() {
     let mut world = World::new(json!({}));
     let first = world.begin_backup("b1");
