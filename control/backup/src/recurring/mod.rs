@@ -31,6 +31,8 @@ const STALL_SECONDS: i64 = 3600;
 const PROGRESS_CHECK: &str = "addax.io/progress-check";
 /// Annotation of a RecurringJob: the name of the system backup of the latest run that was started or given up.
 const LAST_SYSTEM_BACKUP: &str = "addax.io/last-system-backup";
+/// Annotation of a SystemBackup: the UID of the job that made it and the number of the run, as `UID/NUMBER`.
+const RUN: &str = "addax.io/run";
 
 /// Name of the job's target.
 pub fn target_of(job: &RecurringJob) -> &str {
@@ -71,6 +73,11 @@ fn backup_jobs(observed: &Observed) -> impl Iterator<Item = &RecurringJob> {
 
 fn latest_run(job: &RecurringJob) -> u32 {
     job.status.as_ref().map_or(0, |status| status.run)
+}
+
+/// The number of the job's run that made the system backup. Unlike a time, it orders them even if a clock was wrong.
+fn run_number(job: &RecurringJob, backup: &SystemBackup) -> Option<u32> {
+    backup.annotations().get(RUN)?.strip_prefix(uid(job))?.strip_prefix('/')?.parse().ok()
 }
 
 /// Plans the runs of all backup jobs on a volume.
@@ -199,6 +206,7 @@ pub fn plan_job(plan: &mut Plan, job: &str) {
             let mut backup = SystemBackup::new(&wanted, spec);
             let labels = [(LABEL_TAKEN_BY, name(job)), (LABEL_TARGET, target_of(job))];
             backup.labels_mut().extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
+            backup.annotations_mut().insert(RUN.to_owned(), format!("{}/{}", uid(job), latest_run(job)));
             plan.create(backup);
         }
     }

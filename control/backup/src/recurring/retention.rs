@@ -13,7 +13,7 @@ use addax_api::{Backup, RecurringJob, ResourceExt, SystemBackup, Volume};
 use addax_plan::recurring::exceeds;
 use jiff::Timestamp;
 
-use super::target_of;
+use super::{run_number, target_of};
 use crate::history;
 use crate::observed::{Observed, is_deleted, name};
 use crate::plan::Plan;
@@ -68,8 +68,10 @@ pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, lates
 /// Names of the volume's backups that the system backups refer to.
 fn referenced<'a>(observed: &'a Observed, systems: &[&SystemBackup], volume: &str, uuid: &str) -> Vec<&'a str> {
     let kept = systems.iter().filter(|system| !is_deleted(**system) && system::state(system) != BackupState::Failed);
-    let backups = kept.filter_map(|system| {
-        system::backup_for(observed, system, volume, uuid, created_at(system).unwrap_or(Timestamp::MAX))
+    let backups = kept.flat_map(|system| {
+        let pinned = observed.backups.of(volume).filter(move |backup| system::is_pinned(backup, system));
+        // Times only approximate the choice of a system backup that is unfinished, or that has pinned nothing.
+        pinned.chain(system::backup_for(observed, system, volume, uuid, created_at(system).unwrap_or(Timestamp::MAX)))
     });
     backups.map(name).collect()
 }
@@ -84,7 +86,7 @@ pub fn system_backups_of<'a>(observed: &'a Observed, job: &RecurringJob) -> impl
 pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
     let (observed, target) = (plan.observed, target_of(job));
     let mut own: Vec<&SystemBackup> = system_backups_of(observed, job).collect();
-    own.sort_by_key(|backup| Reverse((backup.creation_timestamp(), created_at(backup))));
+    own.sort_by_key(|backup| Reverse((run_number(job, backup), backup.creation_timestamp(), created_at(backup))));
     let in_state = |state| own.iter().copied().filter(move |backup| system::state(backup) == state);
     let Some(latest) = own.first() else { return };
     let mut expired: Vec<&SystemBackup> =

@@ -41,6 +41,8 @@ use crate::recurring::{is_unfinished, new_backup, unwritable};
 
 /// Label of a Backup that a system backup made, or of a Volume that was restored from one. The value is its name.
 pub const LABEL_SYSTEM_BACKUP: &str = "addax.io/system-backup";
+/// Annotation of a Backup: the UIDs of the system backups that refer to it and did not make it, separated by spaces.
+const PINNED_BY: &str = "addax.io/pinned-by";
 /// Stored label: the UID of the SystemBackup that wrote the document.
 const STORED_UID: &str = "addax.io/uid";
 /// Stored label: the number of volumes in the document.
@@ -287,6 +289,7 @@ fn advance(
     }
     if plan.is_due(id) {
         let document = Document::of(observed, system);
+        pin_backups(plan, system, &document);
         let info = pb::SystemBackupInfo {
             name: system.name_any(),
             created_unix_ms: plan.now.as_millisecond(),
@@ -307,15 +310,41 @@ fn advance(
 }
 
 /// Whether the system backup has to back up the volume. A volume that is created meanwhile is not waited for.
-fn needs_backup(observed: &Observed, system: &SystemBackup, volume: &Volume) -> bool {
+fn needs_backup(plan: &Plan, system: &SystemBackup, volume: &Volume) -> bool {
+    let target = &system.spec.backup_target;
+    let has_backup = newest_backup(plan.observed, target, name(volume), volume.uuid(), Timestamp::MAX).is_some();
     let is_wanted = match system.spec.volume_backups {
         VolumeBackups::Always => true,
-        VolumeBackups::IfNotPresent => {
-            newest_backup(observed, &system.spec.backup_target, name(volume), volume.uuid(), Timestamp::MAX).is_none()
-        }
+        VolumeBackups::IfNotPresent => !has_backup,
         VolumeBackups::Disabled => false,
     };
-    is_wanted && !volume.is_restoring() && volume.metadata.creation_timestamp <= system.metadata.creation_timestamp
+    // A clock that was ahead makes an old volume seem new. Only a volume without a backup may be left out, because that
+    // gap is reported, whereas an old backup would be used silently.
+    let is_new = volume.metadata.creation_timestamp > system.metadata.creation_timestamp
+        && volume.creation_timestamp().is_some_and(|created| created.0 <= plan.now)
+        && !has_backup;
+    is_wanted && !volume.is_restoring() && !is_new
+}
+
+/// Whether the document of the system backup is recorded to refer to the backup.
+pub fn is_pinned(backup: &Backup, system: &SystemBackup) -> bool {
+    backup.annotations().get(PINNED_BY).is_some_and(|uids| uids.split(' ').any(|other| other == uid(system)))
+}
+
+/// Records in the earlier backups to which the document refers that retention must keep them.
+fn pin_backups(plan: &mut Plan, system: &SystemBackup, document: &Document) {
+    let observed = plan.observed;
+    for from in document.volumes.iter().filter_map(|volume| volume.spec.from_backup.as_ref()) {
+        let is_earlier =
+            |backup: &&Backup| backup.reference() == *from && name(*backup) != volume_backup_name(system, &from.volume);
+        for old in observed.backups.of(&from.volume).filter(is_earlier) {
+            let systems = observed.system_backups.of(&system.spec.backup_target);
+            let pinning = systems.filter(|other| uid(*other) == uid(system) || is_pinned(old, other));
+            let mut new = old.clone();
+            new.annotations_mut().insert(PINNED_BY.to_owned(), pinning.map(uid).collect::<Vec<_>>().join(" "));
+            plan.update(old, &new);
+        }
+    }
 }
 
 /// Backs up the ready backing images that the target lacks. Returns the images that are not done.
@@ -362,7 +391,7 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a st
     for volume in document::volumes(observed) {
         let backup = volume_backup(observed, system, name(volume));
         if backup.map_or_else(
-            || needs_backup(observed, system, volume),
+            || needs_backup(plan, system, volume),
             |backup| is_unfinished(backup.state()) && !is_deleted(backup),
         ) {
             if backup.is_none() && waiting.len() < CONCURRENCY {

@@ -72,8 +72,10 @@ pub fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
         _ => {
             let begun = status.last_start_time.as_ref().map(|time| time.0);
             let made = volume.creation_timestamp().map(|time| time.0);
-            // A volume that was created after the run started does not take part.
-            let there = begun.is_some_and(|begun| made.is_none_or(|made| made <= begun));
+            // A volume that was created after the run started does not take part. A creation time beyond the next run
+            // comes from a clock that was ahead, and must not keep the volume out of every run until that time.
+            let is_misdated = status.next_schedule_time.as_ref().is_some_and(|next| made > Some(next.0));
+            let there = begun.is_some_and(|begun| is_misdated || made.is_none_or(|made| made <= begun));
             there
                 && !volume.is_being_erased()
                 && !volume.is_restoring()

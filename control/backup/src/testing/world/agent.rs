@@ -239,6 +239,7 @@ impl World {
         }
         let runtime = self.store.runtime.clone();
         let mut job = Job {
+            site,
             cluster,
             shared: &mut self.store,
             oracle: &mut self.oracle,
@@ -259,6 +260,7 @@ impl World {
 }
 
 struct Job<'a> {
+    site: usize,
     cluster: &'a mut Cluster,
     shared: &'a mut SharedStore,
     oracle: &'a mut Oracle,
@@ -289,10 +291,12 @@ impl Job<'_> {
                     return Err(Status::invalid_argument("the store already has another system backup of this name"));
                 }
                 update.system_backups.push(stored.clone());
+                self.oracle.record_upload(self.site, &info.name);
             }
             (Task::DeleteSystemBackup(stored), Key::SystemBackup(object)) => {
                 if self.system_backup(object, &stored).is_ok() {
                     self.shared.system_backups.remove(&stored);
+                    self.oracle.check_system_retention(self.site, &stored);
                 }
             }
             (Task::GetSystemBackup(stored), Key::SystemRestore(restore)) => self.restore_objects(restore, &stored)?,

@@ -9,7 +9,7 @@
 //! - Only a restore in place that no host has followed overwrites the writes of a host.
 //! - A new backup restores to its snapshot, from the store alone.
 //! - A backup leaves the store only if the operator deleted that very backup, or if retention has enough newer ones of
-//!   the same volume and no system backup refers to it.
+//!   the same volume and no system backup refers to it. Retention keeps the newest system backup.
 //! - A system backup that reports no gap covers each volume with the volume's own data, and includes its image.
 //!
 //! Once the faults have stopped, every request has ended or says why not.
@@ -64,6 +64,7 @@ situations! {
     ImageRestored,
     SystemBackupCompleted,
     SystemBackupReusedBackup,
+    SystemBackupExpired,
     SystemRestoreCompleted,
 }
 
@@ -185,6 +186,8 @@ pub struct Oracle {
     origins: BTreeMap<String, String>,
     /// The system backups, by UID. An entry is empty once its system backup has been checked.
     pending: BTreeMap<String, Option<Pending>>,
+    /// For each cluster, the names of the system backups that its recurring job has stored, oldest first.
+    uploads: [Vec<String>; 2],
     /// What each document promises for each volume.
     documents: BTreeMap<Vec<u8>, BTreeMap<String, Promise>>,
 }
@@ -400,6 +403,19 @@ impl Oracle {
             );
         }
         self.reach(Reached::DeletedByRetention);
+    }
+
+    pub fn record_upload(&mut self, site: usize, system: &str) {
+        if system.starts_with(SYSTEM_JOB) && self.uploads[site].iter().all(|earlier| earlier != system) {
+            self.uploads[site].push(system.to_owned());
+        }
+    }
+
+    /// Checks the deletion of a stored system backup, which only retention requests.
+    pub fn check_system_retention(&mut self, site: usize, system: &str) {
+        let has_newer = self.uploads[site].split_last().is_some_and(|(_, older)| older.iter().any(|old| old == system));
+        assert!(has_newer, "rule 29: retention has deleted the newest system backup, or a foreign one: {system}");
+        self.reach(Reached::SystemBackupExpired);
     }
 
     /// The backup that a reference of the controller denotes.

@@ -215,6 +215,7 @@ impl Cluster {
         self.api.edit(job, |job: &mut RecurringJob| {
             let status = job.status.get_or_insert_default();
             status.run += 1;
+            status.next_schedule_time = Some(Time(after(now.0, 3600)));
             status.last_start_time = Some(now);
         });
     }

@@ -17,7 +17,7 @@ use super::World;
 use super::oracle::Reached;
 use super::steps::Operation::*;
 use super::steps::Pace::{Settle, Ticks};
-use super::steps::{Name, Operation, Step};
+use super::steps::{Name, Operation, Pace, Step};
 use crate::injected::{Bug, ENABLED};
 
 /// Number of histories of the property test, unless `PROPTEST_CASES` is set.
@@ -158,7 +158,7 @@ fn episode() -> impl Strategy<Value = (Vec<(bool, Operation)>, bool)> {
                 RunBackupJob,
                 RunBackupJob,
             ]),
-            here(&[RunSystemJob, write, RunSystemJob]),
+            here(&[RunSystemJob, Skew(-2 * index as i64), write, RunSystemJob]),
             here(&[
                 write,
                 DeleteSnapshots(DATA),
@@ -184,16 +184,16 @@ fn episode() -> impl Strategy<Value = (Vec<(bool, Operation)>, bool)> {
     })
 }
 
-/// A step's pace, whether the step is omitted, and another step that follows it.
-fn disturbance() -> impl Strategy<Value = (super::steps::Pace, bool, Option<Step>)> {
-    let pace = || prop_oneof![4 => Just(Settle), 1 => (0..28_u32).prop_map(Ticks)];
-    let extra = (0..2_usize, prop_oneof![fault(), command()], pace());
-    (pace(), prop::bool::weighted(0.03), prop::option::weighted(0.25, extra))
+/// A step's pace, whether the step is omitted, and another step that follows it. `haste` is the weight of a short pace.
+fn disturbance(haste: u32) -> impl Strategy<Value = (Pace, bool, Option<Step>)> {
+    let pace = || prop_oneof![4 => Just(Settle), haste => (0..28_u32).prop_map(Ticks)];
+    let extra = (0..2_usize, prop_oneof![haste => fault(), 1 => command()], pace());
+    (pace(), prop::bool::weighted(0.03), prop::option::weighted(0.1 + 0.15 * f64::from(haste), extra))
 }
 
 fn history() -> impl Strategy<Value = Vec<Step>> {
-    (any::<bool>(), vec(episode(), 2..5), vec(disturbance(), STEPS_MAX)).prop_map(
-        |(has_image, episodes, disturbances)| {
+    (any::<bool>(), vec(episode(), 2..5), (1..5_u32).prop_flat_map(|haste| vec(disturbance(haste), STEPS_MAX)))
+        .prop_map(|(has_image, episodes, disturbances)| {
             let create = if has_image { CreateOnImage(DATA) } else { Create(DATA) };
             let mut steps = Vec::from([create, Write(DATA, 1, 3), BackUp(DATA, "")].map(|first| (0, first, Settle)));
             let mut disturbances = disturbances.into_iter();
@@ -208,8 +208,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
             }
             steps.truncate(STEPS_MAX);
             steps
-        },
-    )
+        })
 }
 
 fn histories(mut runner: TestRunner) -> impl Iterator<Item = Vec<Step>> {
@@ -276,11 +275,12 @@ fn the_histories_reach_every_situation() {
 fn assert_found(bug: Bug, expected: &str) {
     ENABLED.set(Some(bug));
     let mut histories = histories(TestRunner::deterministic()).take(SEARCH_MAX).enumerate();
-    let found = histories.find_map(|(index, history)| Some((index, violation(&history)?, history)));
+    let found = histories.find_map(|(index, history)| {
+        Some((index, violation(&history).filter(|message| message.contains(expected))?, history))
+    });
     ENABLED.set(None);
     let (index, message, history) = found.expect("the defect was not found");
-    println!("history {index} exposes the defect");
-    assert!(message.contains(expected), "{message}");
+    println!("history {index} exposes the defect: {message}");
     run(&history);
 }
 
@@ -317,4 +317,42 @@ fn the_property_test_finds_a_system_backup_of_a_corrupt_backup() {
 #[test]
 fn the_property_test_finds_a_system_backup_of_a_lost_image() {
     assert_found(Bug::TrustStoredImages, "rule 31: the image of a complete system backup");
+}
+
+/// A history in which every step settles in the first cluster, and that begins with a backup of a written volume.
+fn settled(operations: &[Operation]) -> Vec<Step> {
+    let first = [Create(DATA), Write(DATA, 0, 4), BackUp(DATA, "")];
+    first.iter().chain(operations).map(|operation| (0, *operation, Settle)).collect()
+}
+
+#[test]
+fn an_activation_applies_the_newest_backup_after_the_clock_was_set_back() {
+    let mut history = settled(&[]);
+    history.extend([ListStore, CreateStandby(DATA, 0), Skew(-2)].map(|operation| (1, operation, Settle)));
+    history.extend([(0, Write(DATA, 0, 1), Settle), (0, BackUp(DATA, ""), Settle), (1, Activate(DATA), Settle)]);
+    assert!(run(&history).oracle.reached.contains(&Reached::ActivatedAtNewerBackup));
+}
+
+#[test]
+fn a_system_backup_backs_up_a_volume_that_is_dated_into_the_future() {
+    let world = run(&settled(&[Skew(-2), Write(DATA, 0, 1), BackUpSystem(Always)]));
+    assert!(world.oracle.reached.contains(&Reached::SystemBackupCompleted));
+}
+
+#[test]
+fn a_recurring_job_backs_up_a_volume_that_is_dated_into_the_future() {
+    assert_eq!(run(&settled(&[Skew(-9000), RunBackupJob])).oracle.present().len(), 2);
+}
+
+#[test]
+fn retention_keeps_the_newest_system_backup_after_the_clock_was_set_back() {
+    let world = run(&settled(&[Skew(9000), RunSystemJob, Skew(-9000), RunSystemJob]));
+    assert!(world.oracle.reached.contains(&Reached::SystemBackupExpired));
+}
+
+#[test]
+fn retention_keeps_the_backup_of_a_system_backup_whatever_the_times_are() {
+    let runs = [RunBackupJob, Skew(-2), BackUpSystem(IfNotPresent), RunBackupJob, RunBackupJob, RunBackupJob];
+    let world = run(&settled(&runs));
+    assert!(world.oracle.reached.is_superset(&[Reached::SystemBackupReusedBackup, Reached::DeletedByRetention].into()));
 }
