@@ -651,8 +651,11 @@ fn a_new_volume_without_a_sector_size_gets_that_of_its_backup() {
 fn a_target_does_not_report_the_credentials_in_its_url() {
     let mut world = World::new(json!({}));
     world.set("BackupTarget", "default", json!({"spec": {"url": "s3://key:a secret@bucket/", "sync": "again"}}));
-    let listing = world.started();
-    world.fail(&listing, &Status::unavailable("no response from https://server/?signature=secret"));
+    // A target is unavailable once two agents have failed to list it.
+    for _ in 0..2 {
+        let listing = world.started();
+        world.fail(&listing, &Status::unavailable("no response from https://server/?signature=secret"));
+    }
     let status = json!(world.observed.target("default").unwrap().status).to_string();
     assert!(status.contains("no response") && !status.contains("secret"), "{status}");
 }
