@@ -32,6 +32,8 @@ use crate::plan::{Plan, after, hashed_name, is_held};
 
 /// Seconds for which a new object may refer to one that the cache lacks, because the watches lag independently.
 const GRACE_SECONDS: i64 = 5;
+/// Seconds by which the API server's clock may be ahead. A later creation time is wrong, and is not waited for.
+const CLOCK_SKEW_SECONDS: i64 = 600;
 /// Reason of the `Ready` condition while something is wrong that may still be corrected.
 const RETRYING: &str = "Retrying";
 
@@ -109,7 +111,8 @@ pub fn plan(plan: &mut Plan, volume: &str) {
 
 /// Whether the object is so new that the cache may lack what it refers to. If so, plans it again later.
 pub fn is_new<K: ResourceExt>(plan: &mut Plan, object: &K) -> bool {
-    let end = object.creation_timestamp().map(|created| after(created.0, GRACE_SECONDS));
+    let created = object.creation_timestamp().filter(|created| created.0 <= after(plan.now, CLOCK_SKEW_SECONDS));
+    let end = created.map(|created| after(created.0, GRACE_SECONDS));
     end.filter(|end| *end > plan.now).inspect(|end| plan.wake_at(*end)).is_some()
 }
 

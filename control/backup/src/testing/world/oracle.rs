@@ -79,6 +79,8 @@ pub enum Promise {
     Used(Blocks),
     /// The contents of the snapshot with this UUID, from which a backup was made.
     Backup(String),
+    /// The newest backup of one volume, given the snapshots whose backups were stored at the time of the request.
+    Newest(BTreeSet<String>),
     /// A backup of a volume that a standby volume follows.
     Standby(Following),
 }
@@ -115,7 +117,11 @@ pub struct Expectation {
 
 impl Expectation {
     pub fn new(promise: Promise) -> Self {
-        Self { is_torn: matches!(promise, Promise::Backup(_) | Promise::Standby(_)), promise, requests: Vec::new() }
+        Self {
+            is_torn: matches!(promise, Promise::Backup(_) | Promise::Newest(_) | Promise::Standby(_)),
+            promise,
+            requests: Vec::new(),
+        }
     }
 
     /// Records that a host sees these contents, which makes the answered requests void.
@@ -242,6 +248,9 @@ impl Oracle {
             Promise::Nothing => true,
             Promise::Blank(promised) | Promise::Used(promised) => *promised == blocks,
             Promise::Backup(snapshot) => self.points[snapshot].blocks == blocks,
+            Promise::Newest(due) => {
+                self.points.values().any(|point| point.blocks == blocks && self.is_newest(&point.volume, blocks, due))
+            }
             Promise::Standby(Following { volumes, due: Some(due), .. }) => {
                 self.is_newest(volumes.last().unwrap(), blocks, due)
             }
@@ -465,6 +474,11 @@ impl Oracle {
                     if self.stored_of(from).is_some_and(|found| found.snapshot == *snapshot) =>
                 {
                     Promise::Backup(snapshot.clone())
+                }
+                (_, Promise::Newest(due))
+                    if !disk.is_usable(cluster.api.observed.volumes.get(name(&volume)).unwrap()) =>
+                {
+                    Promise::Newest(due.clone())
                 }
                 // An adopted volume waits for the backup of its restore in place as it would for its first one.
                 _ if disk

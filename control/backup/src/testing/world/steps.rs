@@ -9,7 +9,7 @@ use addax_api::backup::{BackupState, patch_to_delete_data};
 use addax_api::backup_backing_image::restored_name;
 use addax_api::backup_volume::BackupVerifyRequest;
 use addax_api::history::History;
-use addax_api::restore::{RestoreRequest, Standby};
+use addax_api::restore::{BackupReference, RestoreRequest, Standby};
 use addax_api::system_backup::VolumeBackups;
 use addax_api::volume::DEFAULT_SECTOR_SIZE;
 use addax_api::volume_attachment::TICKET_CLI;
@@ -65,6 +65,8 @@ pub enum Operation {
     DeleteBackup(Age),
     BackUpImage,
     Restore(Name, Age),
+    /// A manifest asks for the newest backup under the second name, without any identity and without a backing image.
+    RestoreNewest(Name, Name),
     RestoreInPlace(Name, Age),
     CancelRestore(Name),
     CreateStandby(Name, Age),
@@ -338,6 +340,15 @@ impl World {
                 cluster.api.create(BackupBackingImage::new(&format!("image-{stamp}"), spec));
             }
             Operation::Restore(volume, age) => cluster.restore(volume, age, None, oracle)?,
+            Operation::RestoreNewest(volume, stored) => {
+                let from = BackupReference {
+                    backup_target: TARGET.to_owned(),
+                    volume: stored.to_owned(),
+                    ..Default::default()
+                };
+                let spec = VolumeSpec { from_backup: Some(from), ..VolumeSpec::with_size(MIB) };
+                cluster.create_volume(volume, spec, Promise::Newest(oracle.present()));
+            }
             Operation::RestoreInPlace(volume, age) => cluster.restore_in_place(volume, age, oracle)?,
             Operation::CancelRestore(volume) => {
                 cluster.api.edit(volume, |volume: &mut Volume| volume.spec.restore = None);

@@ -7,17 +7,18 @@ use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 
 use addax_api::system_backup::VolumeBackups::{Always, IfNotPresent};
+use addax_api::{Backup, BackupSpec};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{TestRunner, contextualize_config};
 
-use super::World;
 use super::oracle::Reached;
 use super::steps::Operation::*;
 use super::steps::Pace::{Settle, Ticks};
 use super::steps::{Name, Operation, Pace, Step};
+use super::{TARGET, World};
 use crate::injected::{Bug, ENABLED};
 
 /// Number of histories of the property test, unless `PROPTEST_CASES` is set.
@@ -64,6 +65,7 @@ fn command() -> impl Strategy<Value = Operation> {
             DeleteBackup(index),
             BackUpImage,
             Restore(volume, index),
+            RestoreNewest(volume, DATA),
             RestoreInPlace(volume, index),
             CancelRestore(volume),
             CreateStandby(volume, index),
@@ -158,6 +160,7 @@ fn episode() -> impl Strategy<Value = (Vec<(bool, Operation)>, bool)> {
                 RunBackupJob,
                 RunBackupJob,
             ]),
+            here(&[Skew(-2 * index as i64), write, back_up, Delete(COPY), RestoreNewest(COPY, DATA)]),
             here(&[RunSystemJob, Skew(-2 * index as i64), write, RunSystemJob]),
             here(&[
                 write,
@@ -355,4 +358,12 @@ fn retention_keeps_the_backup_of_a_system_backup_whatever_the_times_are() {
     let runs = [RunBackupJob, Skew(-2), BackUpSystem(IfNotPresent), RunBackupJob, RunBackupJob, RunBackupJob];
     let world = run(&settled(&runs));
     assert!(world.oracle.reached.is_superset(&[Reached::SystemBackupReusedBackup, Reached::DeletedByRetention].into()));
+}
+
+#[test]
+fn a_backup_of_a_missing_volume_fails_although_it_is_dated_into_the_future() {
+    let mut world = run(&settled(&[Skew(2)]));
+    let backup = Backup::new("daily", BackupSpec::new("missing", TARGET));
+    world.clusters[0].api.create(backup);
+    world.live_through(&[(0, Skew(-2), Settle)]);
 }
