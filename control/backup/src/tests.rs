@@ -602,6 +602,16 @@ fn rule_30_a_restore_in_place_is_void_after_a_later_host_and_is_not_repeated() {
 }
 
 #[test]
+fn rule_30_a_used_volume_has_no_restore_status_until_it_is_restored_in_place() {
+    let mut world = World::new(json!({}));
+    world.set("Volume", "v", json!({"status": {"config": {"epoch": 9}}}));
+    report_facts(&mut world, json!({"sealed": true, "hostEpoch": 9}));
+    assert_eq!(world.volume().status.as_ref().unwrap().restore, None);
+    world.request_restore("r1", 60);
+    world.begin_restore(&[stored("b1", 10)]);
+}
+
+#[test]
 fn rule_30_a_partial_restore_that_the_status_has_forgotten_is_undone() {
     let mut world = World::new(json!({}));
     world.request_restore("r1", 60);

@@ -22,7 +22,10 @@ impl Pass<'_, '_> {
         }
         let old = self.old;
         let awaits_source = old.spec.from_backup.is_some() && !self.status.initialized;
-        let is_active = awaits_source || self.status.incomplete || self.status.phase == RestorePhase::Restoring;
+        // The draft has the phase `Restoring` even if the volume was never restored.
+        let stored = old.status.as_ref().and_then(|status| status.restore.as_deref());
+        let is_active =
+            awaits_source || stored.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring);
         if is_active && let Err(refusal) = old.check_binding(&self.status.binding()) {
             self.abandon(&refusal);
             return true;
