@@ -318,6 +318,7 @@ fn a_mounted_device_is_not_used_after_the_contents_were_replaced() {
     for is_reconnected in [false, true] {
         let scene = Scene::new(false, false);
         scene.calls(&[Call::Stage]);
+        scene.machine.state().connections[0].serves = false;
         scene.cluster.1.lock().unwrap().contents.generation += 1;
         if is_reconnected {
             scene.steps.reconnect("v").unwrap();
