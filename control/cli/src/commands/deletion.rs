@@ -111,8 +111,6 @@ pub(super) async fn keep(client: &Client, name: &str, timeout: u64, format: Form
         );
     }
     let bar = progress(quiet, format!("{name}: removing the objects and keeping the data"));
-    // The Secrets with the generated host keys also belong to the VolumeAttachment.
-    ignore_not_found(api::<VolumeAttachment>(client).delete(name, &DeleteParams::orphan()).await)?;
     volumes.delete(name, &DeleteParams::orphan().preconditions(only(&volume))).await.map_err(api_error)?;
     let resume =
         || format!("the data of volume {name} is kept; to recreate the volume, run `addax volume adopt {name}`");

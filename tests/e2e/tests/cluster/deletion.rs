@@ -30,10 +30,10 @@ fn a_pruned_volume_keeps_working_and_can_be_kept() {
     run("volume detach v --yes");
     logs.snapshot(&cluster, &cluster.attach("v", "node-2", 60).unwrap(), "v", "after");
     run("volume detach v --yes");
+    assert_eq!(secrets(), keys, "the host keeps its keys");
     run("volume keep v");
     assert_eq!(api.get("volumes/v")["metadata"]["deletionTimestamp"], Value::Null);
     cluster.attach("v", "node-1", 60).unwrap().check(&logs.of("v"), &[]).unwrap();
-    assert_eq!(secrets(), keys, "the host keeps its keys");
     logs.check_snapshot(&cluster, "before", "v");
     logs.check_snapshot(&cluster, "after", "v");
 }

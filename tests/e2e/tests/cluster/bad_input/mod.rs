@@ -170,6 +170,7 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
     // The attachment's controller updates the ticket after the volume has become attached.
     let attachment = format!("{}/volumeattachments/{VOLUME}", manifests::ROOT);
     wait_for(|| (api.get(&attachment)["status"]["tickets"]["cli"]["satisfied"] == true).then_some(()));
+    cluster.wait(VOLUME, "connected", |volume| volume["status"]["connectedHosts"].is_array()).unwrap();
     let before = state(&cluster, &api);
 
     for (args, words) in COMMANDS {
