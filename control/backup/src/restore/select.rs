@@ -43,7 +43,14 @@ fn complete<'a>(info: Option<&'a VolumeInfo>, source: &BackupReference) -> Resul
     if !info.last_backup.is_empty() {
         find(info, source, &info.last_backup)?;
     }
-    Ok(history::of_listing(info))
+    let backups = history::of_listing(info);
+    // The store names the last backup of only one history, so an unreadable backup may be the newest of another.
+    if let Some(unreadable) = info.backups.iter().find(|backup| !backup.error.is_empty())
+        && backups.tips().len() > 1
+    {
+        find(info, source, &unreadable.name)?;
+    }
+    Ok(backups)
 }
 
 fn none_complete(source: &BackupReference, volume_uid: &str) -> Obstacle {

@@ -102,6 +102,16 @@ fn a_failback_follows_the_side_of_the_fork_that_was_named() {
 }
 
 #[test]
+fn an_unreadable_backup_stops_a_standby_volume_if_the_last_backup_is_of_an_ignored_volume() {
+    let own = of("a", 1, "own", 10);
+    let ignored = of("b", 1, "ignored", 30);
+    let mut world = following("own", &[own.clone(), ignored.clone()]);
+    let unreadable = BackupInfo { name: "newer".to_owned(), error: "bad JSON".to_owned(), ..BackupInfo::default() };
+    world.list(&[own, unreadable, ignored]);
+    assert!(world.restore().error.contains("bad JSON"), "{:?}", world.restore());
+}
+
+#[test]
 fn a_restore_fails_if_its_backup_was_replaced_or_the_newest_is_ambiguous() {
     for (from, error) in [
         (json!({"volume": "v", "backup": "b1", "id": "b1@5"}), "another one of the same name"),
