@@ -51,8 +51,11 @@ pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, lates
     let failed = earlier.iter().filter(|backup| backup.state() == BackupState::Failed);
     let (waiting, failed): (Vec<&Backup>, Vec<&Backup>) = failed.partition(|backup| is_deleted(**backup));
     waiting.iter().skip(WAITING_MAX).for_each(|backup| set_policy(plan, backup, DeletionPolicy::Retain));
-    failed.iter().for_each(|backup| set_policy(plan, backup, DeletionPolicy::Delete));
-    if latest.state() != BackupState::Completed || latest.volume_uid() != volume.uuid() {
+    let has_newer = latest.state() == BackupState::Completed && latest.volume_uid() == volume.uuid();
+    // The upload of a failed backup may have completed unnoticed. `Retain` removes only an unfinished upload.
+    let policy = if has_newer { DeletionPolicy::Delete } else { DeletionPolicy::Retain };
+    failed.iter().for_each(|backup| set_policy(plan, backup, policy));
+    if !has_newer {
         return;
     }
     let systems: Vec<&SystemBackup> = observed.system_backups.of(target).collect();

@@ -13,8 +13,8 @@ use addax_api::system_restore::SystemRestoreState;
 use addax_api::{SystemRestore, condition};
 use addax_backup_store::testing::{Fault, MemoryTarget, MemoryVolume, Method};
 use addax_backup_store::{
-    Ancestor, BackingImageInfo, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Image, Mode,
-    Options, Source, Store, Target, Transfer,
+    Ancestor, BackingImageInfo, BackingImageReference, BackupInfo, BackupRequest, BackupState, Compression, Error,
+    Image, Mode, Options, Source, Store, Target, Transfer,
 };
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -333,6 +333,7 @@ impl Job<'_> {
             ancestors: task.ancestors.into_iter().map(ancestor).collect(),
             labels: task.labels.into_iter().collect(),
             block_size: BLOCK_BYTES as u64,
+            compression: Compression::None,
             full: task.full,
             ..BackupRequest::new(&task.volume, &task.backup, &task.snapshot)
         };

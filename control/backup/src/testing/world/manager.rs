@@ -219,7 +219,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the image ready, with one copy. It covers half of a volume.
+    /// Makes the image ready on the node. The image covers half of a volume.
     pub(super) fn complete_image(&mut self, image: &str, blocks: Blocks) {
         let uuid = self.api.uuid();
         let size = (BLOCKS / 2 * BLOCK_BYTES) as i64;

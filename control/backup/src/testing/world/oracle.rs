@@ -298,7 +298,8 @@ impl Oracle {
                     self.reach(Reached::ActivatedAtNewerBackup);
                 }
             }
-            Promise::Standby(_) if volume.spec.standby == Some(Standby::ForceActivate) => {
+            Promise::Standby(Following { volumes, .. }) if volume.spec.standby == Some(Standby::ForceActivate) => {
+                self.origins.insert(disk.uuid.clone(), volumes[0].clone());
                 self.reach(Reached::ActivatedByForce);
             }
             _ => {}
@@ -396,11 +397,17 @@ impl Oracle {
         let Stored { name, snapshot, site: maker, .. } = &self.stored[id];
         let retained = [(BACKUP_JOB, RETAIN), (SYSTEM_JOB, 1)].into_iter().find(|(job, _)| name.starts_with(job));
         let Some((_, retained)) = retained.filter(|_| *maker == site) else {
-            panic!("rule 29: a backup was deleted that nobody asked to delete: {name}");
+            panic!("rule 29: a backup was deleted without a request: {name}");
         };
         let point = &self.points[snapshot];
         let newer = self.backups_of(&point.volume).filter(|(_, other)| other.order > point.order).count();
-        assert!(newer >= retained, "rule 29: retention has deleted one of the newest backups of a volume: {name}");
+        // A backup that was reported as failed does not count toward the retained ones, but may still be the newest.
+        let has_failed =
+            cluster.api.observed.backups.get(name).is_some_and(|found| found.state() == BackupState::Failed);
+        assert!(
+            newer >= if has_failed { 1 } else { retained },
+            "rule 29: retention has deleted one of the newest backups of a volume: {name}"
+        );
         let systems = cluster.api.observed.system_backups.iter().filter(|system| !is_deleted(*system));
         for info in systems.filter_map(|system| own_document(store, system)) {
             let refers = |promise: &Promise| matches!(promise, Promise::Backup(other) if other == snapshot);

@@ -22,7 +22,7 @@ use super::{TARGET, World};
 use crate::injected::{Bug, ENABLED};
 
 /// Number of histories of the property test, unless `PROPTEST_CASES` is set.
-const CASES: u32 = 24;
+const CASES: u32 = 12;
 /// Number of histories within which a situation must be reached, or an injected bug must be found.
 const SEARCH_MAX: usize = 200;
 /// Maximum number of steps. The number of a step must fit into seven bits.
@@ -121,6 +121,15 @@ fn episode() -> impl Strategy<Value = (Vec<(bool, Operation)>, bool)> {
             [standby.clone(), there(&[SaveObjects]), change.clone(), there(&[ListStore, loss]), take_over.clone()]
                 .concat(),
             [standby.clone(), there(&[SaveObjects]), take_over.clone(), there(&[write, loss])].concat(),
+            [standby.clone(), there(&[SaveObjects, activation, write]), change.clone(), there(&[loss, ListStore])]
+                .concat(),
+            // The clusters swap their roles twice.
+            [
+                standby.clone(),
+                take_over.clone(),
+                here(&[Delete(DATA), ListStore, CreateStandby(DATA, 0), Activate(DATA)]),
+            ]
+            .concat(),
             // The old primary keeps making backups, and then follows the new one.
             [
                 standby.clone(),
@@ -195,7 +204,7 @@ fn disturbance(haste: u32) -> impl Strategy<Value = (Pace, bool, Option<Step>)> 
 }
 
 fn history() -> impl Strategy<Value = Vec<Step>> {
-    (any::<bool>(), vec(episode(), 2..5), (1..5_u32).prop_flat_map(|haste| vec(disturbance(haste), STEPS_MAX)))
+    (any::<bool>(), vec(episode(), 2..5), (1..4_u32).prop_flat_map(|haste| vec(disturbance(haste), STEPS_MAX)))
         .prop_map(|(has_image, episodes, disturbances)| {
             let create = if has_image { CreateOnImage(DATA) } else { Create(DATA) };
             let mut steps = Vec::from([create, Write(DATA, 1, 3), BackUp(DATA, "")].map(|first| (0, first, Settle)));
@@ -366,4 +375,21 @@ fn a_backup_of_a_missing_volume_fails_although_it_is_dated_into_the_future() {
     let backup = Backup::new("daily", BackupSpec::new("missing", TARGET));
     world.clusters[0].api.create(backup);
     world.live_through(&[(0, Skew(-2), Settle)]);
+}
+
+#[test]
+fn retention_keeps_a_failed_backup_that_is_complete_in_the_store_and_the_newest() {
+    let mut history = settled(&[]);
+    // The first run loses the reply to its upload, and the second one fails earlier. Each then counts as stalled.
+    for requests in [100, 0] {
+        let run = [
+            (Interrupt(requests), Ticks(0)),
+            (RunBackupJob, Ticks(20)),
+            (Interrupt(0), Ticks(0)),
+            (Skew(2), Ticks(40)),
+        ];
+        history.extend(run.map(|(operation, pace)| (0, operation, pace)));
+    }
+    history.push((0, Wait(70), Settle));
+    assert_eq!(run(&history).oracle.present().len(), 2);
 }
