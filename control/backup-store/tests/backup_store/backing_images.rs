@@ -2,7 +2,7 @@
 
 use addax_backup_store::testing::{MemoryTarget, MemoryVolume};
 use addax_backup_store::{
-    BackingImageReference, BackupInfo, BackupRequest, Error, Mode, Result, Store, Target, Transfer,
+    BackingImageReference, BackupInfo, BackupRequest, DEFAULT_BLOCK_SIZE, Error, Mode, Result, Store, Target, Transfer,
 };
 
 use crate::support::{BLOCK, VOLUME, advance, assert_restores, content, names, request, store};
@@ -114,7 +114,7 @@ async fn rule_31_a_bad_block_of_an_image_damages_its_backups_until_it_is_repaire
     target.put(&key, "truncated".into()).await?;
 
     let report = store.verify(VOLUME, None, Some(&volume), &transfer).await?;
-    assert_eq!((report.checked_blocks, report.bad_blocks, report.damaged.len()), (4, 1, 1));
+    assert_eq!((report.checked_blocks, report.bad_blocks, report.damaged.len()), (3, 1, 1));
     assert!(store.has_bad_blocks(VOLUME).await?);
     assert_eq!(store.backup_info(VOLUME, "b1").await?.bad_blocks, 1);
     assert!(matches!(backup(&store, "b2", &image, &volume).await, Err(Error::Inconsistent(_))));
@@ -133,9 +133,11 @@ async fn a_quick_verification_of_an_image_repairs_missing_and_recorded_blocks() 
     let target = MemoryTarget::new();
     let store = store(&target);
     let transfer = Transfer::default();
-    put_image(&store, "os", "ijk").await;
+    // The blocks of an image are larger than those of the test volumes.
+    let blocks = ["i", "j", "k"].map(|byte| byte.repeat(DEFAULT_BLOCK_SIZE as usize / BLOCK)).concat();
+    put_image(&store, "os", &blocks).await;
     let keys = target.keys(".blk");
-    let source = clone_of("ijk");
+    let source = clone_of(&blocks);
     let repair = async |quick| {
         let report = store.verify_backing_image("os", Some(&source), quick, &transfer).await.expect("verify");
         (report.checked_blocks, report.repaired_blocks)
@@ -146,6 +148,6 @@ async fn a_quick_verification_of_an_image_repairs_missing_and_recorded_blocks() 
     target.put(&keys[2], "truncated".into()).await?;
     assert_eq!(repair(true).await, (2, 2));
     assert_eq!(repair(false).await, (3, 1));
-    assert!(get_image(&store, "os").await? == content("ijk") && !store.has_bad_blocks(VOLUME).await?);
+    assert!(get_image(&store, "os").await? == content(&blocks) && !store.has_bad_blocks(VOLUME).await?);
     Ok(())
 }

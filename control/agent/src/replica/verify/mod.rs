@@ -4,8 +4,8 @@
 //! 1. A block that matches the stored checksum is intact.
 //! 2. A block that differs from a current checksum, and that the head still shares, is corrupt.
 //! 3. Any other block was overwritten or repaired since the snapshot, or has no stored checksum. It is compared with the
-//!    other holders of the snapshot, and is rejected if all that respond have different data.
-//! 4. If no holder responds, the block is rejected only if this replica is known to have been repaired there.
+//!    other holders of the snapshot, and is intact if one of them has the same data.
+//! 4. Otherwise the block is rejected if this replica was repaired there, or if it differs from a holder that was not.
 //!
 //! *Invariants.* Verification only reads, and needs no engine. Volumes without checksums are not verified.
 //!
@@ -91,8 +91,8 @@ pub(crate) struct Verifier {
     replica: String,
     /// The other holders of the snapshot, each with the time of its latest failure.
     holders: Vec<(Holder, Mutex<Option<Instant>>)>,
-    /// Byte ranges in which the replica's head was repaired. A repair leaves the corrupt data in the snapshots.
-    repaired: Vec<Range<u64>>,
+    /// Replicas, and byte ranges in which their heads were repaired. A repair leaves the corrupt data in the snapshots.
+    repaired: Vec<(String, Range<u64>)>,
     /// End of the wait for unsettled pages, which begins at the first one.
     settle_deadline: OnceLock<Instant>,
 }
@@ -159,7 +159,11 @@ impl Verifier {
     async fn compare_with_holders(&self, offset: u64, found: &[u32], page: &Page) -> Result<(), AgentError> {
         let mut doubtful: Vec<usize> =
             (0..found.len()).filter(|block| page.get(*block) != Some(found[*block])).collect();
-        let mut witness = None;
+        let was_repaired = |replica: &str, block: usize| {
+            let at = offset + (block * BLOCK_BYTES) as u64;
+            self.repaired.iter().any(|(name, range)| name == replica && range.contains(&at))
+        };
+        let mut witnesses = Vec::new();
         for (holder, failed_at) in &self.holders {
             if doubtful.is_empty() || locked(failed_at).is_some_and(|at| at.elapsed() < HOLDER_PAUSE) {
                 continue;
@@ -167,7 +171,7 @@ impl Verifier {
             match self.evidence.holder(holder, offset, found.len() * BLOCK_BYTES).await {
                 Ok(theirs) => {
                     doubtful.retain(|block| theirs.get(*block) != found.get(*block));
-                    witness = Some(&holder.replica);
+                    witnesses.push(holder.replica.as_str());
                 }
                 Err(error) => {
                     tracing::warn!(replica = self.replica, with = holder.replica, %error, "cannot compare a snapshot");
@@ -175,16 +179,16 @@ impl Verifier {
                 }
             }
         }
-        if let (Some(other), Some(block)) = (witness, doubtful.first()) {
-            let why = format!("differs from replica '{other}', and no checksum confirms it");
-            return Err(self.corrupt(offset, *block, &why));
+        for block in doubtful {
+            if was_repaired(&self.replica, block) {
+                return Err(self.corrupt(offset, block, "was corrupt on this replica, and no checksum confirms it"));
+            }
+            if let Some(other) = witnesses.iter().find(|other| !was_repaired(other, block)) {
+                let why = format!("differs from replica '{other}', and no checksum confirms it");
+                return Err(self.corrupt(offset, block, &why));
+            }
         }
-        let was_repaired =
-            |block: &usize| self.repaired.iter().any(|range| range.contains(&(offset + (block * BLOCK_BYTES) as u64)));
-        match doubtful.into_iter().find(was_repaired) {
-            Some(block) => Err(self.corrupt(offset, block, "was corrupt on this replica, and no checksum confirms it")),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn corrupt(&self, offset: u64, block: usize, why: &str) -> AgentError {
@@ -267,8 +271,11 @@ impl Replicas {
         let repaired = integrity
             .corruptions
             .iter()
-            .filter(|range| range.replica == name && range.outcome == CorruptionOutcome::Repaired)
-            .map(|range| range.offset.unsigned_abs()..range.offset.saturating_add(range.length).unsigned_abs())
+            .filter(|range| range.outcome == CorruptionOutcome::Repaired)
+            .map(|range| {
+                let end = range.offset.saturating_add(range.length);
+                (range.replica.clone(), range.offset.unsigned_abs()..end.unsigned_abs())
+            })
             .collect();
         let holders = declarations.other_holders(&volume, name, &snapshot.to_string()).await?;
         let holders = holders.into_iter().map(|holder| (holder, Mutex::default())).collect();

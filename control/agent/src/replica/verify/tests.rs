@@ -80,11 +80,14 @@ async fn rule_31_corrupt_blocks_are_rejected_and_later_writes_are_not_mistaken_f
 #[tokio::test(start_paused = true)]
 async fn a_repaired_block_needs_a_checksum_or_another_holder() {
     let pages = [page(Validity::Current, Some(WRITTEN))];
-    let repaired =
-        |other| Verifier { repaired: std::iter::once(0..4096).collect(), ..verifier(&pages, WRITTEN, other) };
-    assert!(!accepts(&repaired(None), CORRUPT).await);
-    assert!(accepts(&repaired(None), WRITTEN).await);
-    assert!(accepts(&repaired(Some(LATER)), LATER).await);
+    let repaired = |replica: &str, other| Verifier {
+        repaired: vec![(replica.to_owned(), 0..4096)],
+        ..verifier(&pages, WRITTEN, other)
+    };
+    assert!(!accepts(&repaired("a", None), CORRUPT).await);
+    assert!(accepts(&repaired("a", None), WRITTEN).await);
+    assert!(accepts(&repaired("a", Some(LATER)), LATER).await);
+    assert!(accepts(&repaired("b", Some(CORRUPT)), LATER).await, "the other holder is known to be corrupt");
 }
 
 #[tokio::test(start_paused = true)]
