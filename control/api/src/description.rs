@@ -33,6 +33,10 @@ pub struct VolumeDescription {
     pub record: Option<RecordSummary>,
     /// Lineages that a recovery or a forced open has ended.
     pub former_lineages: BTreeSet<String>,
+    /// The latest reverts and restores in place that were rejected or have failed, oldest first. No engine may have
+    /// seen them, so the agent adds them to the past requests in the facts that it reports (rule 30).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_requests: Vec<String>,
     /// `spec.sources` of the replica.
     pub sources: Vec<ReplicaSource>,
     /// The snapshots that the replica holds, by UUID.

@@ -342,7 +342,8 @@ impl VolumeFacts {
         self.remember(&request);
     }
 
-    fn remember(&mut self, request: &str) {
+    /// Records that a request must never be carried out again.
+    pub fn remember(&mut self, request: &str) {
         if !request.is_empty() && !self.past_requests.iter().any(|past| past == request) {
             self.past_requests.push(request.to_owned());
             self.past_requests.drain(..self.past_requests.len().saturating_sub(PAST_REQUESTS_MAX));

@@ -154,6 +154,11 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_sequence: i64,
 
+    /// UUID of the head into which that backup was restored in place, or an empty string for the volume's first head.
+    /// Unset if the volume was created from the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_head: Option<String>,
+
     /// UUIDs of other volumes of the same name whose backups have stopped a standby volume. It continues once
     /// `spec.standbySource` follows or ignores each of them.
     #[serde(default, rename = "rivalVolumeUIDs", skip_serializing_if = "Vec::is_empty")]

@@ -45,7 +45,7 @@ pub trait Sink: Send + Sync {
     /// Fills all of `buffer` with the data at `offset` and returns it.
     async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>>;
 
-    /// Returns the ranges that may differ from zeroes, in any order. Only [`Mode::Compare`](crate::Mode) calls it.
+    /// Returns the ranges that may differ from zeroes, in any order. Only a restore that compares calls it.
     async fn extents(&self) -> io::Result<Vec<Range<u64>>>;
 
     /// Makes all completed writes durable.

@@ -31,6 +31,9 @@ pub enum Mode<'a> {
     /// The sink holds anything. Its blocks are read and hashed, only differing blocks are downloaded, and everything
     /// that the backup does not list is zeroed, even beyond the size of the image.
     Compare,
+    /// Like [`Compare`](Self::Compare), but blocks that match are written too. The sink is a mirror that may be corrupt,
+    /// and a read shows only one of its replicas.
+    Overwrite,
 }
 
 /// The outcome of a restore.
@@ -154,13 +157,13 @@ impl Restore<'_> {
         let (dir, info) = (&self.image.0.dir, self.image.info());
         let covered_size = self.backing_image.map_or(0, |source| source.size().next_multiple_of(info.block_size));
         let covered = ranges::normalize(std::iter::once(0..covered_size.min(info.size)).collect());
-        let occupied = match self.mode {
+        let written = match self.mode {
             Mode::Empty => Vec::new(),
             Mode::Increment(old) => old.extents(),
-            Mode::Compare => {
-                ranges::normalize([self.sink.extents().await.map_err(Error::Sink)?, covered.clone()].concat())
-            }
+            Mode::Compare | Mode::Overwrite => ranges::normalize(self.sink.extents().await.map_err(Error::Sink)?),
         };
+        let unknown = if self.compares() { covered.as_slice() } else { &[] };
+        let occupied = ranges::normalize([written.as_slice(), unknown].concat());
         let groups = plan(self.image, self.mode);
         self.transfer.progress.start(groups.iter().map(|(_, offsets)| offsets.len() as u64 * info.block_size).sum());
         let width = self.store.width(info.block_size);
@@ -182,7 +185,7 @@ impl Restore<'_> {
         let zeroed = ranges::subtract(&vanished, &covered);
         if let Some(source) = self.backing_image {
             let offsets = ranges::blocks(ranges::subtract(&vanished, &zeroed), info.block_size, info.size);
-            concurrently(offsets, width, |offset| self.reset(source, offset)).await?;
+            concurrently(offsets, width, |offset| self.reset(source, offset, &written)).await?;
         }
         concurrently(zeroed, width, |range| async { self.sink.zero(range).await.map_err(Error::Sink) }).await?;
         self.sink.flush().await.map_err(Error::Sink)?;
@@ -191,12 +194,16 @@ impl Restore<'_> {
         Ok(RestoreReport { bad_offsets })
     }
 
+    fn compares(&self) -> bool {
+        matches!(self.mode, Mode::Compare | Mode::Overwrite)
+    }
+
     async fn block(&self, checksum: Checksum, offsets: Vec<u64>, occupied: &[Range<u64>]) -> Result<()> {
         let block_size = self.image.info().block_size;
         let mut needed = Vec::new();
         for offset in offsets {
             let is_occupied = ranges::overlaps(occupied, &self.image.block_range(offset));
-            if matches!(self.mode, Mode::Compare) && is_occupied && self.hash_sink(offset).await? == checksum {
+            if self.compares() && is_occupied && self.reuse(offset, checksum, occupied).await? {
                 self.transfer.progress.advance(block_size);
             } else {
                 needed.push(offset);
@@ -230,19 +237,20 @@ impl Restore<'_> {
     }
 
     /// Gives a block the contents of the backing image.
-    async fn reset(&self, source: &dyn Source, offset: u64) -> Result<()> {
+    async fn reset(&self, source: &dyn Source, offset: u64, written: &[Range<u64>]) -> Result<()> {
         let range = self.image.block_range(offset);
         let (length, available) = ((range.end - offset) as usize, (range.end.min(source.size()) - offset) as usize);
         // A damaged image in the store is a permanent error.
         let failed = |error: std::io::Error| error.downcast::<Error>().unwrap_or_else(Error::Source);
         let mut wanted = source.read(offset, self.pool.take(available)).await.map_err(failed)?;
         wanted.resize(length, 0);
-        let found = self.sink.read(offset, self.pool.take(length)).await.map_err(Error::Sink)?;
+        let is_suspect = matches!(self.mode, Mode::Overwrite) && ranges::overlaps(written, &range);
+        let found = if is_suspect { None } else { self.read_sink(&range).await };
         let wanted = Bytes::from(wanted);
-        if wanted != found {
+        if found.as_ref().is_none_or(|found| wanted != *found) {
             self.write(range, wanted.clone(), &[]).await.map_err(Error::Sink)?;
         }
-        self.pool.give(found);
+        found.into_iter().for_each(|found| self.pool.give(found));
         self.pool.reclaim(wanted);
         Ok(())
     }
@@ -262,13 +270,22 @@ impl Restore<'_> {
         }
     }
 
-    async fn hash_sink(&self, offset: u64) -> Result<Checksum> {
-        let block_size = self.image.info().block_size as usize;
-        let buffer = self.pool.take((self.image.block_range(offset).end - offset) as usize);
-        let mut data = self.sink.read(offset, buffer).await.map_err(Error::Sink)?;
-        data.resize(block_size, 0);
-        let (checksum, data) = compute(move || (Checksum::of(&data), data)).await?;
-        self.pool.give(data);
-        Ok(checksum)
+    /// Returns whether the sink already had the block, which then needs no download.
+    async fn reuse(&self, offset: u64, checksum: Checksum, occupied: &[Range<u64>]) -> Result<bool> {
+        let range = self.image.block_range(offset);
+        let Some(mut data) = self.read_sink(&range).await else { return Ok(false) };
+        data.resize(self.image.info().block_size as usize, 0);
+        let (found, data) = compute(move || (Checksum::of(&data), Bytes::from(data))).await?;
+        if found == checksum && matches!(self.mode, Mode::Overwrite) {
+            let used = data.slice(..(range.end - offset) as usize);
+            self.write(range, used, occupied).await.map_err(Error::Sink)?;
+        }
+        self.pool.reclaim(data);
+        Ok(found == checksum)
+    }
+
+    /// Returns `None` if the range cannot be read. Writing it repairs a lost block, and reports any other failure.
+    async fn read_sink(&self, range: &Range<u64>) -> Option<Vec<u8>> {
+        self.sink.read(range.start, self.pool.take((range.end - range.start) as usize)).await.ok()
     }
 }

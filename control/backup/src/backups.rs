@@ -235,7 +235,7 @@ impl<'a> Source<'a> {
         status.snapshot_uuid = self.taken.uuid.clone();
         status.snapshot_created_at = self.taken.created_at.clone();
         status.volume_size = self.taken.size;
-        status.identity = Some(history::of_snapshot(self.volume, self.taken));
+        status.identity = Some(history::of_snapshot(plan.observed, self.volume, self.taken));
         if let Some(job) = job.filter(|job| job.update.total_bytes > 0) {
             status.progress = job.percent();
             status.uploaded_bytes = crate::plan::signed(job.update.transferred_bytes);
@@ -307,7 +307,7 @@ impl<'a> Source<'a> {
             });
             labels.insert("KubernetesStatus".to_owned(), value.to_string());
         }
-        let identity = history::of_snapshot(self.volume, self.taken);
+        let identity = history::of_snapshot(observed, self.volume, self.taken);
         let config = self.volume.status.as_ref().and_then(|status| status.config.as_ref());
         Task::Backup(BackupTask {
             volume_uid: identity.volume_uid,

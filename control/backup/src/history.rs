@@ -4,9 +4,12 @@
 
 use addax_api::backup::BackupState;
 use addax_api::history::{ANCESTORS_MAX, Ancestor, BackupIdentity, Entry, History, UNKNOWN_VOLUME, sequence};
+use addax_api::restore::RestoreStatus;
 use addax_api::{Backup, SnapshotStatus, Volume};
 use addax_proto::backup_v1::{BackupInfo, VolumeInfo};
 use sha2::{Digest, Sha256};
+
+use crate::observed::{Observed, name};
 
 /// Maximum length of an ID or a volume UID.
 const ID_BYTES_MAX: usize = 64;
@@ -56,12 +59,11 @@ pub fn of_objects<'a>(backups: impl IntoIterator<Item = &'a Backup>, last: &str)
 }
 
 /// The identity of a new backup of the snapshot, without its ID.
-pub fn of_snapshot(volume: &Volume, snapshot: &SnapshotStatus) -> BackupIdentity {
+pub fn of_snapshot(observed: &Observed, volume: &Volume, snapshot: &SnapshotStatus) -> BackupIdentity {
     let sequence = sequence(snapshot.epoch, snapshot.tree_version);
+    let all: Vec<&SnapshotStatus> = observed.snapshots.of(name(volume)).filter_map(|one| one.status.as_ref()).collect();
     let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
-    // A snapshot from before a restore in place does not continue the restored backup.
-    let origin =
-        restore.filter(|restore| sequence > restore.restored_sequence).and_then(|found| found.restored.as_ref());
+    let origin = restore.filter(|restore| continues(restore, snapshot, &all)).and_then(|found| found.restored.as_ref());
     BackupIdentity {
         id: String::new(),
         volume_uid: volume.uuid().to_owned(),
@@ -70,9 +72,45 @@ pub fn of_snapshot(volume: &Volume, snapshot: &SnapshotStatus) -> BackupIdentity
     }
 }
 
+/// Whether the snapshot continues the restored backup. It does not if it precedes a restore in place, or if a revert
+/// has undone that restore. A revert to a snapshot that no longer exists counts as undoing it.
+fn continues(restore: &RestoreStatus, snapshot: &SnapshotStatus, all: &[&SnapshotStatus]) -> bool {
+    let reverted_to = |child: &&SnapshotStatus| {
+        all.iter().copied().find(|parent| parent.uuid == child.head_parent && parent.tree_version < child.tree_version)
+    };
+    std::iter::successors(Some(snapshot), reverted_to)
+        .take_while(|one| sequence(one.epoch, one.tree_version) > restore.restored_sequence)
+        .any(|one| restore.restored_head.as_ref().is_none_or(|head| *head == one.head))
+}
+
 /// Names the first few backups, each with the UID of its volume.
 pub fn list<T>(entries: &[&Entry<T>], name: impl Fn(&T) -> String) -> String {
     let describe = |entry: &&Entry<T>| format!("{} (volume UID {})", name(&entry.backup), entry.identity.volume_uid);
     let names: Vec<String> = entries.iter().take(NAMES_MAX).map(describe).collect();
     names.join(", ") + if entries.len() > NAMES_MAX { " and more" } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revert_to_a_snapshot_before_a_restore_in_place_ends_the_ancestry() {
+        let snapshot = |version: u64, head: &str, parent: &str| SnapshotStatus {
+            uuid: format!("s{version}"),
+            epoch: version,
+            tree_version: version,
+            head: head.to_owned(),
+            head_parent: parent.to_owned(),
+            ..SnapshotStatus::default()
+        };
+        let restore = RestoreStatus {
+            restored_sequence: sequence(1, 1),
+            restored_head: Some(String::new()),
+            ..RestoreStatus::default()
+        };
+        let all = [snapshot(1, "", ""), snapshot(2, "", ""), snapshot(3, "undone", "s1"), snapshot(4, "kept", "s2")];
+        let all = all.each_ref();
+        assert_eq!(all.map(|one| continues(&restore, one, &all)), [false, true, false, true]);
+    }
 }

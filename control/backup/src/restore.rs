@@ -228,6 +228,7 @@ impl<'a> Pass<'_, 'a> {
             initialized: self.status.initialized,
             restored: self.status.restored.take(),
             restored_sequence: self.status.restored_sequence,
+            restored_head: self.status.restored_head.take(),
             ..RestoreStatus::default()
         };
         rejection.into_iter().for_each(|why| self.fail(why));
@@ -698,6 +699,8 @@ impl<'a> Pass<'_, 'a> {
         self.status.restored = Some(history::identity(backup));
         self.status.restored_sequence =
             self.config().map_or(0, |config| sequence(config.epoch, config.snapshots.version));
+        let in_place = self.config().filter(|_| !self.status.id.is_empty());
+        self.status.restored_head = in_place.map(|config| config.snapshots.head.clone());
     }
 
     /// Admits hosts.

@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
+use addax_api::facts::Binding;
 use addax_api::recovery::RecordSummary;
-use addax_api::restore::{BackupReference, Standby};
+use addax_api::restore::{BackupReference, RestorePhase, Standby};
+use addax_api::revert::RevertPhase;
 use addax_api::{
     InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
@@ -24,6 +26,8 @@ use crate::model::{hash, patch};
 /// Labels with this prefix are left out of descriptions. The CSI driver uses them to select objects for deletion, and
 /// it must not delete adopted objects.
 const CSI_LABEL_PREFIX: &str = "addax.io/csi-";
+/// Maximum length of `failedRequests`. It is small, so that these do not displace the requests that were carried out.
+const FAILED_REQUESTS_MAX: usize = 20;
 
 /// The call that updates the description on a replica, if it is out of date.
 pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Option<Action> {
@@ -39,6 +43,17 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let ended = status.recoveries.iter().filter_map(|entry| entry.from.as_ref()).chain(&description.record);
     description.former_lineages.extend(ended.map(|record| record.lineage.clone()));
     description.former_lineages.remove(&config.lineage);
+    let revert =
+        status.revert.as_ref().filter(|last| matches!(last.phase, RevertPhase::Rejected | RevertPhase::Failed));
+    let restore = status.restore.as_ref().filter(|last| last.phase == RestorePhase::Failed && !last.incomplete);
+    let restore = restore.filter(|last| !last.id.is_empty()).map(|last| Binding::restore(&last.id, config));
+    let failed = &mut description.failed_requests;
+    for binding in revert.map(|last| Binding::revert(&last.id, config)).into_iter().chain(restore) {
+        if !failed.contains(&binding.request) {
+            failed.push(binding.request);
+        }
+    }
+    failed.drain(..failed.len().saturating_sub(FAILED_REQUESTS_MAX));
     description.uuid = volume.uuid().to_owned();
     description.spec = Some(spec_for_adoption(volume, config.size));
     description.labels = labels(volume);

@@ -91,7 +91,8 @@ impl Job<'_> {
         let base = self.base_image(task).await?.filter(|base| image_of(base) == image_of(&image));
         let (connection, begun) = self.connect(task).await.map_err(local_error)?;
         // The task was derived from the Volume's status, which may have been lost or rolled back.
-        let base = base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, &task.base_id)));
+        let base =
+            base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, &task.base_id)));
         let (size, volume_size) = (image.size(), connection.size());
         if size > volume_size {
             return Err(Status::invalid_argument(format!(
@@ -109,8 +110,11 @@ impl Job<'_> {
                 connection.flush().await.map_err(|error| store_error(Error::Sink(error)))?;
                 let allocated = self.allocated_extents(volume).await.map_err(local_error)?;
                 let mut allocated = allocated.unwrap_or_else(|| std::iter::once(0..volume_size).collect());
-                allocated.extend(backing_image.as_ref().map(|local| 0..local.size_bytes.min(volume_size)));
-                (Mode::Compare, allocated)
+                // A volume that is based on the backup's own image keeps sharing the image's blocks.
+                let other_image = backing_image.as_ref().filter(|_| shared_image.is_none());
+                allocated.extend(other_image.map(|local| 0..local.size_bytes.min(volume_size)));
+                // Corruption is a common reason for a restore in place, and may affect only some of the replicas.
+                (if begun.is_in_place { Mode::Overwrite } else { Mode::Compare }, allocated)
             }
         };
         let sink = VolumeSink { connection, allocated };
@@ -143,7 +147,12 @@ impl Job<'_> {
         };
         let status = check().await?;
         let binding = status.binding();
-        let partial = PartialRestore { backup: task.backup.clone(), backup_id: task.backup_id.clone(), snapshot: status.snapshot, ..Default::default() };
+        let partial = PartialRestore {
+            backup: task.backup.clone(),
+            backup_id: task.backup_id.clone(),
+            snapshot: status.snapshot,
+            ..Default::default()
+        };
         let (export, begun) = self.services.engines.begin_restore(&task.volume, binding, partial).await?;
         let connection = export.connect().await?;
         // The restore may have been cancelled, and the volume reverted and reopened, since the first check.

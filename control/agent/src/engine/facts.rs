@@ -23,7 +23,11 @@ pub(super) async fn merge(
     config: &Config,
     copies: Vec<VolumeFacts>,
 ) -> Result<VolumeFacts, AgentError> {
-    let mut facts = copies.into_iter().max_by_key(VolumeFacts::version).unwrap_or_default();
+    let mut facts = copies.iter().max_by_key(|copy| copy.version()).cloned().unwrap_or_default();
+    // Copies of one version differ if a failed request has reached only some of the descriptions.
+    let version = facts.version();
+    let current = copies.iter().filter(|copy| copy.version() == version);
+    current.flat_map(|copy| &copy.past_requests).for_each(|request| facts.remember(request));
     let mut forced_by = None;
     if facts.lineage != config.lineage.as_str() && config.epoch.0 > 1 {
         let history = membership_store.read_history(volume).await;

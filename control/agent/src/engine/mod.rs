@@ -37,8 +37,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::access::Frontend;
-use addax_api::name;
 use addax_api::facts::{Binding, PartialRestore, VolumeFacts};
+use addax_api::name;
 use addax_proto::engine_v1 as pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -91,6 +91,8 @@ pub struct RevertRequest {
 pub(crate) struct BegunRestore {
     /// The facts before the restore, which tell what the volume holds.
     pub before: VolumeFacts,
+    /// Whether the restore replaces the contents of an existing volume.
+    pub is_in_place: bool,
     /// The generation of the contents that the restore writes.
     pub generation: u64,
 }

@@ -931,7 +931,7 @@ impl Owner {
             flatten: self.flatten_progress(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
-            facts: record.and_then(|record| record.facts.as_deref()).map(VolumeFacts::to_json).unwrap_or_default(),
+            facts: record.and_then(ReplicaRecord::reported_facts).map(|facts| facts.to_json()).unwrap_or_default(),
             idle_ns: 0,
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }

@@ -25,6 +25,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use addax_api::description::VolumeDescription;
+use addax_api::facts::VolumeFacts;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_blocks};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -271,7 +273,7 @@ pub struct ReplicaRecord {
     pub description: String,
     /// The facts about its volume that an engine last recorded (irreversible facts, rule 30).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
+    pub facts: Option<Box<VolumeFacts>>,
     /// The lvol that it was adopted from.
     #[serde(default)]
     pub foreign: Option<ForeignLvol>,
@@ -309,9 +311,14 @@ impl ReplicaRecord {
 
     /// Whether the replica belongs to a standby volume, according to its description.
     pub fn is_standby(&self) -> bool {
-        addax_api::description::VolumeDescription::parse(&self.description)
-            .spec
-            .is_some_and(|spec| spec.standby.is_some())
+        VolumeDescription::parse(&self.description).spec.is_some_and(|spec| spec.standby.is_some())
+    }
+
+    /// The recorded facts, with the failed requests in the description as past requests.
+    pub fn reported_facts(&self) -> Option<VolumeFacts> {
+        let mut facts = *self.facts.clone()?;
+        VolumeDescription::parse(&self.description).failed_requests.iter().for_each(|request| facts.remember(request));
+        Some(facts)
     }
 
     /// The JSON form.

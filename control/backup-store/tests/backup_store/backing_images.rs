@@ -49,6 +49,7 @@ async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image()
         ("a.kl..", Mode::Increment(&first), &second, "a..lb."),
         ("a..lb.", Mode::Increment(&second), &first, "a.kl.."),
         ("xxx.xx", Mode::Compare, &first, "a.kl.."),
+        ("xxx.xx", Mode::Overwrite, &first, "a.kl.."),
         ("......", Mode::Compare, &second, "a..lb."),
     ] {
         let sink = MemoryVolume::new(content(before));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_backup_store::testing::{Fault, MemoryTarget, MemoryVolume, Method};
-use addax_backup_store::{BackupRequest, Compression, Error, Mode, Options, SystemBackupInfo, Target, Transfer};
+use addax_backup_store::{BackupRequest, Compression, Error, Mode, Options, Sink, SystemBackupInfo, Target, Transfer};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::*;
@@ -39,9 +39,12 @@ async fn only_distinct_changed_blocks_are_transferred() {
 
     let (old, new) = (store(&target).image(VOLUME, "b1").await, store(&target).image(VOLUME, "b2").await);
     let (old, new) = (old.expect("open"), new.expect("open"));
-    for (mode, before, downloads) in
-        [(Mode::Empty, "......", 3), (Mode::Increment(&old), "abcdef", 2), (Mode::Compare, "ax.zea", 1)]
-    {
+    for (mode, before, downloads) in [
+        (Mode::Empty, "......", 3),
+        (Mode::Increment(&old), "abcdef", 2),
+        (Mode::Compare, "ax.zea", 1),
+        (Mode::Overwrite, "ax.zea", 1),
+    ] {
         let (client, sink, transfer) = (target.client(), MemoryVolume::new(content(before)), Transfer::default());
         store(&client).restore(&new, &sink, mode, false, &transfer).await.expect("restore");
         assert!(sink.content() == content("axx.ea"));
@@ -53,6 +56,48 @@ async fn only_distinct_changed_blocks_are_transferred() {
     let full = BackupRequest { full: true, ..request("b3") };
     store(&client).backup(&full, &volume, &Transfer::default()).await.expect("backup");
     assert_eq!(block_requests(&client, Method::Put), 3);
+}
+
+/// Two replicas. Reads use the first one, and fail for the second block.
+struct Mirror([MemoryVolume; 2]);
+
+#[async_trait::async_trait]
+impl Sink for Mirror {
+    async fn write(&self, offset: u64, data: bytes::Bytes) -> std::io::Result<()> {
+        self.0[0].write(offset, data.clone()).await?;
+        self.0[1].write(offset, data).await
+    }
+
+    async fn zero(&self, range: std::ops::Range<u64>) -> std::io::Result<()> {
+        self.0[0].zero(range.clone()).await?;
+        self.0[1].zero(range).await
+    }
+
+    async fn read(&self, offset: u64, buffer: Vec<u8>) -> std::io::Result<Vec<u8>> {
+        if offset == BLOCK as u64 {
+            return Err(std::io::Error::other("the block is lost"));
+        }
+        Sink::read(&self.0[0], offset, buffer).await
+    }
+
+    async fn extents(&self) -> std::io::Result<Vec<std::ops::Range<u64>>> {
+        Sink::extents(&self.0[0]).await
+    }
+
+    async fn flush(&self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overwriting_repairs_every_replica_and_blocks_that_cannot_be_read() {
+    let (target, _) = chain(&["abc"]).await;
+    let image = store(&target).image(VOLUME, "b1").await.expect("open");
+    let mirror = Mirror(["axc", "xxx"].map(|blocks| MemoryVolume::new(content(blocks))));
+    let client = target.client();
+    store(&client).restore(&image, &mirror, Mode::Overwrite, false, &Transfer::default()).await.expect("restore");
+    assert!(mirror.0.iter().all(|replica| replica.content() == content("abc")));
+    assert_eq!(block_requests(&client, Method::Get), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -327,3 +327,19 @@ fn a_volume_that_is_recreated_over_its_replicas_keeps_their_sector_size() {
     run(&mut seen);
     assert_eq!(seen.volumes.get("v").unwrap().spec.sector_size, 512);
 }
+
+#[test]
+fn rule_30_descriptions_keep_a_rejected_revert_and_a_standby_volume() {
+    let mut seen = cluster(1);
+    seen.edit::<Volume>("v", |volume| {
+        let request =
+            addax_api::revert::RevertRequest { id: "r1".to_owned(), snapshot: "s".to_owned(), not_after: None };
+        volume.spec.revert = Some(request);
+        volume.spec.from_backup = Some(Default::default());
+        volume.spec.standby = Some(addax_api::restore::Standby::Activate);
+    });
+    run(&mut seen);
+    let description = VolumeDescription::parse(&stored(&mut seen, "v-r-1").label.as_ref().unwrap().description);
+    assert_eq!(description.failed_requests, ["revert/r1"]);
+    assert_eq!(description.spec.unwrap().standby, Some(addax_api::restore::Standby::Follow));
+}

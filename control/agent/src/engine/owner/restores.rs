@@ -35,7 +35,14 @@ impl Owner {
         let before = self.desired.facts.clone();
         self.record_facts(|facts| facts.begin_restore(binding, partial)).await?;
         let export = self.replace_restore_export(plane).await?;
-        Ok((export, BegunRestore { before, generation: self.desired.facts.generation }))
+        Ok((
+            export,
+            BegunRestore {
+                before,
+                is_in_place: !binding.request.is_empty(),
+                generation: self.desired.facts.generation,
+            },
+        ))
     }
 
     pub(super) async fn finish_restore(&mut self, generation: u64) -> Result<(), AgentError> {

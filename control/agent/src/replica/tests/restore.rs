@@ -260,3 +260,14 @@ async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
     let found = node.running().await;
     assert_eq!((found.disk.as_str(), found.activated_epoch), ("e", 3));
 }
+
+#[tokio::test]
+async fn rule_30_a_replica_reports_the_failed_requests_of_its_description() {
+    let (node, _) = Node::used(false).await;
+    let facts = addax_api::facts::VolumeFacts { epoch: 3, ..Default::default() };
+    node.replicas.record_facts(R, "e3".to_owned(), &facts.to_json()).await.unwrap();
+    let description = VolumeDescription { failed_requests: vec!["revert/r1".to_owned()], ..Default::default() };
+    node.replicas.set_description(R, description.to_json()).await.unwrap();
+    let reported = node.replicas.promote(R, promotion(4, "e4")).await.unwrap().facts;
+    assert_eq!(addax_api::facts::VolumeFacts::parse(&reported).unwrap().past_requests, ["revert/r1"]);
+}

@@ -409,6 +409,7 @@ impl Job<'_> {
         let mode = match (&base, &task.contents) {
             (Some(base), Some(Contents::Base(name))) if before.holds(name, &task.base_id) => Mode::Increment(base),
             (_, Some(Contents::Empty(true))) if unwritten_matches && before.is_unwritten() => Mode::Empty,
+            _ if !status.id.is_empty() => Mode::Overwrite,
             _ => Mode::Compare,
         };
         let sink = MemoryVolume::new(bytes_of(&disk.blocks));
