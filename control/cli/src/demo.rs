@@ -145,6 +145,7 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     let size = args.write.to_string();
     let write = ["--phase", "write", "--rw", "randrw", "--mix", "30", "--bs", "16k", "--size", &size];
     let mut load = perf(&target, &endpoint.nqn, keys, &log, &write)?;
+    wait_for_writes(&mut load, &log).await?;
     under_load(&client, &cluster, layout, &mut load, timeline).await?;
     let report = finish(load, "writes under load").await?;
     print_report(timeline, "written, with reads verified in between", &report);
@@ -172,6 +173,22 @@ async fn print_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
         timeline.print(format!("consistency: bestEffort, because {}", reason.explanation()));
     }
     Ok(())
+}
+
+/// Waits until the log of the load grows. The load does not retry its first connections, so no engine is killed earlier.
+async fn wait_for_writes(load: &mut Child, log: &Path) -> Result<()> {
+    let began = Instant::now();
+    let mut first = None;
+    loop {
+        let length = log.metadata().ok().map(|found| found.len());
+        first = first.or(length);
+        if length != first {
+            return Ok(());
+        }
+        ensure_running(load)?;
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "the workload has not written to volume {VOLUME}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 /// Kills a replica's engine, then the attached node's, while the load runs.
