@@ -806,8 +806,11 @@ webhooks:
       - apiGroups: [addax.io]
         apiVersions: [v1alpha1]
         operations: [DELETE]
-        resources: [engineimages, nodes, replicas]
+        resources: [engineimages, engines, nodes, replicas, sharemanagers, volumeattachments]
     matchConditions:
+      # A failover must not wait for the webhook of a lost node.
+      - name: not-an-engine-that-addax-deletes
+        expression: "request.resource.resource != 'engines' || !request.userInfo.username.startsWith('system:serviceaccount:addax-system:')"
       - name: not-by-a-manager
         expression: "!has(request.options.fieldManager) || request.options.fieldManager != 'addax-manager'"
     failurePolicy: Ignore

@@ -72,6 +72,20 @@ spec:
                   type: string
                 maxItems: 64
                 type: array
+              sectorSize:
+                description: |-
+                  Logical sector size that the contents require, in bytes: 512 or 4096. If it is omitted, Addax sets it from the source
+                  volume, the backup or a GUID partition table. If it remains unset, volumes default to 512 and may use either size.
+                  Immutable once it is set.
+                enum:
+                - 512
+                - 4096
+                format: int32
+                minimum: 0.0
+                type: integer
+                x-kubernetes-validations:
+                - message: sectorSize cannot change once it is set
+                  rule: self == oldSelf
               source:
                 description: Source of the image's contents. Immutable.
                 properties:
@@ -125,6 +139,9 @@ spec:
             required:
             - source
             type: object
+            x-kubernetes-validations:
+            - message: sectorSize cannot be removed once it is set
+              rule: "!has(oldSelf.sectorSize) || has(self.sectorSize)"
           status:
             description: Observed state of the backing image.
             nullable: true

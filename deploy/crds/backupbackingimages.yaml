@@ -75,6 +75,12 @@ spec:
                 x-kubernetes-validations:
                 - message: imported cannot change
                   rule: self == oldSelf
+              verify:
+                description: |-
+                  ID of a request to verify the stored blocks, and to repair them if the cluster has the image. Each new value
+                  starts a verification.
+                maxLength: 64
+                type: string
             required:
             - backingImage
             type: object
@@ -159,6 +165,50 @@ spec:
                   Name of the image in the store. It has a suffix if the store already had a
                   different image with the same name.
                 type: string
+              verify:
+                description: Status of the current or most recent verification.
+                nullable: true
+                properties:
+                  badBlocks:
+                    default: 0
+                    description: Number of missing or corrupt blocks that could not be repaired.
+                    format: int64
+                    type: integer
+                  checkedBlocks:
+                    default: 0
+                    description: Number of distinct blocks that were checked.
+                    format: int64
+                    type: integer
+                  corruptBackups:
+                    default: []
+                    description: Names in the store of up to 100 backups that cannot be restored completely.
+                    items:
+                      type: string
+                    type: array
+                  error:
+                    default: ""
+                    description: Reason why the verification is delayed or, once it has ended, why it failed.
+                    type: string
+                  finished:
+                    default: false
+                    description: Whether the verification has ended.
+                    type: boolean
+                  id:
+                    default: ""
+                    description: ID of the request.
+                    type: string
+                  progress:
+                    default: 0
+                    description: Progress in percent.
+                    format: int32
+                    minimum: 0.0
+                    type: integer
+                  repairedBlocks:
+                    default: 0
+                    description: Number of missing or corrupt blocks that were repaired from the volume.
+                    format: int64
+                    type: integer
+                type: object
             type: object
         required:
         - spec

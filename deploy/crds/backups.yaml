@@ -74,6 +74,12 @@ spec:
                 description: Name of the snapshot to back up. If empty, a new snapshot is taken. Immutable.
                 maxLength: 63
                 type: string
+              storedID:
+                description: |-
+                  Set by the backup controller: the ID of the backup that it found in the store. The object never stands for
+                  another backup of the same name.
+                maxLength: 64
+                type: string
               storedName:
                 description: |-
                   Set by the backup controller: the name of a backup that it found in the store. No new backup is made for this
@@ -151,6 +157,49 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              identity:
+                description: >-
+                  Identity of the stored backup and of its volume, and the position of the backup
+                  in that volume's history.
+                nullable: true
+                properties:
+                  ancestors:
+                    description: >-
+                      The backup from which the volume was last restored, followed by the ancestors
+                      of that backup.
+                    items:
+                      description: A point in the history of a volume from which another history continues.
+                      properties:
+                        sequence:
+                          default: 0
+                          description: Sequence number of the backup that was restored.
+                          format: int64
+                          type: integer
+                        volumeUID:
+                          default: ""
+                          description: UUID of the volume.
+                          type: string
+                      type: object
+                    type: array
+                  id:
+                    description: >-
+                      Digest of the backup's name, volume, snapshot and block map. Empty until the
+                      backup is complete.
+                    type: string
+                  sequence:
+                    default: 0
+                    description: >-
+                      Position among the backups of that volume. A backup of a later snapshot has a
+                      higher number.
+                    format: int64
+                    type: integer
+                  volumeUID:
+                    default: ""
+                    description: >-
+                      UUID of the volume that was backed up, or `unknown` if the backup does not
+                      record it.
+                    type: string
+                type: object
               incremental:
                 description: Whether only the changes since an earlier backup were read.
                 type: boolean

@@ -52,6 +52,16 @@ spec:
                 maxLength: 253
                 pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                 type: string
+              importLimit:
+                default: 5000
+                description: |-
+                  Maximum number of backups that listings import from the store. The cluster's own backups do not count. A fifth of
+                  the value limits the volumes and the backups of each volume, and a twentieth limits the system backups and the
+                  backing images. Defaults to 5000.
+                format: int32
+                maximum: 100000.0
+                minimum: 20.0
+                type: integer
               mibPerSecond:
                 description: >-
                   Bandwidth limit of each backup, restore and verification, in MiB per second. 0
@@ -73,6 +83,11 @@ spec:
                 description: >-
                   Whether this cluster only lists and restores backups, and never creates,
                   repairs or deletes them.
+                type: boolean
+              suspend:
+                description: |-
+                  Whether the target is suspended. The cluster then neither accesses the store nor reads the Secret, and operations
+                  that need the target wait. A system restore creates targets in this state.
                 type: boolean
               sync:
                 description: |-

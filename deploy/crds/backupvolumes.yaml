@@ -126,7 +126,9 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               lastBackup:
-                description: Name in the store of the newest complete backup.
+                description: |-
+                  Name in the store of the newest complete backup. If the backups form several histories, it is the newest of the
+                  history that was written last.
                 type: string
               lastBackupAt:
                 description: Time of the data in the newest complete backup.

@@ -264,6 +264,13 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              connectedHosts:
+                description: >-
+                  NQNs of the hosts that are connected. While the engine's node does not respond,
+                  this is the last known list.
+                items:
+                  type: string
+                type: array
               consistency:
                 description: Consistency guarantee that an engine gives for acknowledged writes.
                 enum:
@@ -289,6 +296,13 @@ spec:
                 - error
                 - unknown
                 type: string
+              deniedHosts:
+                description: |-
+                  NQNs of the allowed hosts that are denied until they have detached, because all replicas lost power while these
+                  hosts had unflushed writes.
+                items:
+                  type: string
+                type: array
               endpoint:
                 description: NVMe/TCP address to which hosts connect.
                 nullable: true
@@ -315,6 +329,107 @@ spec:
                 format: int64
                 minimum: 0.0
                 type: integer
+              facts:
+                description: >-
+                  Facts about the volume that the engine records on the replicas. Absent while
+                  the volume is not open.
+                nullable: true
+                properties:
+                  attachedHosts:
+                    description: >-
+                      NQNs of the hosts that are admitted, and may therefore have seen unflushed
+                      writes.
+                    items:
+                      type: string
+                    type: array
+                  backup:
+                    description: |-
+                      Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
+                      it unless `partial` is set.
+                    type: string
+                  backupId:
+                    description: ID of that backup.
+                    type: string
+                  deniedHosts:
+                    description: |-
+                      NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
+                      has detached.
+                    items:
+                      type: string
+                    type: array
+                  epoch:
+                    default: 0
+                    description: Epoch of the engine that recorded the facts.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  generation:
+                    description: |-
+                      Generation of the contents. It increases with every revert, restore and forced open, after which whatever a
+                      host has cached is invalid.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  head:
+                    description: >-
+                      UUID of the head that the facts describe. Empty if the volume was never
+                      reverted.
+                    type: string
+                  hostEpoch:
+                    description: Latest epoch in which a host was admitted.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  lineage:
+                    description: Lineage of the engine that recorded the facts.
+                    type: string
+                  partial:
+                    description: >-
+                      The restore that has begun to write and has not completed. No host is admitted
+                      while this is set.
+                    nullable: true
+                    properties:
+                      backup:
+                        default: ""
+                        description: Name of the backup in the store.
+                        type: string
+                      backupId:
+                        description: ID of that backup.
+                        type: string
+                      request:
+                        description: >-
+                          The request, as `restore/ID`. Empty for the restore that `spec.fromBackup`
+                          requests.
+                        type: string
+                      snapshot:
+                        description: >-
+                          Name of the snapshot that holds the volume's last complete contents, if there
+                          is one.
+                        type: string
+                    type: object
+                  pastRequests:
+                    description: >-
+                      Up to 100 earlier reverts, restores in place and forced opens, oldest first.
+                      They are never carried out again.
+                    items:
+                      type: string
+                    type: array
+                  request:
+                    description: >-
+                      The latest revert or restore in place, unless a host has followed. Repeating it
+                      loses nothing.
+                    type: string
+                  sealed:
+                    description: |-
+                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
+                      has begun.
+                    type: boolean
+                  sequence:
+                    description: Number of changes within that epoch.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                type: object
               image:
                 description: >-
                   EngineImage of the engine's process. Empty for the executable that was

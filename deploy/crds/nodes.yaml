@@ -409,8 +409,8 @@ spec:
                       type: integer
                     storageSnapshots:
                       description: >-
-                        Space that snapshots occupy. It counts against the same limit as the scheduled
-                        replicas.
+                        Space that snapshots occupy, except the restore points of standby volumes. It
+                        counts against the same limit as the scheduled replicas.
                       format: int64
                       type: integer
                     storageUnmanaged:

@@ -182,6 +182,11 @@ spec:
                 x-kubernetes-validations:
                 - message: sources cannot change
                   rule: self == oldSelf
+              standby:
+                description: |-
+                  Whether the replica belongs to a standby volume. It then reserves twice its size on its disk, which includes the
+                  space of its restore point.
+                type: boolean
               volumeName:
                 description: Name of the volume to which the replica belongs. Immutable.
                 maxLength: 52
@@ -298,6 +303,105 @@ spec:
                   UUID of the lvstore in which the replica last ran. The replica follows this
                   lvstore when the disk moves.
                 type: string
+              facts:
+                description: Facts about the volume that the replica stores.
+                nullable: true
+                properties:
+                  attachedHosts:
+                    description: >-
+                      NQNs of the hosts that are admitted, and may therefore have seen unflushed
+                      writes.
+                    items:
+                      type: string
+                    type: array
+                  backup:
+                    description: |-
+                      Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
+                      it unless `partial` is set.
+                    type: string
+                  backupId:
+                    description: ID of that backup.
+                    type: string
+                  deniedHosts:
+                    description: |-
+                      NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
+                      has detached.
+                    items:
+                      type: string
+                    type: array
+                  epoch:
+                    default: 0
+                    description: Epoch of the engine that recorded the facts.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  generation:
+                    description: |-
+                      Generation of the contents. It increases with every revert, restore and forced open, after which whatever a
+                      host has cached is invalid.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  head:
+                    description: >-
+                      UUID of the head that the facts describe. Empty if the volume was never
+                      reverted.
+                    type: string
+                  hostEpoch:
+                    description: Latest epoch in which a host was admitted.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  lineage:
+                    description: Lineage of the engine that recorded the facts.
+                    type: string
+                  partial:
+                    description: >-
+                      The restore that has begun to write and has not completed. No host is admitted
+                      while this is set.
+                    nullable: true
+                    properties:
+                      backup:
+                        default: ""
+                        description: Name of the backup in the store.
+                        type: string
+                      backupId:
+                        description: ID of that backup.
+                        type: string
+                      request:
+                        description: >-
+                          The request, as `restore/ID`. Empty for the restore that `spec.fromBackup`
+                          requests.
+                        type: string
+                      snapshot:
+                        description: >-
+                          Name of the snapshot that holds the volume's last complete contents, if there
+                          is one.
+                        type: string
+                    type: object
+                  pastRequests:
+                    description: >-
+                      Up to 100 earlier reverts, restores in place and forced opens, oldest first.
+                      They are never carried out again.
+                    items:
+                      type: string
+                    type: array
+                  request:
+                    description: >-
+                      The latest revert or restore in place, unless a host has followed. Repeating it
+                      loses nothing.
+                    type: string
+                  sealed:
+                    description: |-
+                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
+                      has begun.
+                    type: boolean
+                  sequence:
+                    description: Number of changes within that epoch.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                type: object
               flatten:
                 description: >-
                   Progress of flattening. Once it is complete, no entry of `spec.sources` backs

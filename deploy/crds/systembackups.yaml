@@ -129,6 +129,11 @@ spec:
                 - failed
                 - unavailable
                 type: string
+              storedUID:
+                description: |-
+                  UID of the SystemBackup that wrote the stored document. The object never stands for another document of the same
+                  name.
+                type: string
               version:
                 description: Version of Addax that made the system backup.
                 type: string

@@ -98,6 +98,14 @@ spec:
                 format: int32
                 minimum: 0.0
                 type: integer
+              review:
+                description: |-
+                  Up to 100 items that an administrator should review, such as the backup targets and recurring jobs that were
+                  created suspended.
+                items:
+                  type: string
+                maxItems: 100
+                type: array
               skipped:
                 description: Up to 100 objects that were not restored, each with the reason.
                 items:

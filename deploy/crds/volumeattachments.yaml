@@ -31,6 +31,36 @@ spec:
           spec:
             description: Attachment requests for the volume.
             properties:
+              devices:
+                additionalProperties:
+                  description: Version of a volume's contents. Host writes do not change it.
+                  properties:
+                    generation:
+                      description: Contents generation, which rises with each revert and restore.
+                      format: int64
+                      maximum: 9007199254740991.0
+                      minimum: 0.0
+                      type: integer
+                    recoveryEpoch:
+                      description: >-
+                        Epoch of the last forced open, or of the last recovery that quarantined
+                        replicas.
+                      format: int64
+                      maximum: 9007199254740991.0
+                      minimum: 0.0
+                      type: integer
+                    uuid:
+                      description: UUID of the volume.
+                      maxLength: 64
+                      type: string
+                  required:
+                  - uuid
+                  type: object
+                description: |-
+                  Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` sets
+                  it. After the contents were replaced, the host is not admitted until it has removed that device.
+                maxProperties: 128
+                type: object
               tickets:
                 additionalProperties:
                   description: A request to attach the volume to a node.

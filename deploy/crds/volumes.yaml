@@ -36,6 +36,10 @@ spec:
       jsonPath: .status.currentNodeID
       name: Node
       type: string
+    - description: Reason why a requested deletion has not finished
+      jsonPath: .status.conditions[?(@.type=='DeletionBlocked')].reason
+      name: Deletion
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -157,10 +161,22 @@ spec:
                     maxLength: 63
                     minLength: 1
                     type: string
+                  id:
+                    description: >-
+                      ID of the backup, as in its `status.identity.id`. If set, another backup of the
+                      same name is not restored.
+                    maxLength: 64
+                    type: string
                   volume:
                     description: Name of the volume in the store.
                     maxLength: 253
                     minLength: 1
+                    type: string
+                  volumeUID:
+                    description: |-
+                      UUID of the volume that was backed up, as in `status.identity.volumeUID` of its backups. If set, the backups of
+                      other volumes of the same name are not restored.
+                    maxLength: 64
                     type: string
                 required:
                 - volume
@@ -383,10 +399,22 @@ spec:
                         maxLength: 63
                         minLength: 1
                         type: string
+                      id:
+                        description: >-
+                          ID of the backup, as in its `status.identity.id`. If set, another backup of the
+                          same name is not restored.
+                        maxLength: 64
+                        type: string
                       volume:
                         description: Name of the volume in the store.
                         maxLength: 253
                         minLength: 1
+                        type: string
+                      volumeUID:
+                        description: |-
+                          UUID of the volume that was backed up, as in `status.identity.volumeUID` of its backups. If set, the backups of
+                          other volumes of the same name are not restored.
+                        maxLength: 64
                         type: string
                     required:
                     - volume
@@ -433,10 +461,10 @@ spec:
                 - snapshot
                 type: object
               sectorSize:
-                default: 4096
                 description: |-
-                  Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. A clone needs
-                  the sector size of its source. Defaults to 4096. Immutable.
+                  Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. If it is omitted,
+                  Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, or else to 4096.
+                  Immutable once it is set.
                 enum:
                 - 512
                 - 4096
@@ -505,6 +533,28 @@ spec:
                 - forceActivate
                 nullable: true
                 type: string
+              standbySource:
+                description: |-
+                  The volume whose backups a standby volume applies, among the volumes that have had the name `fromBackup.volume`.
+                  The backup controller sets it before the first backup is applied. Change it to follow another volume.
+                nullable: true
+                properties:
+                  ignoredVolumeUIDs:
+                    description: UUIDs of other volumes of the same name, whose backups are ignored.
+                    items:
+                      maxLength: 64
+                      minLength: 1
+                      type: string
+                    maxItems: 64
+                    type: array
+                  volumeUID:
+                    description: UUID of the volume, as in `status.identity.volumeUID` of its backups.
+                    maxLength: 64
+                    minLength: 1
+                    type: string
+                required:
+                - volumeUID
+                type: object
               trim:
                 description: |-
                   Set this to a new value to trim the volume's mounted file systems once. The result appears in `status.trim` with
@@ -579,6 +629,8 @@ spec:
                 backups rely on the image; create an independent volume with `addax volume clone
                 --full`
               rule: "!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''"
+            - message: sectorSize cannot be removed once it is set
+              rule: "!has(oldSelf.sectorSize) || has(self.sectorSize)"
             - message: standby requires fromBackup
               rule: "!has(self.standby) || has(self.fromBackup)"
             - message: standby cannot be added or removed; set it to activate to use the volume
@@ -793,6 +845,13 @@ spec:
                     in oldSelf.rebuilding)
                 - message: a replica is either in sync or being rebuilt
                   rule: self.inSync.all(r, !(r in self.rebuilding))
+              connectedHosts:
+                description: |-
+                  NQNs of the hosts that are connected. The client of a node-local frontend appears as
+                  `nqn.2026-11.io.addax:host:local`.
+                items:
+                  type: string
+                type: array
               consistency:
                 description: Consistency guarantee that an engine gives for acknowledged writes.
                 enum:
@@ -859,6 +918,107 @@ spec:
                 required:
                 - uuid
                 type: object
+              facts:
+                description: |-
+                  Copy of the facts that the replicas store, such as whether a host was ever admitted. Absent until the volume is
+                  first opened.
+                nullable: true
+                properties:
+                  attachedHosts:
+                    description: >-
+                      NQNs of the hosts that are admitted, and may therefore have seen unflushed
+                      writes.
+                    items:
+                      type: string
+                    type: array
+                  backup:
+                    description: |-
+                      Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
+                      it unless `partial` is set.
+                    type: string
+                  backupId:
+                    description: ID of that backup.
+                    type: string
+                  deniedHosts:
+                    description: |-
+                      NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
+                      has detached.
+                    items:
+                      type: string
+                    type: array
+                  epoch:
+                    default: 0
+                    description: Epoch of the engine that recorded the facts.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  generation:
+                    description: |-
+                      Generation of the contents. It increases with every revert, restore and forced open, after which whatever a
+                      host has cached is invalid.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  head:
+                    description: >-
+                      UUID of the head that the facts describe. Empty if the volume was never
+                      reverted.
+                    type: string
+                  hostEpoch:
+                    description: Latest epoch in which a host was admitted.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  lineage:
+                    description: Lineage of the engine that recorded the facts.
+                    type: string
+                  partial:
+                    description: >-
+                      The restore that has begun to write and has not completed. No host is admitted
+                      while this is set.
+                    nullable: true
+                    properties:
+                      backup:
+                        default: ""
+                        description: Name of the backup in the store.
+                        type: string
+                      backupId:
+                        description: ID of that backup.
+                        type: string
+                      request:
+                        description: >-
+                          The request, as `restore/ID`. Empty for the restore that `spec.fromBackup`
+                          requests.
+                        type: string
+                      snapshot:
+                        description: >-
+                          Name of the snapshot that holds the volume's last complete contents, if there
+                          is one.
+                        type: string
+                    type: object
+                  pastRequests:
+                    description: >-
+                      Up to 100 earlier reverts, restores in place and forced opens, oldest first.
+                      They are never carried out again.
+                    items:
+                      type: string
+                    type: array
+                  request:
+                    description: >-
+                      The latest revert or restore in place, unless a host has followed. Repeating it
+                      loses nothing.
+                    type: string
+                  sealed:
+                    description: |-
+                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
+                      has begun.
+                    type: boolean
+                  sequence:
+                    description: Number of changes within that epoch.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                type: object
               idleAfterEpoch:
                 description: >-
                   An epoch after which no engine has admitted hosts; absent if the volume was
@@ -868,6 +1028,11 @@ spec:
                 minimum: 0.0
                 nullable: true
                 type: integer
+              inUse:
+                description: |-
+                  Whether a host's attachment is requested or open. Once the volume has been deleted, the field stays set after a detachment,
+                  and no data is erased until the deletion is confirmed.
+                type: boolean
               integrity:
                 description: Data integrity status of the replicas.
                 nullable: true
@@ -1370,8 +1535,31 @@ spec:
                 description: Status of the current or most recent restore from a backup.
                 nullable: true
                 properties:
+                  accepted:
+                    description: |-
+                      Point in the volume's history at which the request in `spec.restore` was accepted. The request is void once a
+                      host has been admitted later.
+                    nullable: true
+                    properties:
+                      epoch:
+                        description: Epoch of the membership record when the request was accepted.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      lineage:
+                        description: Lineage of the membership record when the request was accepted.
+                        type: string
+                      request:
+                        description: >-
+                          The request, as `revert/ID` or `restore/ID`. Empty for the restore that
+                          `spec.fromBackup` requests.
+                        type: string
+                    type: object
                   backup:
                     description: Name in the store of the backup that is being applied.
+                    type: string
+                  backupID:
+                    description: ID of that backup.
                     type: string
                   downloadedBytes:
                     description: Compressed bytes that were downloaded for that backup.
@@ -1390,8 +1578,8 @@ spec:
                     type: boolean
                   initialized:
                     description: >-
-                      Whether the restore that `spec.fromBackup` requests has ended successfully.
-                      This never becomes false again.
+                      Whether the restore that `spec.fromBackup` requests has ended successfully, or
+                      may no longer write.
                     type: boolean
                   phase:
                     default: restoring
@@ -1408,6 +1596,49 @@ spec:
                     format: int32
                     minimum: 0.0
                     type: integer
+                  restored:
+                    description: >-
+                      Identity of the last backup that was applied completely. The volume's own
+                      backups record it as their ancestor.
+                    nullable: true
+                    properties:
+                      ancestors:
+                        description: >-
+                          The backup from which the volume was last restored, followed by the ancestors
+                          of that backup.
+                        items:
+                          description: A point in the history of a volume from which another history continues.
+                          properties:
+                            sequence:
+                              default: 0
+                              description: Sequence number of the backup that was restored.
+                              format: int64
+                              type: integer
+                            volumeUID:
+                              default: ""
+                              description: UUID of the volume.
+                              type: string
+                          type: object
+                        type: array
+                      id:
+                        description: >-
+                          Digest of the backup's name, volume, snapshot and block map. Empty until the
+                          backup is complete.
+                        type: string
+                      sequence:
+                        default: 0
+                        description: >-
+                          Position among the backups of that volume. A backup of a later snapshot has a
+                          higher number.
+                        format: int64
+                        type: integer
+                      volumeUID:
+                        default: ""
+                        description: >-
+                          UUID of the volume that was backed up, or `unknown` if the backup does not
+                          record it.
+                        type: string
+                    type: object
                   restoredAt:
                     description: Time of the data in that backup.
                     format: date-time
@@ -1416,6 +1647,28 @@ spec:
                   restoredBackup:
                     description: Name in the store of the last backup that was applied completely.
                     type: string
+                  restoredHead:
+                    description: |-
+                      UUID of the head into which that backup was restored in place, or an empty string for the volume's first head.
+                      Unset if the volume was created from the backup.
+                    nullable: true
+                    type: string
+                  restoredSequence:
+                    description: Sequence number that the volume's own history had reached at that time.
+                    format: int64
+                    type: integer
+                  rivalVolumeUIDs:
+                    description: |-
+                      UUIDs of other volumes of the same name whose backups have stopped a standby volume. It continues once
+                      `spec.standbySource` follows or ignores each of them.
+                    items:
+                      type: string
+                    type: array
+                  settledEpoch:
+                    description: Epoch in which a restore was last completed or undone.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
                   snapshot:
                     description: Name of the snapshot that holds the volume's last complete contents.
                     type: string
@@ -1429,6 +1682,26 @@ spec:
                 description: Status of the current or most recent revert.
                 nullable: true
                 properties:
+                  accepted:
+                    description: |-
+                      Point in the volume's history at which the request was accepted. The request is void once a host has been
+                      admitted later.
+                    nullable: true
+                    properties:
+                      epoch:
+                        description: Epoch of the membership record when the request was accepted.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      lineage:
+                        description: Lineage of the membership record when the request was accepted.
+                        type: string
+                      request:
+                        description: >-
+                          The request, as `revert/ID` or `restore/ID`. Empty for the restore that
+                          `spec.fromBackup` requests.
+                        type: string
+                    type: object
                   attempts:
                     description: Number of attempts that have been started.
                     format: int32
