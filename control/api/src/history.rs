@@ -89,6 +89,12 @@ pub struct StandbySource {
     #[serde(default, rename = "ignoredVolumeUIDs", skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 64)))]
     pub ignored_volume_uids: Vec<String>,
+
+    /// ID of an applied backup that an older backup of the same volume may replace, for example after the source volume
+    /// was rolled back. See `status.restore.restored.id`.
+    #[serde(default, rename = "discardedBackupID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub discarded_backup_id: String,
 }
 
 /// A complete backup in a [`History`].
@@ -182,7 +188,7 @@ impl<T> History<T> {
     }
 
     fn source(&self, volume_uid: &str, ignores: impl Fn(&BackupIdentity) -> bool) -> StandbySource {
-        let source = StandbySource { volume_uid: volume_uid.to_owned(), ignored_volume_uids: Vec::new() };
+        let source = StandbySource { volume_uid: volume_uid.to_owned(), ..StandbySource::default() };
         let ignored =
             self.rivals(&source, None).into_iter().map(|rival| &rival.identity).filter(|rival| ignores(rival));
         let ignored_volume_uids = ignored.map(|rival| rival.volume_uid.clone()).take(VOLUMES_MAX).collect();

@@ -185,6 +185,12 @@ impl RestoreStatus {
 }
 
 impl Volume {
+    /// Whether an unfinished restore can be undone only with the snapshot of this name.
+    pub fn needs_restore_point(&self, snapshot: &str) -> bool {
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        status.is_some_and(|status| status.incomplete && status.snapshot == snapshot)
+    }
+
     /// Whether the volume is a standby volume whose activation has not completed.
     pub fn is_standby(&self) -> bool {
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());

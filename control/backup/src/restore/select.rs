@@ -1,7 +1,8 @@
 //! Chooses the stored backup that a restore or a standby volume applies (rule 29, identity).
 //!
 //! *Invariants.* A reference with an ID or a volume UID never selects a namesake. A standby volume applies only backups
-//! of the volume in its `spec.standbySource`, never an older one of that volume, and none while another volume's backups
+//! of the volume in its `spec.standbySource`, never an older one of that volume unless the operator asks, and none
+//! while another volume's backups
 //! are neither ancestors of those nor ignored.
 
 use addax_api::history::{Entry, History, StandbySource, VOLUMES_MAX};
@@ -121,6 +122,8 @@ pub(super) fn follow<'a>(
     let source = chosen.cloned().or_else(|| first_source(info, &backups, from, status));
     let rivals = source.as_ref().map_or_else(|| backups.tips(), |source| backups.rivals(source, applied));
     let own = source.as_ref().map_or("", |source| &source.volume_uid);
+    let discarded = source.as_ref().map(|source| &source.discarded_backup_id).filter(|id| !id.is_empty());
+    let kept = applied.filter(|applied| Some(&applied.id) != discarded);
     let newest = match backups.newest_of(own) {
         newest if !rivals.is_empty() => {
             let own = newest.map(|own| format!(", and the followed volume has {}", names(&[own]))).unwrap_or_default();
@@ -132,11 +135,10 @@ pub(super) fn follow<'a>(
             )))
         }
         None => Err(none_complete(from, own)),
-        Some(newest)
-            if applied.is_some_and(|found| found.volume_uid == own && found.descends_from(&newest.identity)) =>
-        {
+        Some(newest) if kept.is_some_and(|found| found.volume_uid == own && found.descends_from(&newest.identity)) => {
             Err(Obstacle::Waiting(format!(
-                "the newest backup in the store, {}, is older than backup {}, which was applied",
+                "the newest backup in the store, {0}, is older than backup {1}, which was applied; if the source volume was \
+                 rolled back, run `addax volume follow {volume} --backup {0}`",
                 newest.backup.name, status.restored_backup
             )))
         }
@@ -153,7 +155,7 @@ fn first_source(
     from: &BackupReference,
     status: &RestoreStatus,
 ) -> Option<StandbySource> {
-    let only = |volume_uid: &str| StandbySource { volume_uid: volume_uid.to_owned(), ignored_volume_uids: Vec::new() };
+    let only = |volume_uid: &str| StandbySource { volume_uid: volume_uid.to_owned(), ..StandbySource::default() };
     if let Some(applied) = status.restored.as_ref().filter(|applied| !applied.volume_uid.is_empty()) {
         return Some(only(&applied.volume_uid));
     }

@@ -93,6 +93,17 @@ fn a_standby_volume_stops_at_a_namesake_or_a_fork_until_the_operator_chooses() {
 }
 
 #[test]
+fn a_standby_volume_returns_to_an_older_backup_only_if_the_operator_discards_the_applied_one() {
+    let mut world = following("bad", &[of("a", 5, "bad", 10)]);
+    world.list(&[of("a", 2, "good", 20)]);
+    assert!(world.restore().error.contains("addax volume follow v --backup good") && !world.serve_ticket());
+    let applied = world.restore().restored.unwrap().id;
+    world.set("Volume", "v", json!({"spec": {"standbySource": {"discardedBackupID": applied}}}));
+    assert!(world.serve_ticket());
+    assert_eq!(task(&world.started()).backup, "good");
+}
+
+#[test]
 fn a_failback_follows_the_side_of_the_fork_that_was_named() {
     let before = of("a", 1, "before", 10);
     let second = restored_from(&before, of("b", 1, "second", 20));

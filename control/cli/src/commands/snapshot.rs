@@ -200,7 +200,13 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
 pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
     let snapshots = api::<Snapshot>(client);
     let found = snapshots.get_opt(snapshot).await.map_err(api_error)?;
-    found.with_context(|| format!("snapshot {snapshot:?} does not exist"))?;
+    let volume = found.with_context(|| format!("snapshot {snapshot:?} does not exist"))?.spec.volume;
+    let owner = api::<Volume>(client).get_opt(&volume).await.map_err(api_error)?;
+    if owner.is_some_and(|owner| owner.needs_restore_point(snapshot)) {
+        bail!(
+            "snapshot {snapshot} holds the last complete contents of volume {volume}; wait until its restore has ended"
+        );
+    }
     snapshots.delete(snapshot, &DeleteParams::default()).await.map_err(api_error)?;
     let Some(limit) = limit else { return Ok(()) };
     let mut reason = String::new();

@@ -182,7 +182,11 @@ pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool
     let RestoreArgs { name, from_backup, yes, wait, cancel: _ } = args;
     let found = require_volume(client, &name).await?;
     let Some(backup) = from_backup else { return cancel(client, &found, &wait, format, quiet).await };
-    require_usable(&found, "restore")?;
+    // If a cancelled restore has lost its restore point, only another restore makes the volume usable.
+    let is_cancelled = found.spec.restore.is_none() && status(&found).is_some_and(|status| !status.id.is_empty());
+    if !is_cancelled {
+        require_usable(&found, "restore")?;
+    }
     let Source { from, sector_size, size, .. } = Source::find(client, &backup, quiet).await?;
     if sector_size != found.spec.sector_size {
         eprintln!(
@@ -339,14 +343,25 @@ pub async fn choose_source(
             source.ignored_volume_uids.push(rival.clone());
         }
     }
-    // A merge patch keeps a list that it omits.
-    let value = json!({ "volumeUID": source.volume_uid, "ignoredVolumeUIDs": source.ignored_volume_uids });
+    let newest = history.newest_of(&chosen.volume_uid);
+    let applied = status(&found).and_then(|status| status.restored.as_ref());
+    let discarded = applied.filter(|applied| newest.is_some_and(|newest| applied.descends_from(&newest.identity)));
+    let discarded = discarded.map(|applied| &applied.id);
+    // A merge patch keeps a field that it omits.
+    let value = json!({
+        "volumeUID": source.volume_uid,
+        "ignoredVolumeUIDs": source.ignored_volume_uids,
+        "discardedBackupID": discarded,
+    });
     patch(client, name, json!({ "standbySource": value })).await?;
     let Some(limit) = wait.limit() else { return print(client, name, format).await };
     follow(&api::<Volume>(client), name, &format!("{name}: restoring"), (limit, quiet), |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let status = status(&found).cloned().unwrap_or_default();
-        let has_source = status.restored.as_ref().is_some_and(|applied| applied.volume_uid == source.volume_uid);
+        let has_source = status
+            .restored
+            .as_ref()
+            .is_some_and(|applied| applied.volume_uid == source.volume_uid && Some(&applied.id) != discarded);
         let is_settled = status.phase != RestorePhase::Restoring && status.rival_volume_uids.is_empty();
         ensure!(has_source || found.is_standby(), "volume {name} was activated at backup {}", status.restored_backup);
         Ok(if has_source && is_settled { Step::Done(()) } else { running(&status) })
