@@ -128,20 +128,22 @@ fn external_reservations_apply_after_confirmation_and_in_the_next_process() {
     let (mut queues, controllers) = connect(&engine);
     let mut holder = controllers[0].io_queue(2);
     let mut kept = json!({});
-    let connected = engine.ok("addax_wait_events", json!({ "after": 0, "timeout_ms": 0 }));
-    assert_eq!(connected["events"][0], json!({ "seq": 1, "type": "connections", "name": SUBSYSTEM }));
-    let first = connected["next"].as_u64().unwrap();
-    for (after, (opcode, cdw10, keys)) in
-        [(REGISTER, 0, [0, u64::MAX]), (ACQUIRE, EXCLUSIVE, [u64::MAX, 0])].into_iter().enumerate()
-    {
-        holder.send(sqe(opcode, cdw10), keys.map(u64::to_le_bytes).as_flattened());
+    let mut after = 0;
+    let mut events = std::iter::repeat_with(|| {
         let (send, told) = std::sync::mpsc::channel();
         engine.on_control(move |app| {
             let events = app.events().clone();
-            app.core().spawn(async move { send.send(events.wait(first + after as u64, 30_000).await).unwrap() });
+            app.core().spawn(async move { send.send(events.wait(after, 30_000).await).unwrap() });
         });
-        let told = told.recv().unwrap();
-        assert_eq!((&told["events"][0]["type"], &told["events"][0]["name"]), (&json!("reservations"), &json!("M0")));
+        let event = told.recv().unwrap()["events"][0].take();
+        after = event["seq"].as_u64().unwrap();
+        event
+    });
+    assert_eq!(events.next().unwrap(), json!({ "seq": 1, "type": "connections", "name": SUBSYSTEM }));
+    for (opcode, cdw10, keys) in [(REGISTER, 0, [0, u64::MAX]), (ACQUIRE, EXCLUSIVE, [u64::MAX, 0])] {
+        holder.send(sqe(opcode, cdw10), keys.map(u64::to_le_bytes).as_flattened());
+        let event = events.find(|event| event["type"] != "connections").unwrap();
+        assert_eq!((&event["type"], &event["name"]), (&json!("reservations"), &json!("M0")));
         let confirm =
             |kept| engine.ok("addax_nvmf_confirm_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1, "kept": kept }));
         // A late confirmation of a different change has no effect.
