@@ -320,6 +320,13 @@ impl Cluster {
             "engineimages",
         ];
         kinds.iter().for_each(|kind| self.delete(kind));
+        for volume in self.list("volumes", &json!({})) {
+            let path = format!("volumes/{}", name(&volume));
+            let volume: addax_api::Volume = serde_json::from_value(volume).unwrap();
+            if let Some(confirmation) = volume.confirm_deletion_patch() {
+                let _ = self.send("PATCH", &path, confirmation);
+            }
+        }
         for attachment in self.list("volumeattachments", &json!({})) {
             let _ = self.send(
                 "PATCH",
