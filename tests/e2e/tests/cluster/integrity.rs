@@ -67,9 +67,16 @@ impl Bench {
 
     /// Flips one bit of a replica's block on its disk.
     fn corrupt_block(&self, copy: &Copy, number: u64) {
-        let path = self.cluster.disk_file(&copy.node);
-        let at = disk_image::place(&path, &copy.name, number * BLOCK + 77).unwrap().unwrap();
-        let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
+        self.flip_bit(copy, self.offset_on_disk(copy, number));
+    }
+
+    /// The offset in the disk file of a byte in a block that the replica's head has allocated.
+    fn offset_on_disk(&self, copy: &Copy, number: u64) -> u64 {
+        disk_image::place(&self.cluster.disk_file(&copy.node), &copy.name, number * BLOCK + 77).unwrap().unwrap()
+    }
+
+    fn flip_bit(&self, copy: &Copy, at: u64) {
+        let file = OpenOptions::new().read(true).write(true).open(self.cluster.disk_file(&copy.node)).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         byte[0] ^= 0x10;
@@ -192,6 +199,8 @@ fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail(
     let mut copies: Vec<&Copy> = bench.copies.iter().collect();
     copies.sort_by_key(|copy| &copy.name);
     copies[..2].iter().for_each(|copy| bench.corrupt_block(copy, 300));
+    // The snapshot takes the block over from the head.
+    let intact = bench.offset_on_disk(copies[2], 300);
     cli("snapshot create data --name taken").unwrap();
     assert_holds_data(VOLUME);
     cli("backup create data --name good").unwrap();
@@ -200,7 +209,7 @@ fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail(
     cli("volume create full --from-snapshot taken --full --replicas 1").unwrap();
     ["restored", "linked", "full"].into_iter().for_each(assert_holds_data);
 
-    bench.corrupt_block(copies[2], 300);
+    bench.flip_bit(copies[2], intact);
     let error = cli("backup create data --name bad --full").unwrap_err().to_string();
     assert!(error.contains("does not match its checksum"), "{error}");
 }
