@@ -222,7 +222,11 @@ impl World {
     fn attach(&mut self, name: &str) -> Value {
         let chosen = self.pick(&NODES);
         let node = *self.volume(name).node.get_or_insert(chosen);
-        serde_json::from_str(&self.cli(&format!("volume attach {name} --node {node} -o json"))).unwrap()
+        let endpoints =
+            serde_json::from_str(&self.cli(&format!("volume attach {name} --node {node} -o json"))).unwrap();
+        // After a restart of the cluster, the status has the endpoint before the engine listens again.
+        wait(|| with_endpoint(&endpoints, async |_| Ok(())), Result::is_ok).unwrap();
+        endpoints
     }
 
     fn read(&mut self, name: &str) -> Vec<u8> {
