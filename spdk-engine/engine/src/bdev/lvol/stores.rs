@@ -343,15 +343,21 @@ impl Lvols {
         })
     }
 
+    /// Applies a report to a volume. Any report may be the first one with a new size, also that of a query which
+    /// overlaps a resize, and only the first one can notify the users of the bdev.
+    fn update(&self, volume: &Volume, report: Report) {
+        if volume.update(report)
+            && let Some(bdev) = volume.bdev()
+        {
+            self.app.registry().resized(&bdev.name);
+        }
+    }
+
     /// Applies a volume description from the lvstore. A new volume gets a bdev, and a known one gets the updated
     /// report.
     pub fn apply(&self, store: &Rc<LvolStore>, new: NewVolume) -> Rc<Volume> {
         if let Some(volume) = store.volume(new.report.info.id) {
-            if volume.update(new.report)
-                && let Some(bdev) = volume.bdev()
-            {
-                self.app.registry().resized(&bdev.name);
-            }
+            self.update(&volume, new.report);
             return volume;
         }
         let report = RefCell::new(new.report.clone());
@@ -469,7 +475,7 @@ impl Lvols {
         let reports = self.on_owner(store, ask).await?;
         for report in reports {
             if let Some(volume) = store.volume(report.info.id) {
-                volume.update(report);
+                self.update(&volume, report);
             }
         }
         Ok(())
