@@ -539,6 +539,12 @@ spec:
                   The backup controller sets it before the first backup is applied. Change it to follow another volume.
                 nullable: true
                 properties:
+                  discardedBackupID:
+                    description: |-
+                      ID of an applied backup that an older backup of the same volume may replace, for example after the source volume
+                      was rolled back. See `status.restore.restored.id`.
+                    maxLength: 64
+                    type: string
                   ignoredVolumeUIDs:
                     description: UUIDs of other volumes of the same name, whose backups are ignored.
                     items:
