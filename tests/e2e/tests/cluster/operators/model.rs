@@ -40,8 +40,14 @@ pub struct Model {
 impl Model {
     /// Returns a detached volume with a new identity.
     pub fn new_volume(&mut self, data: Vec<u8>, from_backup: Option<usize>) -> Volume {
-        self.origins.push(from_backup.map(|index| self.backups[index].identity));
-        Volume { identity: self.origins.len() - 1, data, standby_of: None, node: None }
+        let identity = self.new_identity(from_backup.map(|index| self.backups[index].identity));
+        Volume { identity, data, standby_of: None, node: None }
+    }
+
+    /// Returns the identity of a volume that begins with the contents of the volume `origin`.
+    pub fn new_identity(&mut self, origin: Option<Identity>) -> Identity {
+        self.origins.push(origin);
+        self.origins.len() - 1
     }
 
     /// The indexes of the backups that are in the store.
@@ -72,11 +78,13 @@ impl Model {
     }
 
     /// Whether such a standby volume has no reason to stop: the newest backup of its source is intact, and no other volume
-    /// of that name has been backed up since `first`.
+    /// of that name has a backup in the store or has been backed up since `first`.
     pub fn must_follow(&self, first: usize) -> bool {
         let source = &self.backups[first];
-        let later: Vec<&Backup> = self.backups[first..].iter().filter(|later| later.volume == source.volume).collect();
-        later.iter().all(|later| later.identity == source.identity)
-            && later.last().is_some_and(|last| !last.is_deleted && !last.may_lack_block)
+        let (earlier, later) = self.backups.split_at(first);
+        let known = earlier.iter().filter(|backup| !backup.is_deleted).chain(later);
+        let named: Vec<&Backup> = known.filter(|backup| backup.volume == source.volume).collect();
+        named.iter().all(|backup| backup.identity == source.identity)
+            && named.last().is_some_and(|last| !last.is_deleted && !last.may_lack_block)
     }
 }
