@@ -70,7 +70,7 @@ pub fn measure(runs: usize) -> Result<Vec<Figure>> {
     let hangs = measure_replica_fault(&cluster, &target, runs, stop).context("a replica's process hangs")?;
     cluster.wait_healthy("pauses", REPLICAS)?;
     let mut snapshots = measure_snapshots(&cluster, &target, runs * SNAPSHOTS)?;
-    cluster.cli(&["volume", "detach", "pauses"])?;
+    cluster.cli(&["volume", "detach", "pauses", "--yes"])?;
     let engine = measure_engine_crash(&cluster, runs).context("the engine dies")?;
     let figure = |accident, goal_s, pauses| Figure { accident, goal: Duration::from_secs(goal_s), pauses };
     let mut all = vec![

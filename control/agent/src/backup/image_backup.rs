@@ -78,7 +78,9 @@ impl Job<'_> {
                     let bad = file.known_bad_blocks().await.map_err(store_error)?;
                     images.push(match check_size(&info) {
                         Ok(()) if bad > 0 => {
-                            let error = format!("{bad} blocks are missing or corrupt; `addax backup image create` repairs them");
+                            let error = format!(
+                                "{bad} blocks are missing or corrupt; `addax backup image create` repairs them"
+                            );
                             pb::ImageBackupInfo { name, error, ..Default::default() }
                         }
                         Ok(()) => info,

@@ -225,8 +225,7 @@ async fn send(
         }
         AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted }) => {
             // The new head appears in the membership record.
-            let accepted =
-                accepted.map(|at| pb::Binding { request: at.request, lineage: at.lineage, epoch: at.epoch });
+            let accepted = accepted.map(|at| pb::Binding { request: at.request, lineage: at.lineage, epoch: at.epoch });
             let message = pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted };
             let _: pb::RevertedVolume = ask!(EnginesClient.revert_snapshot, message);
             None

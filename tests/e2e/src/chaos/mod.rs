@@ -320,7 +320,7 @@ impl<'a> Soak<'a> {
             let Volume { target, log, .. } = volume;
             target.check(log, &[])?;
             self.equal(volume)?;
-            self.cluster.cli(&["volume", "detach", &target.volume])?;
+            self.cluster.cli(&["volume", "detach", &target.volume, "--yes"])?;
         }
         self.log_step("all is read back");
         for Volume { target, .. } in &self.volumes {

@@ -124,7 +124,7 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     let done = load.finish().unwrap();
     assert_eq!(done.code, Some(0), "{done:#?}");
     target.check(&log, &[]).unwrap();
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies of the volume differ");
     let images = cluster.images(VOLUME, &[]).unwrap();
     assert!(images.iter().all(|(_, bytes)| bytes.len() as u64 >> 20 == size), "a copy has another size");

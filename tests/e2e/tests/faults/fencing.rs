@@ -86,7 +86,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     cluster.wait_healthy("away", 3).unwrap();
     timeline.log_step("healthy");
     served.check(&log, &[]).unwrap();
-    cluster.cli(&["volume", "detach", "away"]).unwrap();
+    cluster.cli(&["volume", "detach", "away", "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.log_step("read back, detached, and all copies are equal");
 }
@@ -176,7 +176,7 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     let end = cluster.volume("asleep").unwrap();
     assert_eq!(end["status"]["currentNodeID"], "node-2", "{end:#}");
     assert_eq!(record(&end)["engineIncarnation"], record(&taken)["engineIncarnation"], "{end:#}");
-    cluster.cli(&["volume", "detach", "asleep"]).unwrap();
+    cluster.cli(&["volume", "detach", "asleep", "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.log_step("read back, detached, and all copies are equal");
 }

@@ -164,7 +164,7 @@ fn force_open_serves_a_stale_replica_and_quarantines_the_others() {
     assert!(lvols(&cluster, "node-2").contains(&second), "the other one went too");
     timeline.log_step("one was purged, the other one is kept");
     check(&served, &old, "0");
-    cluster.cli(&["volume", "detach", "forced"]).unwrap();
+    cluster.cli(&["volume", "detach", "forced", "--yes"]).unwrap();
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     let logs = tempfile::tempdir().unwrap();
     let log = logs.path().join("log");
     write(&target, &log, "0");
-    cluster.cli(&["volume", "detach", "bare"]).unwrap();
+    cluster.cli(&["volume", "detach", "bare", "--yes"]).unwrap();
     let before = cluster.volume("bare").unwrap();
     timeline.log_step("written and detached");
 
@@ -233,7 +233,7 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     check(&served, &log, "0");
     cluster.wait_healthy("bare", 3).unwrap();
     check(&served, &log, "0");
-    cluster.cli(&["volume", "detach", "bare"]).unwrap();
+    cluster.cli(&["volume", "detach", "bare", "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.log_step("read back, and all copies are equal");
 }
@@ -248,7 +248,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     let logs = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| logs.path().join(name));
     write(&target, &old, "0");
-    cluster.cli(&["volume", "detach", "restored"]).unwrap();
+    cluster.cli(&["volume", "detach", "restored", "--yes"]).unwrap();
     cluster.cli(&["down"]).unwrap();
     let (objects, backup) = (cluster.dir().join("api/objects.log"), logs.path().join("backup"));
     std::fs::copy(&objects, &backup).unwrap();
@@ -260,7 +260,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     cluster.kill_node("node-3").unwrap();
     write(&target, &new, "16M");
     let last = cluster.wait("restored", "without node-3's copy", |found| in_sync(found).len() == 2).unwrap();
-    cluster.cli(&["volume", "detach", "restored"]).unwrap();
+    cluster.cli(&["volume", "detach", "restored", "--yes"]).unwrap();
     cluster.cli(&["down"]).unwrap();
     cluster.restore_store(&backup).unwrap();
     timeline.log_step("written without node-3, and restored");
@@ -292,7 +292,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     check(&served, &new, "16M");
     cluster.wait_healthy("restored", 3).unwrap();
     check(&served, &new, "16M");
-    cluster.cli(&["volume", "detach", "restored"]).unwrap();
+    cluster.cli(&["volume", "detach", "restored", "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.log_step("read back, and all copies are equal");
 }

@@ -68,6 +68,6 @@ fn a_volume_comes_back_with_every_acknowledged_write_after_each_power_cut() {
     let everything = ["--phase", "check", "--unwritten", "zero", "--bs", "64k"];
     let done = target.verify(&log, &everything).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(0), "{done:#?}");
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
 }

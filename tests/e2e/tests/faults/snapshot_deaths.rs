@@ -148,7 +148,7 @@ impl Scene {
             let name = &subsystems.as_array().unwrap().iter().find(is_copy).unwrap()["namespaces"][0]["bdev_name"];
             self.cluster.rpc(node, "bdev_get_bdevs", json!({ "name": name })).unwrap()[0]["aliases"][0].take()
         });
-        self.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+        self.cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
         let mut images = self.cluster.images(VOLUME, &[]).unwrap();
         images.retain(|(name, _)| served.iter().any(|alias| alias.as_str().unwrap().ends_with(name)));
         let names: Vec<&String> = images.iter().map(|(name, _)| name).collect();
@@ -168,7 +168,7 @@ fn rule_19_a_clone_holds_its_snapshot_whoever_dies_at_any_step() {
         assert!(made.status.success(), "{made:?}");
         let copy = Target { volume: VOLUME.to_owned(), ..cluster.attach(&clone, "node-3", 60).unwrap() };
         copy.check(&scene.held, &[]).unwrap();
-        cluster.cli(&["volume", "detach", &clone]).unwrap();
+        cluster.cli(&["volume", "detach", &clone, "--yes"]).unwrap();
         cluster.cli(&["volume", "rm", &clone, "--yes"]).unwrap();
         taken
     });
@@ -218,7 +218,7 @@ fn rule_19_a_revert_is_all_or_nothing_as_its_answer_says_whoever_dies_at_any_ste
 fn flattening_preserves_the_clone_and_its_snapshot_after_a_crash_at_any_step() {
     let scene = Scene::new();
     let cluster = &scene.cluster;
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     scene.at_every_step(|round, crash| {
         let clone = format!("c{round}");
         cluster.cli(&["volume", "create", &clone, "--from-snapshot", "base", "--timeout", "120"]).unwrap();
@@ -233,7 +233,7 @@ fn flattening_preserves_the_clone_and_its_snapshot_after_a_crash_at_any_step() {
         cluster.wait_healthy(&clone, 3).unwrap();
         load.end().unwrap();
         target.check(&log, &[]).unwrap();
-        cluster.cli(&["volume", "detach", &clone]).unwrap();
+        cluster.cli(&["volume", "detach", &clone, "--yes"]).unwrap();
         for node in ["node-1", "node-2", "node-3"] {
             let lvols = cluster.rpc(node, "bdev_lvol_get_lvols", Value::Null).unwrap();
             let is_linked = |lvol: &Value| lvol["is_snapshot"] == true && lvol["is_clone"] != false;

@@ -61,7 +61,7 @@ fn connect_as_printed(cluster: &LocalCluster, guest: &Guest, guest_nqn: &str) {
         dd if=$dev of=/dev/null bs=4k count=1; nvme disconnect -n {nqn}"
     );
     guest.check(&script, Duration::from_secs(300)).unwrap();
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
 }
 
 /// Allows the guest's kernel and this test's own host. The scenarios connect without keys.
@@ -86,6 +86,6 @@ fn verify_raw(cluster: &LocalCluster, target: &Target) {
     let done = target.verify(&log, &load).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(0), "{done:#?}");
     assert_eq!(done.report["mismatches_total"], 0, "{done:#?}");
-    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME, "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
 }

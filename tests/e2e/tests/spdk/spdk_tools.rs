@@ -105,7 +105,7 @@ fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(!text.contains("Model Number"), "a host that is not allowed got in:\n{text}");
-    cluster.cli(&["volume", "detach", "tools"]).unwrap();
+    cluster.cli(&["volume", "detach", "tools", "--yes"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the replicas differ");
 }
 

@@ -330,7 +330,7 @@ impl Scene {
         self.wait_whole();
         self.wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0 || mirror.is_null());
         self.check();
-        self.cluster.cli(&["volume", "detach", &self.volume]).unwrap();
+        self.cluster.cli(&["volume", "detach", &self.volume, "--yes"]).unwrap();
         let images = self.cluster.images(&self.volume, &self.more_disks).unwrap();
         let names: Vec<&String> = images.iter().map(|(name, _)| name).collect();
         assert_eq!(images.len(), self.copies, "{names:?}");
