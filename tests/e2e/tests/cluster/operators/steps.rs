@@ -482,7 +482,8 @@ impl World {
         for (kind, all) in saved {
             for object in all {
                 let metadata = &object["metadata"];
-                let kept = json!({"labels": metadata["labels"], "annotations": metadata["annotations"]});
+                let kept =
+                    BTreeMap::from(["labels", "annotations", "finalizers"].map(|field| (field, &metadata[field])));
                 let path = format!("{kind}/{}", metadata["name"].as_str().unwrap());
                 objects.create(&path, json!({"metadata": kept, "spec": object["spec"]}));
             }
