@@ -526,6 +526,12 @@ spec:
                   clone or has not been created yet.
                 maxLength: 36
                 type: string
+              volumeUUID:
+                description: |-
+                  UUID of the volume whose data the replica holds, according to the replica's label. It is reported while the volume
+                  has no membership record.
+                maxLength: 64
+                type: string
             type: object
         required:
         - spec

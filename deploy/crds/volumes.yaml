@@ -84,9 +84,9 @@ spec:
                     - node
                     type: object
                   uuid:
-                    description: >-
-                      UUID of the volume as hosts see it. Orphans that record another UUID are left
-                      alone. Defaults to the object's UID.
+                    description: |-
+                      UUID of the volume as hosts see it. Orphans that record another UUID are left alone. Defaults to the UUID that the
+                      replicas record, or else to the object's UID.
                     maxLength: 36
                     pattern: ^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$
                     type: string
@@ -1828,6 +1828,12 @@ spec:
                 format: int64
                 minimum: 0.0
                 type: integer
+              uuid:
+                description: |-
+                  UUID by which hosts and backups identify the volume, unless `spec.adoption.uuid` is set. It differs from the object's
+                  UID if the object was recreated for existing replicas.
+                maxLength: 64
+                type: string
             type: object
             x-kubernetes-validations:
             - message: config cannot be removed once it is set

@@ -239,6 +239,12 @@ pub struct ReplicaStatus {
     #[schemars(length(max = 63))]
     pub flattened_source: String,
 
+    /// UUID of the volume whose data the replica holds, according to the replica's label. It is reported while the volume
+    /// has no membership record.
+    #[serde(default, rename = "volumeUUID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub volume_uuid: String,
+
     /// Facts about the volume that the replica stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<Box<crate::facts::VolumeFacts>>,

@@ -386,7 +386,8 @@ fn default_min_in_sync() -> u32 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Adoption {
-    /// UUID of the volume as hosts see it. Orphans that record another UUID are left alone. Defaults to the object's UID.
+    /// UUID of the volume as hosts see it. Orphans that record another UUID are left alone. Defaults to the UUID that the
+    /// replicas record, or else to the object's UID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36), pattern(r"^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"))]
     pub uuid: String,
@@ -412,10 +413,12 @@ pub struct LvolReference {
 }
 
 impl Volume {
-    /// UUID of the volume's namespace, as hosts see it.
+    /// UUID by which hosts and backups identify the volume. It is the UID of the object that first created the data.
     pub fn uuid(&self) -> &str {
         let adopted = self.spec.adoption.as_ref().map(|adoption| adoption.uuid.as_str());
-        adopted.filter(|uuid| !uuid.is_empty()).or(self.metadata.uid.as_deref()).unwrap_or_default()
+        let recorded = self.status.as_ref().map(|status| status.uuid.as_str());
+        let known = [adopted, recorded, self.metadata.uid.as_deref()];
+        known.into_iter().flatten().find(|uuid| !uuid.is_empty()).unwrap_or_default()
     }
 
     /// Whether the volume's deletion proceeds. Use this, and not the deletion timestamp, to stop work on a volume: a volume whose
@@ -479,6 +482,12 @@ pub struct VolumeStatus {
     /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
+
+    /// UUID by which hosts and backups identify the volume, unless `spec.adoption.uuid` is set. It differs from the object's
+    /// UID if the object was recreated for existing replicas.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub uuid: String,
 
     /// Lifecycle state of the volume.
     #[serde(default)]

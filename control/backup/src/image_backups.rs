@@ -196,7 +196,7 @@ pub fn refresh(plan: &mut Plan, id: &str, target: &str, image: &BackingImage) ->
         _ => {}
     }
     if plan.is_due(id) {
-        // Without a copy, nothing can be repaired, and the latest listing decides.
+        // Without the image on a disk, nothing can be repaired, and the latest listing decides.
         let Some(copy) = choose_copy(plan.observed, name(image), job) else { return Some(true) };
         let task = pb::BackupImageTask { image: local_image(image), replica: name(copy).to_owned(), quick: true };
         plan.start(id, target, &copy.spec.node_id, Task::BackupImage(task));

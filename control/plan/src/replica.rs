@@ -21,6 +21,7 @@
 use std::collections::BTreeSet;
 
 use addax_api::condition;
+use addax_api::description::VolumeDescription;
 use addax_api::replica::{
     CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, REASON_NO_SPACE, ReplicaSource,
     SnapshotCopy, SnapshotProgress,
@@ -119,6 +120,11 @@ impl Pass<'_> {
         }
         if let Some(seen) = seen {
             status.facts.clone_from(&seen.facts);
+        }
+        // Only a volume without a record needs the UUID, so other replicas are spared the parsing of their descriptions.
+        let label = seen.and_then(|seen| seen.label.as_ref());
+        if let Some(label) = label.filter(|_| self.observed.config_of(&self.replica.spec.volume_name).is_none()) {
+            status.volume_uuid = VolumeDescription::parse(&label.description).uuid;
         }
         status.rollback = self.latest_rollback(seen.and_then(|seen| seen.checked));
         status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));

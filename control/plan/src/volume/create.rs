@@ -133,7 +133,10 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         checkpoints: Default::default(),
     };
     let generation = pass.settings.recovery_generation;
+    let uuid = pass.old.uid().unwrap_or_default();
     let status = pass.status();
+    // A tool that restores the status with the object changes the UID, but keeps this field.
+    status.uuid = uuid;
     status.config = Some(config);
     status.recovery_generation = generation;
     status.state = VolumeState::Detached;

@@ -149,6 +149,10 @@ impl<'a> Pass<'a> {
         self.replicas.values_mut().for_each(|replica| replica.spec.standby = standby);
         facts::step(self);
         revert::answer(self);
+        // The UUID is stored before a record can be recovered, because the record lets managers overwrite the labels.
+        if facts::inherit_uuid(self) {
+            return;
+        }
         if self.old.is_adopting() {
             return adopt::step(self);
         }

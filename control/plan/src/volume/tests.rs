@@ -527,3 +527,22 @@ fn a_host_is_not_allowed_while_its_device_belongs_to_replaced_contents() {
         assert_eq!(message(&after, "Accessible").contains("addax connect v"), allowed.is_empty());
     }
 }
+
+#[test]
+fn rule_29_a_volume_that_is_recreated_from_its_manifest_keeps_the_uuid_of_its_replicas() {
+    let uuid_with = |stored: [&str; 3]| {
+        let mut seen = detached();
+        seen.edit("v", |volume: &mut Volume| volume.status = None);
+        for (name, uuid) in ["a", "b", "c"].into_iter().zip(stored) {
+            seen.edit(name, |replica: &mut Replica| {
+                let status = replica.status.get_or_insert_default();
+                status.fresh = Some(false);
+                status.volume_uuid = uuid.to_owned();
+            });
+        }
+        let after = seen.apply(&plan(&seen, "v", at(0)));
+        after.volumes.get("v").unwrap().uuid().to_owned()
+    };
+    assert_eq!(uuid_with(["old", "", "old"]), "old");
+    assert_eq!(uuid_with(["old", "other", "old"]), uuid_with(["", "", ""]), "the replicas of two volumes");
+}

@@ -288,7 +288,7 @@ impl Replicas {
         Ok(Some(Verifier { evidence, volume, replica, holders, repaired, settle_deadline: OnceLock::new() }))
     }
 
-    /// Like [`Self::verifier`], for a copy that consists of many requests. They would otherwise each query the API and
+    /// Like [`Self::verifier`], for a transfer that consists of many requests. They would otherwise each query the API and
     /// wait for pages.
     pub(super) async fn shared_verifier(
         &self,
@@ -305,7 +305,7 @@ impl Replicas {
         Ok(verifier)
     }
 
-    /// Reads and verifies ascending byte ranges of a snapshot, for a copy that does not pass through the agent.
+    /// Reads and verifies ascending byte ranges of a snapshot, for a transfer that does not pass through the agent.
     pub(super) async fn verify_extents(
         &self,
         verifier: &Verifier,

@@ -40,14 +40,8 @@ pub struct Model {
 impl Model {
     /// Returns a detached volume with a new identity.
     pub fn new_volume(&mut self, data: Vec<u8>, from_backup: Option<usize>) -> Volume {
-        let identity = self.new_identity(from_backup.map(|index| self.backups[index].identity));
-        Volume { identity, data, standby_of: None, node: None }
-    }
-
-    /// Returns the identity of a volume that begins with the contents of the volume `origin`.
-    pub fn new_identity(&mut self, origin: Option<Identity>) -> Identity {
-        self.origins.push(origin);
-        self.origins.len() - 1
+        self.origins.push(from_backup.map(|index| self.backups[index].identity));
+        Volume { identity: self.origins.len() - 1, data, standby_of: None, node: None }
     }
 
     /// The indexes of the backups that are in the store.

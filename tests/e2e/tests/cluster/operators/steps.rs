@@ -493,17 +493,13 @@ impl World {
             let has_record = || !objects.get(&format!("volumes/{name}"))["status"]["config"].is_null();
             wait(|| has_record() || self.try_cli(&format!("volume recover {name}")).is_ok(), |done| *done);
         }
-        for (name, volume) in self.volumes().clone() {
+        for name in self.volumes().keys() {
             let object = objects.get(&format!("volumes/{name}"));
             // Without owner references, every deletion of the volume would leave its data as orphans.
             let owner = json!({"apiVersion": object["apiVersion"], "kind": "Volume", "name": name, "uid": object["metadata"]["uid"]});
             for replica in objects.list("replicas", &json!({"spec": {"volumeName": name}})) {
                 let path = format!("replicas/{}", replica["metadata"]["name"].as_str().unwrap());
                 objects.patch(&path, json!({"metadata": {"ownerReferences": [owner]}}));
-            }
-            // Only an adoption keeps the UUID, by which backups identify their volume.
-            if object["spec"]["adoption"].is_null() {
-                self.volume(&name).identity = self.model.new_identity(Some(volume.identity));
             }
         }
         self.await_recovery(None);
