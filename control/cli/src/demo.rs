@@ -33,7 +33,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cluster::layout::{Cluster, Layout};
 use crate::cluster::process::Daemon;
 use crate::cluster::{self, UpOptions};
-use crate::commands::connect::KeyStore;
+use crate::commands::instructions::KeyStore;
 use crate::commands::tickets::HostArgs;
 use crate::commands::{api, api_error, volume, wait_until};
 use crate::data_plane::ClusterOptions;

@@ -20,7 +20,7 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 
-use super::connect::KeyStore;
+use super::instructions::KeyStore;
 use super::{api, api_error};
 use crate::output::{self, Format};
 

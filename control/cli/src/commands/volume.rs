@@ -18,7 +18,7 @@ use kube::{Client, ResourceExt};
 
 use super::backup::restore::{self, RestoreArgs, Source};
 use super::backup::wait::{STALL_SECONDS, WaitArgs};
-use super::connect::{self, Host, KeyStore};
+use super::instructions::{self, Host, KeyStore};
 use super::recovery::{self, RecoveryParams};
 use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
@@ -540,14 +540,14 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             let bar = progress(quiet, format!("{name}: attaching to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            connect::print(client, &name, endpoint, hosts, format).await
+            instructions::print(client, &name, endpoint, hosts, format).await
         }
         VolumeCommand::Move { name, node, keys, timeout } => {
             request_move(client, &name, &node).await?;
             let bar = progress(quiet, format!("{name}: moving to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            connect::print(client, &name, endpoint, hosts, format).await
+            instructions::print(client, &name, endpoint, hosts, format).await
         }
         VolumeCommand::Detach { name, yes, timeout } => {
             if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
@@ -871,7 +871,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
                 "{}",
                 output::printable(&format!("host {host} authenticates with the keys of Secret {secret}"))
             ),
-            None => println!("warning: {}", connect::unauthenticated(host)),
+            None => println!("warning: {}", instructions::unauthenticated(host)),
         }
     }
     super::hosts::print(&found);
