@@ -10,7 +10,6 @@ mod csi;
 mod data_plane;
 mod demo;
 mod doctor;
-mod host;
 mod output;
 mod restart;
 mod serve;
@@ -123,14 +122,14 @@ enum Command {
     /// Attach a volume, connect it as a block device of this machine, and print the device. The connection follows the
     /// volume when it moves or fails over, and returns after a reboot. Needs root.
     #[command(after_help = "Example: addax connect data --kubeconfig /etc/addax/kubeconfig")]
-    Connect(host::ConnectArgs),
+    Connect(commands::connect::ConnectArgs),
     /// Remove the block device of `addax connect`, and detach the volume unless other hosts may use it.
     #[command(after_help = "Example: addax disconnect data")]
     Disconnect {
         /// Name of the volume.
         volume: String,
         #[command(flatten)]
-        state: host::State,
+        state: commands::connect::State,
     },
     /// Manage volumes.
     Volume {
@@ -394,8 +393,8 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::Connect(args) => host::connect(args, layout, cli.kubeconfig, cli.output, cli.quiet).await,
-        Command::Disconnect { volume, state } => host::disconnect(&volume, state, cli.quiet).await,
+        Command::Connect(args) => commands::connect::connect(args, layout, cli.kubeconfig, cli.output, cli.quiet).await,
+        Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, cli.quiet).await,
         Command::Ui(args) => ui::run(args, layout, cli.kubeconfig.as_deref(), cli.output).await,
         Command::Volume { command } => {
             let layout = layout?;

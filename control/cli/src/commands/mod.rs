@@ -7,6 +7,7 @@ pub mod backing_image;
 pub mod backup;
 mod capacity;
 mod clone;
+pub mod connect;
 mod deletion;
 pub mod disk;
 pub mod engine_image;

@@ -37,9 +37,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::tickets::{self, HostArgs};
+use super::{api, api_error, host_secret, ignore_not_found, progress, volume, wait_until};
 use crate::cluster::layout::{Layout, write_durable};
-use crate::commands::tickets::{self, HostArgs};
-use crate::commands::{api, api_error, host_secret, ignore_not_found, progress, volume, wait_until};
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
