@@ -80,7 +80,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// Why a membership update is needed. See [`mirror_core::SwapReason`].
+    /// Why a membership update is needed. See [`mirror_core::UpdateReason`].
     UpdateReason {
         Leave = "leave",
         StartRebuild = "start_rebuild",
@@ -93,9 +93,9 @@ wire_enum! {
     }
 }
 
-impl From<&mirror_core::SwapReason> for UpdateReason {
-    fn from(reason: &mirror_core::SwapReason) -> Self {
-        use mirror_core::SwapReason as Core;
+impl From<&mirror_core::UpdateReason> for UpdateReason {
+    fn from(reason: &mirror_core::UpdateReason) -> Self {
+        use mirror_core::UpdateReason as Core;
         match reason {
             Core::Leave => Self::Leave,
             Core::StartRebuild => Self::StartRebuild,
@@ -213,7 +213,7 @@ impl From<&mirror_core::Event> for StateReason {
             Core::Checkpointed => Self::Checkpointed,
             Core::RolledBack { .. } => Self::RolledBack,
             Core::ConfigChanged { .. } => Self::ConfigChanged,
-            Core::SwapUnknown { .. } => Self::UpdateUnknown,
+            Core::UpdateUnknown { .. } => Self::UpdateUnknown,
             Core::RebuildStarted { .. } => Self::RebuildStarted,
             Core::Joined { .. } => Self::Joined,
             Core::Resynced => Self::Resynced,

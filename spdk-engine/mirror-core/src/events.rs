@@ -15,8 +15,8 @@
 //!   `LegLost`). Only then may the leg ID be reused.
 //! - Capture the payload of a host write once, before `Input::Host` (rule 4). Keep it until every `LegIo` that refers
 //!   to it has completed, which may be after `HostDone` if a leg was dropped.
-//! - Complete every [`Action::Swap`] with exactly one [`Input::SwapAnswer`] within the driver's own timeout. Report a
-//!   timeout as [`SwapOutcome::Unknown`].
+//! - Complete every [`Action::Update`] with exactly one [`Input::UpdateAnswer`] within the driver's own timeout. Report a
+//!   timeout as [`UpdateOutcome::Unknown`].
 //! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Mirror::record`] into the membership record, and
 //!   retry until that succeeds. When the mirror has stopped or closed, either merge its checkpoints in the same way or
 //!   pass them to the next opener (rule 24).
@@ -58,7 +58,7 @@ pub struct IoId(pub u64);
 
 /// ID of a membership update. The mirror chooses it and never reuses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SwapId(pub u64);
+pub struct UpdateId(pub u64);
 
 /// Index of one of the copy buffers (`copy_window_blocks` each), below [`crate::Mirror::copy_slots`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -223,7 +223,7 @@ pub type HostResult = Result<(), HostError>;
 /// Response of the membership store to a membership update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "there is one for each membership update, and it is not stored")]
-pub enum SwapOutcome {
+pub enum UpdateOutcome {
     /// The proposed record was stored.
     Committed,
     /// The stored record did not have the expected version.
@@ -290,7 +290,7 @@ impl DropReason {
 
 /// Reason for a membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum SwapReason {
+pub enum UpdateReason {
     /// Replicas leave the in-sync set (rule 6).
     Leave,
     /// Replicas start rebuilding (rule 8).
@@ -309,7 +309,7 @@ pub enum SwapReason {
     Close,
 }
 
-impl SwapReason {
+impl UpdateReason {
     /// Returns the stable name that JSON-RPC events report as `reason`.
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -603,9 +603,9 @@ pub enum Event {
         config: Box<Config>,
     },
     /// The outcome of a membership update is unknown. It is retried until the outcome is known (rule 7).
-    SwapUnknown {
+    UpdateUnknown {
         /// ID of the update.
-        swap: SwapId,
+        update: UpdateId,
     },
     /// A rebuild has started.
     RebuildStarted {
@@ -663,7 +663,7 @@ impl Event {
             Self::Checkpointed => "checkpointed",
             Self::RolledBack { .. } => "rolled_back",
             Self::ConfigChanged { .. } => "config_changed",
-            Self::SwapUnknown { .. } => "update_unknown",
+            Self::UpdateUnknown { .. } => "update_unknown",
             Self::RebuildStarted { .. } => "rebuild_started",
             Self::Joined { .. } => "joined",
             Self::Resynced => "resynced",
@@ -785,11 +785,11 @@ pub enum Input {
         leg: LegId,
     },
     /// Response of the membership store.
-    SwapAnswer {
+    UpdateAnswer {
         /// ID of the membership update.
-        swap: SwapId,
+        update: UpdateId,
         /// Outcome of the update.
-        outcome: SwapOutcome,
+        outcome: UpdateOutcome,
     },
     /// Starts rebuilding a connected replica that is outside `S`.
     AddLeg {
@@ -928,15 +928,15 @@ pub enum Action {
         result: HostResult,
     },
     /// Request that the membership store replace the record of version `expect` with `next`.
-    Swap {
-        /// ID of the membership update, to be returned in `SwapAnswer`.
-        swap: SwapId,
+    Update {
+        /// ID of the membership update, to be returned in `UpdateAnswer`.
+        update: UpdateId,
         /// Expected version of the stored record.
         expect: ConfigVersion,
         /// The new record.
         next: Box<Config>,
         /// Reason for the update.
-        reason: SwapReason,
+        reason: UpdateReason,
     },
     /// Take the snapshot now. All in-sync replicas are identical, flushed and quiesced.
     SnapshotHeld {

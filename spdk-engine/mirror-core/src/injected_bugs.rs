@@ -42,7 +42,7 @@ pub enum InjectedBug {
     /// Reads do not wait for unacknowledged writes, nor writes for reads.
     Rule03ReadsDoNotWait,
     /// Acknowledgements do not wait for the membership update that removes a failed replica.
-    Rule06AckBeforeSwap,
+    Rule06AckBeforeUpdate,
     /// Strict mode lets `S` shrink below `minInSync`.
     Rule06StrictShrinks,
     /// Writes are acknowledged although the last in-sync replica failed to store the record.
@@ -95,7 +95,7 @@ pub enum InjectedBug {
     /// A replica that missed a snapshot stays in `S`.
     Rule19MissedStays,
     /// Hosts see a larger size before the record has it.
-    Rule20PublishedBeforeSwap,
+    Rule20PublishedBeforeUpdate,
     /// Hosts see a larger size before the in-sync replicas have stored it.
     Rule20PublishedBeforeCarried,
     /// A replica that was not expanded stays in `S`.

@@ -92,7 +92,7 @@ pub mod rollback;
 pub use crate::events::{
     Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult,
     Input, IoId, LegError, LegId, LegIo, MetaOp, Nanos, Op, Payload, ReadToVerify, RevertError, SnapshotError,
-    StopReason, SwapId, SwapOutcome, SwapReason,
+    StopReason, UpdateId, UpdateOutcome, UpdateReason,
 };
 #[cfg(feature = "injected-bugs")]
 pub use crate::injected_bugs::InjectedBug;

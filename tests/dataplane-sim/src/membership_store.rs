@@ -5,7 +5,7 @@ use std::cell::RefCell;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 use mirror_sim::Rng;
 
 use crate::site::Site;
@@ -63,17 +63,17 @@ impl MembershipStore {
     }
 
     /// Replaces the record if it still has the expected version.
-    pub async fn swap(
+    pub async fn update(
         &self,
         core: &Core,
         site: &Site,
         from: usize,
         (expect, next): (&ConfigVersion, &Config),
-    ) -> SwapOutcome {
+    ) -> UpdateOutcome {
         self.network_delay(core).await;
         if !site.network.joined(from, MEMBERSHIP_STORE) {
             core.sleep(DEADLINE_NS).await;
-            return SwapOutcome::Unknown;
+            return UpdateOutcome::Unknown;
         }
         let late = self.rng.borrow_mut().permille(30);
         if late {
@@ -85,11 +85,11 @@ impl MembershipStore {
             let mut next = next.clone();
             next.keep_checkpoints(&current);
             *self.record.borrow_mut() = next;
-            SwapOutcome::Committed
+            UpdateOutcome::Committed
         } else {
-            SwapOutcome::Refused { current }
+            UpdateOutcome::Refused { current }
         };
         self.network_delay(core).await;
-        if late || !site.network.joined(from, MEMBERSHIP_STORE) { SwapOutcome::Unknown } else { outcome }
+        if late || !site.network.joined(from, MEMBERSHIP_STORE) { UpdateOutcome::Unknown } else { outcome }
     }
 }

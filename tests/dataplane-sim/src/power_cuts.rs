@@ -146,7 +146,7 @@ impl Host {
         let serving = self.volume.open(ENGINE).await?;
         let (volume, engine) = (Rc::clone(&self.volume), serving.clone());
         core.spawn(async move {
-            futures::future::join(volume.serve_swaps(engine.clone()), volume.maintain_replicas(engine)).await;
+            futures::future::join(volume.serve_updates(engine.clone()), volume.maintain_replicas(engine)).await;
         });
         if serving.hosts_must_detach {
             site.call(core, ENGINE, "addax_mirror_hosts_detached", json!({ "name": MIRROR }))

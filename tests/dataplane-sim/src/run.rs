@@ -212,9 +212,9 @@ impl Run {
         if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
             self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
         }
-        let (swaps, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
-        let (for_swaps, for_mends) = (serving.clone(), serving.clone());
-        self.core.spawn(async move { swaps.serve_swaps(for_swaps).await });
+        let (updates, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
+        let (for_updates, for_mends) = (serving.clone(), serving.clone());
+        self.core.spawn(async move { updates.serve_updates(for_updates).await });
         self.core.spawn(async move { mends.maintain_replicas(for_mends).await });
         match self.hosts.attach(&self.core, &self.site, &serving).await {
             Ok(()) => *self.serving.borrow_mut() = Some(serving),

@@ -19,7 +19,7 @@ use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
     Config, ConfigNumber, EngineIncarnation, LegId, MetaUnreadable, OpenAction, OpenEvent, OpenInput, OpenParams,
-    OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, VolumeId,
+    OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UpdateOutcome, VolumeId,
 };
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -167,7 +167,7 @@ impl Volume {
                             let change = (&expect, &next);
                             OpenInput::CasAnswer {
                                 cas,
-                                outcome: self.membership_store.swap(&self.core, &self.site, machine, change).await,
+                                outcome: self.membership_store.update(&self.core, &self.site, machine, change).await,
                             }
                         }));
                     }
@@ -281,15 +281,15 @@ impl Volume {
     }
 
     /// Forwards the engine's membership updates to the membership store for as long as the engine serves.
-    pub async fn serve_swaps(&self, serving: Serving) {
+    pub async fn serve_updates(&self, serving: Serving) {
         let mut answered = None;
         while let Some(mirror) = self.state(&serving).await {
             let pending = &mirror["pending_update"];
             match pending["update"].as_u64() {
-                Some(swap) if answered != Some(swap) => {
-                    answered = Some(swap);
-                    if let Err(error) = self.swap(&serving, &mirror, pending).await {
-                        self.site.log_event(|| format!("{}: swap {swap}: {error}", serving.instance));
+                Some(update) if answered != Some(update) => {
+                    answered = Some(update);
+                    if let Err(error) = self.update(&serving, &mirror, pending).await {
+                        self.site.log_event(|| format!("{}: update {update}: {error}", serving.instance));
                     }
                 }
                 _ => self.core.sleep(5 * NANOS_PER_MS).await,
@@ -297,19 +297,19 @@ impl Volume {
         }
     }
 
-    async fn swap(&self, serving: &Serving, mirror: &Value, pending: &Value) -> Result<(), String> {
+    async fn update(&self, serving: &Serving, mirror: &Value, pending: &Value) -> Result<(), String> {
         let (now, next) = (parse(&mirror["config"])?, parse(&pending["next"])?);
         let mut expect = now.version();
         if let Some(number) = pending["expect_config_number"].as_u64() {
             expect.config_number = ConfigNumber(number);
         }
         self.site.log_event(|| format!("{} asks for {}", serving.instance, pending["reason"]));
-        let outcome = self.membership_store.swap(&self.core, &self.site, serving.machine, (&expect, &next)).await;
+        let outcome = self.membership_store.update(&self.core, &self.site, serving.machine, (&expect, &next)).await;
         let mut answer = json!({ "name": MIRROR, "update": pending["update"], "outcome": "committed" });
         match outcome {
-            SwapOutcome::Committed => {}
-            SwapOutcome::Unknown => answer["outcome"] = json!("unknown"),
-            SwapOutcome::Refused { current } => {
+            UpdateOutcome::Committed => {}
+            UpdateOutcome::Unknown => answer["outcome"] = json!("unknown"),
+            UpdateOutcome::Refused { current } => {
                 answer["outcome"] = json!("refused");
                 answer["config"] = json!(MirrorConfig::of(&current, BLOCK_BYTES as u32));
             }

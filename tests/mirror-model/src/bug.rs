@@ -11,7 +11,7 @@ pub enum Bug {
     /// Reads do not wait for unacknowledged writes.
     Rule03ReadsDoNotWait,
     /// Acknowledgements do not wait for the membership update that ejects a failed replica.
-    Rule06AckBeforeSwap,
+    Rule06AckBeforeUpdate,
     /// `S` may fall below `minInSync`.
     Rule06StrictShrinks,
     /// A membership update with an unknown outcome is assumed to be committed.
@@ -45,7 +45,7 @@ pub enum Bug {
     Rule16NoWait,
     /// An engine that could not fence all in-sync replicas ejects the others first and waits afterwards. If it crashes
     /// while waiting, the next engine can fence every replica in the record and does not wait.
-    Rule16WaitAfterSwap,
+    Rule16WaitAfterUpdate,
     /// The lease covers only the committed `S`, not the replicas that an in-flight membership update would add.
     Rule16LeaseOnCommittedSet,
     /// Only the record's last owner is known to be dead, and older engines are ignored.
@@ -67,7 +67,7 @@ impl Bug {
     pub const ALL: [Self; 26] = [
         Self::Rule01AckFirst,
         Self::Rule03ReadsDoNotWait,
-        Self::Rule06AckBeforeSwap,
+        Self::Rule06AckBeforeUpdate,
         Self::Rule06StrictShrinks,
         Self::Rule07AssumeCommitted,
         Self::Rule07RereadProves,
@@ -83,7 +83,7 @@ impl Bug {
         Self::Rule15BitsBeforePromote,
         Self::Rule16NoReadGate,
         Self::Rule16NoWait,
-        Self::Rule16WaitAfterSwap,
+        Self::Rule16WaitAfterUpdate,
         Self::Rule16LeaseOnCommittedSet,
         Self::Rule16LastOwnerDead,
         Self::Rule16IdleRebuildTarget,

@@ -13,7 +13,7 @@
 //! | 2 overlap | one [`state::Job`] per engine: a write, a copy or a resync holds the block's lock |
 //! | 3 reads wait | [`Step::Read`] is disabled while a write holds the lock |
 //! | 6 loss | [`Step::Eject`]; the replica remains required until the update is settled; never below `minInSync` |
-//! | 7 unknown outcome | the request stays queued: [`Step::LateSwap`] may commit it at any time, even after its sender has crashed; the engine continues only through [`Step::Settle`], which executes its own update and returns the result |
+//! | 7 unknown outcome | the request stays queued: [`Step::LateUpdate`] may commit it at any time, even after its sender has crashed; the engine continues only through [`Step::Settle`], which executes its own update and returns the result |
 //! | 8 `k` rises | at every change of the sets; checked by the membership store |
 //! | 9 bits of a rebuild target | [`Step::Join`] requires the bit to be durable on the rebuild target if the region is active |
 //! | 10 join | [`Step::StartRebuild`], [`Step::Copy`] from an in-sync replica under the lock, and mirrored writes, all required before [`Step::Join`] |

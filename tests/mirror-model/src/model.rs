@@ -71,7 +71,7 @@ pub enum Seen {
     /// A write was acknowledged by a superseded engine, because every in-sync replica already had it.
     AcknowledgedLate,
     /// A write was acknowledged while the outcome of a membership update was unknown.
-    AcknowledgedDuringSwap,
+    AcknowledgedDuringUpdate,
     /// A write was acknowledged with a single in-sync replica left.
     AcknowledgedByOne,
     /// A read completed.
@@ -110,7 +110,7 @@ pub(crate) const SEEN: [Seen; 19] = [
     Seen::Acknowledged,
     Seen::AcknowledgedAfterTakeover,
     Seen::AcknowledgedLate,
-    Seen::AcknowledgedDuringSwap,
+    Seen::AcknowledgedDuringUpdate,
     Seen::AcknowledgedByOne,
     Seen::Read,
     Seen::ReadOnLease,

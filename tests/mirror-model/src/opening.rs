@@ -190,12 +190,12 @@ impl Mirror {
             return None;
         }
         let all = counted == members || self.broken(Bug::Rule15OpenKeepsUnpromoted);
-        let waits_here = ![Bug::Rule16WaitAfterSwap, Bug::Rule16NoWait].into_iter().any(|b| self.broken(b));
+        let waits_here = ![Bug::Rule16WaitAfterUpdate, Bug::Rule16NoWait].into_iter().any(|b| self.broken(b));
         if !all && waits_here && !engine.waited {
             return None;
         }
         let mut next = *state;
-        next.engines[e].waited |= all || !self.broken(Bug::Rule16WaitAfterSwap);
+        next.engines[e].waited |= all || !self.broken(Bug::Rule16WaitAfterUpdate);
         if all {
             self.saw(Seen::OpenedWithAll);
             self.serve(&mut next, e);

@@ -10,7 +10,7 @@ impl Mirror {
     /// Returns the replicas that must complete a write before it is acknowledged (rules 6 and 10).
     fn expected(&self, engine: &Engine) -> Set {
         let mut expected = engine.required();
-        if self.broken(Bug::Rule06AckBeforeSwap) {
+        if self.broken(Bug::Rule06AckBeforeUpdate) {
             expected = expected.minus(engine.leaving());
         }
         if self.broken(Bug::Rule10AnswerNotRequired) {
@@ -60,7 +60,7 @@ impl Mirror {
         let engine = &state.engines[e];
         let members = engine.config.in_sync;
         let least = if self.broken(Bug::Rule06StrictShrinks) { 1 } else { self.bounds.members_min.max(1) };
-        if !self.may_swap(engine) || !members.has(r) || members.len() <= u32::from(least) {
+        if !self.may_update(engine) || !members.has(r) || members.len() <= u32::from(least) {
             return None;
         }
         let mut next = *state;
@@ -74,7 +74,7 @@ impl Mirror {
     }
 
     /// Allows one membership update at a time, up to the number that the bounds permit.
-    fn may_swap(&self, engine: &Engine) -> bool {
+    fn may_update(&self, engine: &Engine) -> bool {
         engine.is_serving() && engine.pending.is_none() && engine.config.version.number < self.bounds.number
     }
 
@@ -82,7 +82,7 @@ impl Mirror {
     pub(crate) fn start_rebuild(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let outside = !engine.config.in_sync.or(engine.config.rebuilding).has(r);
-        if !self.may_swap(engine) || !outside || !engine.legs.has(r) || !state.replicas[r].serves(e) {
+        if !self.may_update(engine) || !outside || !engine.legs.has(r) || !state.replicas[r].serves(e) {
             return None;
         }
         let mut next = *state;
@@ -128,7 +128,7 @@ impl Mirror {
         let engine = &state.engines[e];
         let has_bits = !self.bounds.bits || with_bit_set(state, e).is_empty() || state.replicas[r].bit;
         let ready = engine.copied.has(r) && state.replicas[r].serves(e);
-        if !self.may_swap(engine) || !ready || !(has_bits || self.broken(Bug::Rule09JoinWithoutBits)) {
+        if !self.may_update(engine) || !ready || !(has_bits || self.broken(Bug::Rule09JoinWithoutBits)) {
             return None;
         }
         let mut next = *state;
@@ -269,7 +269,7 @@ impl Mirror {
             self.saw(Seen::AcknowledgedLate);
         }
         if engine.pending.is_some() {
-            self.saw(Seen::AcknowledgedDuringSwap);
+            self.saw(Seen::AcknowledgedDuringUpdate);
         }
         if engine.config.in_sync.len() == 1 {
             self.saw(Seen::AcknowledgedByOne);

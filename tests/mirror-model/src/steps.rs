@@ -21,7 +21,7 @@ pub enum Step {
     Settle(usize),
     /// A request is executed without its sender learning the result: the response is lost, or the sender has crashed or
     /// timed out.
-    LateSwap(usize),
+    LateUpdate(usize),
     /// An opening engine fences a replica and reads its write-intent bit (rules 13 and 15).
     Promote(usize, usize),
     /// An opening engine chooses the in-sync and rebuilding sets (rule 15).
@@ -76,7 +76,7 @@ impl Step {
     /// Calls `f` with every candidate step of a state. [`Mirror::step`] decides whether a step is enabled.
     pub(crate) fn each(state: &State, f: &mut impl FnMut(Step)) {
         f(Step::TimePasses);
-        (0..QUEUE_MAX).filter(|slot| state.queue[*slot].is_some()).for_each(|slot| f(Step::LateSwap(slot)));
+        (0..QUEUE_MAX).filter(|slot| state.queue[*slot].is_some()).for_each(|slot| f(Step::LateUpdate(slot)));
         for replica in 0..REPLICAS {
             [Step::Break, Step::Land, Step::GhostLands, Step::ForgetEpoch]
                 .into_iter()
@@ -138,7 +138,7 @@ impl Mirror {
         match step {
             Step::Open(e) => self.open(state, e),
             Step::Settle(e) => self.settle(state, e),
-            Step::LateSwap(slot) => self.late_swap(state, slot),
+            Step::LateUpdate(slot) => self.late_update(state, slot),
             Step::Promote(e, r) => self.promote(state, e, r),
             Step::Decide(e) => self.decide(state, e),
             Step::KnowDead(e) => self.know_dead(state, e),
@@ -267,7 +267,7 @@ impl Mirror {
     }
 
     /// A request reaches the membership store, and its sender receives no response.
-    fn late_swap(&self, state: &State, slot: usize) -> Option<State> {
+    fn late_update(&self, state: &State, slot: usize) -> Option<State> {
         let request = state.queue[slot].filter(|r| r.expect == state.record.version)?;
         let mut next = *state;
         next.queue[slot] = None;

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use mirror_core::{
     Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent, HostId, Input,
     IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
-    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, SwapReason, VolumeId,
+    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, UpdateOutcome, UpdateReason,
+    VolumeId,
 };
 
 use crate::faults::MS;
@@ -122,7 +123,7 @@ pub(crate) struct Process {
     host_values: BTreeMap<HostId, u64>,
     copy_data: Vec<Vec<u64>>,
     /// Outstanding membership updates, with the time at which the driver times them out.
-    swaps: BTreeMap<mirror_core::SwapId, u64>,
+    updates: BTreeMap<mirror_core::UpdateId, u64>,
     /// The engine is serving but reaches no replica, and no membership update was in flight when that began. It must
     /// not eject any replica (suspicion, rule 12).
     alone: bool,
@@ -202,7 +203,7 @@ impl World {
             grace_ns: 100 * MS,
             grace_long_ns: GRACE_LONG_NS,
             hung_ns: if self.transports_time_out() { u64::MAX } else { IO_TIMEOUT_NS },
-            swap_retry_ns: 20 * MS,
+            update_retry_ns: 20 * MS,
             max_inflight: 32,
             copy_window_blocks: 3,
             copy_queue_depth: COPY_QUEUE_DEPTH,
@@ -257,7 +258,7 @@ impl World {
             host_data: BTreeMap::new(),
             host_values: BTreeMap::new(),
             copy_data: Vec::new(),
-            swaps: BTreeMap::new(),
+            updates: BTreeMap::new(),
             alone: false,
             losses: Losses::default(),
             known_hashes: KnownHashes::default(),
@@ -342,7 +343,7 @@ impl World {
             ToEngine::ConnLost { conn } => self.conn_lost(to, conn),
             ToEngine::Record { config } => self.record_read(to, Ok(config)),
             ToEngine::RecordTimeout => self.record_read(to, Err(mirror_core::RecordError::Unavailable)),
-            ToEngine::Swapped { swap, outcome } => self.swapped(to, swap, outcome),
+            ToEngine::Updated { update, outcome } => self.updated(to, update, outcome),
             ToEngine::CheckpointsRecorded { checkpoints } => self.checkpoints_recorded(to, &checkpoints),
             ToEngine::Reattach { leg } => self.reattach(to, leg),
             ToEngine::DropDone { leg } => {
@@ -437,33 +438,33 @@ impl World {
         self.post(100 * MS, Event::Engine { to: me, body: ToEngine::RecordTimeout });
     }
 
-    fn swapped(&mut self, me: EngineRef, swap: mirror_core::SwapId, outcome: SwapOutcome) {
+    fn updated(&mut self, me: EngineRef, update: mirror_core::UpdateId, outcome: UpdateOutcome) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
-        let Some(deadline) = process.swaps.get(&swap).copied() else { return };
+        let Some(deadline) = process.updates.get(&update).copied() else { return };
         // The driver's own timeout arrives as `Unknown`. A paused process may find it queued behind the real response.
-        if outcome == SwapOutcome::Unknown && now < deadline {
+        if outcome == UpdateOutcome::Unknown && now < deadline {
             return;
         }
-        process.swaps.remove(&swap);
-        if outcome == SwapOutcome::Unknown {
-            self.outcome.unknown_swaps += 1;
-            self.trace(|| format!("swap {swap:?} of {me:?}: unknown"));
+        process.updates.remove(&update);
+        if outcome == UpdateOutcome::Unknown {
+            self.outcome.unknown_updates += 1;
+            self.trace(|| format!("update {update:?} of {me:?}: unknown"));
         }
         match self.process(me).map(|p| &p.job) {
-            Some(Job::Opening(_)) => self.feed_opener(me, OpenInput::CasAnswer { cas: swap, outcome }),
-            Some(Job::Serving(_)) => self.feed_core(me, Input::SwapAnswer { swap, outcome }),
+            Some(Job::Opening(_)) => self.feed_opener(me, OpenInput::CasAnswer { cas: update, outcome }),
+            Some(Job::Serving(_)) => self.feed_core(me, Input::UpdateAnswer { update, outcome }),
             _ => {}
         }
     }
 
-    fn request_swap(&mut self, me: EngineRef, swap: mirror_core::SwapId, body: ToMembershipStore) {
+    fn request_update(&mut self, me: EngineRef, update: mirror_core::UpdateId, body: ToMembershipStore) {
         let deadline = self.now + 60 * MS;
         if let Some(process) = self.process(me) {
-            process.swaps.insert(swap, deadline);
+            process.updates.insert(update, deadline);
         }
         self.send_membership_store(me, body);
-        let body = ToEngine::Swapped { swap, outcome: SwapOutcome::Unknown };
+        let body = ToEngine::Updated { update, outcome: UpdateOutcome::Unknown };
         self.post_at(deadline, Event::Engine { to: me, body });
     }
 
@@ -493,7 +494,7 @@ impl World {
                 self.post(100 * MS, Event::Engine { to: me, body: ToEngine::RecordTimeout });
             }
             OpenAction::DoCas { cas, expect, next } => {
-                self.request_swap(me, cas, ToMembershipStore::Swap { swap: cas, expect, next: Box::new(next) });
+                self.request_update(me, cas, ToMembershipStore::Update { update: cas, expect, next: Box::new(next) });
             }
             OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
                 if let Some(process) = self.process(me) {
@@ -742,8 +743,8 @@ impl World {
         let leg = *leg;
         state.conn = None;
         let replica = state.replica;
-        let swapping = matches!(&process.job, Job::Serving(core) if core.status().swapping);
-        process.alone = !swapping && process.legs.values().all(|l| l.conn.is_none());
+        let updating = matches!(&process.job, Job::Serving(core) if core.status().updating);
+        process.alone = !updating && process.legs.values().all(|l| l.conn.is_none());
         process.forget_hashes(leg);
         process.io.retain(|_, flight| flight.leg != leg);
         process.losses.lost(replica, now);
@@ -887,18 +888,18 @@ impl World {
                 }
                 self.host_done(me, id, result, data);
             }
-            Action::Swap { swap, expect, next, reason } => {
-                self.trace(|| format!("{me:?} asks to swap: {reason:?}"));
-                if reason == SwapReason::Leave && self.process(me).is_some_and(|p| p.alone) {
+            Action::Update { update, expect, next, reason } => {
+                self.trace(|| format!("{me:?} asks to update: {reason:?}"));
+                if reason == UpdateReason::Leave && self.process(me).is_some_and(|p| p.alone) {
                     return self.fail(format!("{me:?} ejects members although it reaches none itself"));
                 }
-                if reason == SwapReason::Leave {
+                if reason == UpdateReason::Leave {
                     self.ejection_requested(me, &next);
                 }
                 if let Some(process) = self.process(me) {
                     process.joining.clone_from(&next.in_sync);
                 }
-                self.request_swap(me, swap, ToMembershipStore::Swap { swap, expect, next });
+                self.request_update(me, update, ToMembershipStore::Update { update, expect, next });
             }
             Action::WakeAt { at } => {
                 let at = at.saturating_add(self.nodes[me.node].clock_stopped_ns).max(self.now);

@@ -91,7 +91,7 @@ fn main() -> ExitCode {
     }
     let rate = (args.seeds.end - args.seeds.start) as f64 / began.elapsed().as_secs_f64();
     println!(
-        "seeds {}..{}: {failed} failed; {rate:.0} seeds/s; {} commands ({} acknowledged), {} opens, {} lost connections, {} joins, {} swaps of \
+        "seeds {}..{}: {failed} failed; {rate:.0} seeds/s; {} commands ({} acknowledged), {} opens, {} lost connections, {} joins, {} updates of \
          unknown outcome, {} ended with hosts that must detach, {} records recovered, {} snapshots, {} reverts, {} expansions, {} replicas deleted, {} faults, {} events; {} blocks copied, {} meta writes, {} bits cleared, {} of {} regions inherited, {} blocks rotten, {} reads refused, {} replicas restored, {} rollbacks reported, {} undetected",
         args.seeds.start,
         args.seeds.end,
@@ -100,7 +100,7 @@ fn main() -> ExitCode {
         total.opens,
         total.leaves,
         total.joins,
-        total.unknown_swaps,
+        total.unknown_updates,
         total.refusals,
         total.recoveries,
         total.snapshots,
@@ -129,7 +129,7 @@ fn add(total: &mut Outcome, one: &Outcome) {
     total.opens += one.opens;
     total.leaves += one.leaves;
     total.joins += one.joins;
-    total.unknown_swaps += one.unknown_swaps;
+    total.unknown_updates += one.unknown_updates;
     total.refusals += one.refusals;
     total.recoveries += one.recoveries;
     total.snapshots += one.snapshots;

@@ -291,7 +291,7 @@ impl World {
         let Job::Serving(core) = &process.job else { return false };
         let status = core.status();
         let equal = status.inherited_regions == 0 && !status.hosts_must_detach && !status.frozen;
-        status.config.in_sync.len() == REPLICAS && !status.swapping && status.lost.is_empty() && equal
+        status.config.in_sync.len() == REPLICAS && !status.updating && status.lost.is_empty() && equal
     }
 
     fn read_all(&mut self) {

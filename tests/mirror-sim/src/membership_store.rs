@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mirror_core::opener::recover::{
     Evidence, ManualRecoveryReason, Recovery, ReplicaView, Report, fence_epoch, may_delete, recover,
 };
-use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, ReplicaId, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, ReplicaId, UpdateOutcome};
 
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
@@ -52,12 +52,12 @@ impl MembershipStore {
 
     /// Executes a compare-and-swap. An error is a rule violation, not a rejected request. `None` means that the store
     /// does not respond.
-    pub(crate) fn swap(&mut self, expect: &ConfigVersion, mut next: Config) -> Result<Option<SwapOutcome>, String> {
+    pub(crate) fn update(&mut self, expect: &ConfigVersion, mut next: Config) -> Result<Option<UpdateOutcome>, String> {
         if self.gone {
             return Ok(None);
         }
         if self.record.version() != *expect {
-            return Ok(Some(SwapOutcome::Refused { current: self.record.clone() }));
+            return Ok(Some(UpdateOutcome::Refused { current: self.record.clone() }));
         }
         if self.hold {
             return Ok(None);
@@ -65,7 +65,7 @@ impl MembershipStore {
         self.record.check_successor(&next).map_err(|e| format!("the arbiter was given an unlawful record: {e}"))?;
         next.keep_checkpoints(&self.record);
         self.past.push(std::mem::replace(&mut self.record, next));
-        Ok(Some(SwapOutcome::Committed))
+        Ok(Some(UpdateOutcome::Committed))
     }
 
     /// Merges an engine's checkpoints into the record if the engine still owns it. Returns false if the store does not
@@ -80,9 +80,9 @@ impl MembershipStore {
 
 impl World {
     /// Executes a membership update from an engine.
-    pub(crate) fn swap(&mut self, expect: &ConfigVersion, next: Config) -> Result<Option<SwapOutcome>, String> {
+    pub(crate) fn update(&mut self, expect: &ConfigVersion, next: Config) -> Result<Option<UpdateOutcome>, String> {
         let before = self.membership_store.record.clone();
-        let outcome = self.membership_store.swap(expect, next);
+        let outcome = self.membership_store.update(expect, next);
         let after = self.membership_store.record.clone();
         self.note_record(&before, &after);
         self.revert_recorded(&before, &after);

@@ -38,7 +38,7 @@ mirror_core::injected_bugs! {
         /// After a revert, a replica deletes the old head before its superblock records the new one.
         Rule22OldHeadDeletedAtOnce,
         /// Engines route membership updates through the manager, which may be unavailable.
-        Rule23ManagerSwaps,
+        Rule23ManagerUpdates,
         /// The agent does not copy confirmed checkpoints to the membership record while the volume is open.
         Rule24RecordNotRefreshed,
     }

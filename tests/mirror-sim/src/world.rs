@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use mirror_core::{
     Checkpoints, Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, HostId, HostResult, IoId,
-    LegError, LegId, Lineage, MetaOp, Op, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome, UnservedEpoch,
+    LegError, LegId, Lineage, MetaOp, Op, ReplicaFacts, ReplicaId, SnapshotId, UnservedEpoch, UpdateId, UpdateOutcome,
 };
 
 use mirror_core::format::{Geometry, SumsArea};
@@ -120,7 +120,7 @@ pub struct Outcome {
     /// Recoveries of the membership record.
     pub recoveries: u32,
     /// Membership updates with an unknown outcome.
-    pub unknown_swaps: u32,
+    pub unknown_updates: u32,
     /// Blocks that rebuilds copied to replicas with metadata areas.
     pub copied: u64,
     /// Blocks for which replicas returned hashes.
@@ -222,7 +222,7 @@ pub(crate) enum ToReplica {
 #[derive(Debug, Clone)]
 pub(crate) enum ToMembershipStore {
     Read,
-    Swap { swap: SwapId, expect: ConfigVersion, next: Box<Config> },
+    Update { update: UpdateId, expect: ConfigVersion, next: Box<Config> },
     Checkpoints { record: Box<Config> },
 }
 
@@ -255,9 +255,9 @@ pub(crate) enum ToEngine {
     CheckpointsRecorded {
         checkpoints: Checkpoints,
     },
-    Swapped {
-        swap: SwapId,
-        outcome: SwapOutcome,
+    Updated {
+        update: UpdateId,
+        outcome: UpdateOutcome,
     },
     RpcTimeout {
         rpc: u64,
@@ -639,7 +639,7 @@ impl World {
     pub(crate) fn send_membership_store(&mut self, from: EngineRef, body: ToMembershipStore) {
         let slow = self.now < self.membership_store_slow_until && self.rng.permille(600);
         let mut delay = if slow { self.rng.range(20 * MS, 900 * MS) } else { self.rng.range(MS / 5, 4 * MS) };
-        if self.breaks(ModelBug::Rule23ManagerSwaps) {
+        if self.breaks(ModelBug::Rule23ManagerUpdates) {
             delay += self.manager.away_until.saturating_sub(self.now);
         }
         let due = self.now + if slow { 900 * MS } else { 4 * MS };
@@ -861,15 +861,17 @@ impl World {
                 ToEngine::CheckpointsRecorded { checkpoints: record.checkpoints }
             }
             ToMembershipStore::Checkpoints { .. } => return,
-            ToMembershipStore::Swap { swap, expect, next } => match self.swap(&expect, Config::clone(&next)) {
+            ToMembershipStore::Update { update, expect, next } => match self.update(&expect, Config::clone(&next)) {
                 Ok(None) => return,
                 Ok(Some(outcome)) => {
-                    let done = outcome == SwapOutcome::Committed;
+                    let done = outcome == UpdateOutcome::Committed;
                     if done {
                         self.snapshot_recorded(&next);
                     }
-                    self.trace(|| format!("arbiter: {from:?} swaps to {next:?}: {}", if done { "yes" } else { "no" }));
-                    ToEngine::Swapped { swap, outcome }
+                    self.trace(|| {
+                        format!("arbiter: {from:?} updates to {next:?}: {}", if done { "yes" } else { "no" })
+                    });
+                    ToEngine::Updated { update, outcome }
                 }
                 Err(violation) => return self.fail(violation),
             },

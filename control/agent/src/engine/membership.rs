@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mirror_core::{Config, ConfigNumber, ConfigVersion, SwapOutcome};
+use mirror_core::{Config, ConfigNumber, ConfigVersion};
 use tokio_util::sync::CancellationToken;
 
 use super::Signals;
@@ -76,9 +76,11 @@ impl MembershipUpdater {
         }
         let outcome = self.membership_store.swap(&self.identity.volume, &expect, &next).await;
         let (result, config) = match &outcome {
-            SwapOutcome::Committed => (UpdateOutcome::Committed, Some(config_to_mirror(&next))),
-            SwapOutcome::Refused { current } => (UpdateOutcome::Refused, Some(config_to_mirror(current))),
-            SwapOutcome::Unknown => (UpdateOutcome::Unknown, None),
+            mirror_core::UpdateOutcome::Committed => (UpdateOutcome::Committed, Some(config_to_mirror(&next))),
+            mirror_core::UpdateOutcome::Refused { current } => {
+                (UpdateOutcome::Refused, Some(config_to_mirror(current)))
+            }
+            mirror_core::UpdateOutcome::Unknown => (UpdateOutcome::Unknown, None),
         };
         tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = ?result,
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,

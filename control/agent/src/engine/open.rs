@@ -42,7 +42,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
     Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, UnservedEpoch,
+    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch, UpdateOutcome,
     VolumeId,
 };
 use tokio::sync::watch;
@@ -525,11 +525,11 @@ fn rebuild_all_but_source(config: &Config, source: &str) -> Config {
 /// Updates the membership record, or fails the attempt.
 async fn update_record(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
     match attempt.membership_store.swap(&attempt.volume(), &now.version(), next).await {
-        SwapOutcome::Committed => Ok(()),
-        SwapOutcome::Refused { .. } => {
+        UpdateOutcome::Committed => Ok(()),
+        UpdateOutcome::Refused { .. } => {
             Err(AgentError::Superseded("the membership record has changed concurrently".to_owned()))
         }
-        SwapOutcome::Unknown => {
+        UpdateOutcome::Unknown => {
             Err(AgentError::Unavailable("the outcome of the membership update is unknown".to_owned()))
         }
     }

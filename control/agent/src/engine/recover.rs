@@ -42,7 +42,7 @@ use mirror_core::opener::recover::{
 };
 use mirror_core::{
     Checkpoint, Config, ConfigError, EngineIncarnation, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
-    RecordError, ReplicaId, Rollback, SnapshotId, SwapOutcome,
+    RecordError, ReplicaId, Rollback, SnapshotId, UpdateOutcome,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -513,13 +513,13 @@ impl Work<'_> {
         let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..record.clone() };
         for _ in 0..UPDATE_ATTEMPTS {
             match self.context.membership_store.swap(&self.request.volume, &record.version(), &next).await {
-                SwapOutcome::Committed => return Ok(next),
-                SwapOutcome::Refused { .. } => {
+                UpdateOutcome::Committed => return Ok(next),
+                UpdateOutcome::Refused { .. } => {
                     return Err(AgentError::Superseded(
                         "the membership record has changed concurrently; retry the request".to_owned(),
                     ));
                 }
-                SwapOutcome::Unknown => tokio::time::sleep(PAUSE).await,
+                UpdateOutcome::Unknown => tokio::time::sleep(PAUSE).await,
             }
         }
         Err(AgentError::Unavailable(

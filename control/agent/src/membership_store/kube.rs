@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams, PostParams};
-use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -57,7 +57,7 @@ impl std::fmt::Debug for KubeStore {
 /// Outcome of one write attempt.
 #[allow(clippy::large_enum_variant, reason = "it is returned once per request, and never stored")]
 enum Attempt {
-    Settled(SwapOutcome),
+    Settled(UpdateOutcome),
     Conflict,
 }
 
@@ -121,27 +121,27 @@ impl KubeStore {
 
     async fn attempt(&self, volume: &str, expect: &ConfigVersion, next: &Config) -> Attempt {
         let Ok((mut object, current)) = self.get(volume).await else {
-            return Attempt::Settled(SwapOutcome::Unknown);
+            return Attempt::Settled(UpdateOutcome::Unknown);
         };
         let next = match decide_update(&current, expect, next) {
-            UpdateDecision::Done => return Attempt::Settled(SwapOutcome::Committed),
-            UpdateDecision::Refuse => return Attempt::Settled(SwapOutcome::Refused { current }),
+            UpdateDecision::Done => return Attempt::Settled(UpdateOutcome::Committed),
+            UpdateDecision::Refuse => return Attempt::Settled(UpdateOutcome::Refused { current }),
             UpdateDecision::Write(next) => next,
         };
         let Ok(record) = serde_json::to_value(keep_order(&object, config_to_record(&next))) else {
-            return Attempt::Settled(SwapOutcome::Unknown);
+            return Attempt::Settled(UpdateOutcome::Unknown);
         };
         object.data["status"]["config"] = record;
         match self.write(volume, &object).await {
-            Ok(_) => Attempt::Settled(SwapOutcome::Committed),
+            Ok(_) => Attempt::Settled(UpdateOutcome::Committed),
             Err(kube::Error::Api(status)) if status.code == 409 => Attempt::Conflict,
             Err(kube::Error::Api(status)) if is_final_rejection(status.code) => {
                 tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
-                Attempt::Settled(SwapOutcome::Refused { current })
+                Attempt::Settled(UpdateOutcome::Refused { current })
             }
             Err(error) => {
                 tracing::warn!(volume, %error, "the outcome of a membership update is unknown");
-                Attempt::Settled(SwapOutcome::Unknown)
+                Attempt::Settled(UpdateOutcome::Unknown)
             }
         }
     }
@@ -286,7 +286,12 @@ impl MembershipStore for KubeStore {
         })
     }
 
-    fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome> {
+    fn swap<'a>(
+        &'a self,
+        volume: &'a str,
+        expect: &'a ConfigVersion,
+        next: &'a Config,
+    ) -> BoxFuture<'a, UpdateOutcome> {
         let attempts = async move {
             loop {
                 if let Attempt::Settled(outcome) = self.attempt(volume, expect, next).await {
@@ -294,7 +299,7 @@ impl MembershipStore for KubeStore {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(SwapOutcome::Unknown) })
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(UpdateOutcome::Unknown) })
     }
 
     fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome> {
@@ -442,15 +447,15 @@ mod tests {
         let mut raised = base.clone();
         raised.epoch = base.epoch.next();
         raised.engine_incarnation = mirror_core::EngineIncarnation::new("e2").unwrap();
-        assert_eq!(world.membership_store.swap("v", &base.version(), &raised).await, SwapOutcome::Committed);
+        assert_eq!(world.membership_store.swap("v", &base.version(), &raised).await, UpdateOutcome::Committed);
         assert_eq!(world.config().await.in_sync, ["b", "a"]);
         let next = next(&raised);
-        assert_eq!(world.membership_store.swap("v", &raised.version(), &next).await, SwapOutcome::Committed);
+        assert_eq!(world.membership_store.swap("v", &raised.version(), &next).await, UpdateOutcome::Committed);
         assert_eq!(world.membership_store.read("v").await.unwrap(), next);
         let status = world.volumes.get("v").await.unwrap().status.unwrap();
         assert_eq!((status.state, status.owner_id.as_str()), (VolumeState::Attached, "n1"));
         let refused = world.membership_store.swap("v", &base.version(), &raised).await;
-        assert_eq!(refused, SwapOutcome::Refused { current: next });
+        assert_eq!(refused, UpdateOutcome::Refused { current: next });
         world.api.shutdown().await;
     }
 
@@ -476,7 +481,7 @@ mod tests {
         let world = world().await;
         world.faults.lock().unwrap().extend([Outcome::Conflict, Outcome::Conflict]);
         let base = world.membership_store.read("v").await.unwrap();
-        assert_eq!(world.membership_store.swap("v", &base.version(), &next(&base)).await, SwapOutcome::Committed);
+        assert_eq!(world.membership_store.swap("v", &base.version(), &next(&base)).await, UpdateOutcome::Committed);
         assert!(world.faults.lock().unwrap().is_empty());
         world.api.shutdown().await;
     }
@@ -488,9 +493,9 @@ mod tests {
             world.faults.lock().unwrap().push_back(fault);
             let base = world.membership_store.read("v").await.unwrap();
             let next = next(&base);
-            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
+            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, UpdateOutcome::Unknown);
             assert_eq!(world.config().await.config_number == 2, committed);
-            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Committed);
+            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, UpdateOutcome::Committed);
             assert_eq!(world.config().await.config_number, 2);
             world.api.shutdown().await;
         }
@@ -504,7 +509,7 @@ mod tests {
         bad.in_sync.insert(mirror_core::ReplicaId::new("stranger").unwrap());
         bad.config_number = base.config_number.next();
         let refused = world.membership_store.swap("v", &base.version(), &bad).await;
-        assert_eq!(refused, SwapOutcome::Refused { current: base });
+        assert_eq!(refused, UpdateOutcome::Refused { current: base });
         world.api.shutdown().await;
     }
 
@@ -589,7 +594,7 @@ mod tests {
         world.volumes.create(&PostParams::default(), &fresh).await.unwrap();
         assert_eq!(world.membership_store.read("w").await, Err(RecordError::NotFound));
         let base = world.membership_store.read("v").await.unwrap();
-        assert_eq!(world.membership_store.swap("w", &base.version(), &next(&base)).await, SwapOutcome::Unknown);
+        assert_eq!(world.membership_store.swap("w", &base.version(), &next(&base)).await, UpdateOutcome::Unknown);
         world.api.shutdown().await;
     }
 }

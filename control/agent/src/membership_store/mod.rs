@@ -32,7 +32,7 @@ use std::time::Duration;
 use addax_api::access::Reservations;
 use addax_api::recovery::{QuarantinedReplica, RecoveryHistoryEntry};
 use futures::future::BoxFuture;
-use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 
 /// Overall deadline of a membership update. After it, the outcome is unknown.
 pub const SWAP_DEADLINE: Duration = Duration::from_secs(5);
@@ -48,7 +48,8 @@ pub trait MembershipStore: Send + Sync + std::fmt::Debug {
     fn placement<'a>(&'a self, replica: &'a str) -> BoxFuture<'a, Result<(String, String), RecordError>>;
 
     /// Replaces a volume's record by `next` if it has the version `expect`.
-    fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome>;
+    fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config)
+    -> BoxFuture<'a, UpdateOutcome>;
 
     /// Merges the checkpoints of the engine's record `of` into the stored record. Returns `Refused` if the stored
     /// record belongs to another engine.

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use addax_api::access::Reservations;
 use futures::future::BoxFuture;
-use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 
 use crate::membership_store::{
     Conclusion, History, MembershipStore, UpdateDecision, WriteOutcome, decide_checkpoints, decide_update,
@@ -110,31 +110,31 @@ impl Store {
         self.records.insert(volume.to_owned(), (version, config));
     }
 
-    fn swap(&mut self, volume: &str, expect: &ConfigVersion, next: &Config) -> SwapOutcome {
+    fn swap(&mut self, volume: &str, expect: &ConfigVersion, next: &Config) -> UpdateOutcome {
         if self.away {
-            return SwapOutcome::Unknown;
+            return UpdateOutcome::Unknown;
         }
         let Some((version, current)) = self.records.get(volume).cloned() else {
-            return SwapOutcome::Unknown;
+            return UpdateOutcome::Unknown;
         };
         let next = match decide_update(&current, expect, next) {
-            UpdateDecision::Done => return SwapOutcome::Committed,
-            UpdateDecision::Refuse => return SwapOutcome::Refused { current },
+            UpdateDecision::Done => return UpdateOutcome::Committed,
+            UpdateDecision::Refuse => return UpdateOutcome::Refused { current },
             UpdateDecision::Write(next) => *next,
         };
         match self.faults.pop_front() {
             None => {
                 self.write(volume, next);
-                SwapOutcome::Committed
+                UpdateOutcome::Committed
             }
-            Some(Fault::Lost) => SwapOutcome::Unknown,
+            Some(Fault::Lost) => UpdateOutcome::Unknown,
             Some(Fault::CommittedSilently) => {
                 self.write(volume, next);
-                SwapOutcome::Unknown
+                UpdateOutcome::Unknown
             }
             Some(Fault::Held) => {
                 self.held.push((volume.to_owned(), version, next));
-                SwapOutcome::Unknown
+                UpdateOutcome::Unknown
             }
         }
     }
@@ -155,7 +155,12 @@ impl MembershipStore for MemoryStore {
         Box::pin(async move { self.lock().placements.get(replica).cloned().ok_or(RecordError::NotFound) })
     }
 
-    fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome> {
+    fn swap<'a>(
+        &'a self,
+        volume: &'a str,
+        expect: &'a ConfigVersion,
+        next: &'a Config,
+    ) -> BoxFuture<'a, UpdateOutcome> {
         Box::pin(async move { self.lock().swap(volume, expect, next) })
     }
 
@@ -266,9 +271,9 @@ mod tests {
         let (base, add, leave) = (config(1, &["a"]), config(2, &["a", "c"]), config(2, &["a"]));
         membership_store.put("v", base.clone());
         membership_store.fault(Fault::Held);
-        assert_eq!(membership_store.swap("v", &base.version(), &add).await, SwapOutcome::Unknown);
+        assert_eq!(membership_store.swap("v", &base.version(), &add).await, UpdateOutcome::Unknown);
         assert_eq!(membership_store.read("v").await.unwrap(), base, "a re-read proves nothing");
-        assert_eq!(membership_store.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
+        assert_eq!(membership_store.swap("v", &base.version(), &leave).await, UpdateOutcome::Committed);
         assert_eq!(membership_store.release(), 0);
         assert_eq!(membership_store.get("v").unwrap(), leave);
     }
@@ -285,7 +290,7 @@ mod tests {
         membership_store.put("v", base.clone());
         assert_eq!(membership_store.record_checkpoints("v", &with(base.clone(), 7)).await, WriteOutcome::Done);
         for _ in 0..2 {
-            assert_eq!(membership_store.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
+            assert_eq!(membership_store.swap("v", &base.version(), &leave).await, UpdateOutcome::Committed);
             assert_eq!(membership_store.record_checkpoints("v", &with(base.clone(), 5)).await, WriteOutcome::Done);
             assert_eq!(membership_store.get("v").unwrap(), with(leave.clone(), 7));
         }
@@ -302,13 +307,13 @@ mod tests {
             let membership_store = MemoryStore::default();
             membership_store.put("v", base.clone());
             membership_store.fault(fault);
-            assert_eq!(membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
-            assert_eq!(membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Committed, "{fault:?}");
+            assert_eq!(membership_store.swap("v", &base.version(), &next).await, UpdateOutcome::Unknown);
+            assert_eq!(membership_store.swap("v", &base.version(), &next).await, UpdateOutcome::Committed, "{fault:?}");
             assert_eq!(membership_store.release(), 0, "{fault:?}");
             assert_eq!(membership_store.history("v").len(), commits, "{fault:?}");
         }
         membership_store.put("v", config(5, &["b"]));
         let outcome = membership_store.swap("v", &base.version(), &next).await;
-        assert_eq!(outcome, SwapOutcome::Refused { current: config(5, &["b"]) });
+        assert_eq!(outcome, UpdateOutcome::Refused { current: config(5, &["b"]) });
     }
 }

@@ -16,7 +16,7 @@
 
 use std::ops::Range;
 
-use super::{ActiveRegion, COVERED, Wib};
+use super::{ActiveRegion, Bitmap, COVERED};
 use crate::events::Nanos;
 use crate::format::RegionBits;
 use crate::mirror::Mirror;
@@ -94,11 +94,11 @@ impl Mirror {
     /// Returns the number of active extents. It scans the table, so it is meant for diagnostics.
     #[must_use]
     pub fn active_extents(&self) -> usize {
-        self.wib.iter().flat_map(Wib::entries).filter(|live| live.is_extent).count()
+        self.bitmap.iter().flat_map(Bitmap::entries).filter(|live| live.is_extent).count()
     }
 }
 
-impl Wib {
+impl Bitmap {
     fn extent_of(&self, region: u32) -> Range<u32> {
         let first = region - region % self.extents.size;
         first..self.geometry.regions().min(first + self.extents.size)
@@ -111,7 +111,7 @@ impl Wib {
 
     /// Activates the cold regions of a write's extent if the write is one of many misses.
     pub(super) fn activate_ahead(&mut self, (first, last): (u32, u32), now: Nanos) {
-        let is_cold = |wib: &Self, region: u32| wib.place(region).is_none() && !wib.inherited.contains(region);
+        let is_cold = |bitmap: &Self, region: u32| bitmap.place(region).is_none() && !bitmap.inherited.contains(region);
         if self.extents.size == 1 || self.sums.is_some() || last - first > 1 || !is_cold(self, first) {
             return;
         }
@@ -216,7 +216,7 @@ mod tests {
         fn rule_18_extents_agree_with_a_naive_model(steps in proptest::collection::vec((0..12, 0u32..21), 1..300)) {
             let options =
                 Options { live_regions_max: 24, extent_regions: 6, misses_max: 2, clear_idle_ns: 12, ..Options::default() };
-            let mut w = Wib::new(Geometry::new(22, 1).unwrap(), RegionBits::empty(22), &options, Epoch(1));
+            let mut w = Bitmap::new(Geometry::new(22, 1).unwrap(), RegionBits::empty(22), &options, Epoch(1));
             let (mut writes, mut durable) = (Vec::new(), w.bits.clone());
             let (mut written, mut round) = (BTreeSet::new(), None::<BTreeSet<u32>>);
             for (now, (step, region)) in (12u64..).zip(steps) {

@@ -57,7 +57,7 @@ const EXTENTS_PER_ROUND: u32 = 128;
 struct ActiveRegion {
     /// The region, or any region of the extent.
     region: u32,
-    /// Number of regions that `Wib::index` maps to this entry, or 0 if the entry is free.
+    /// Number of regions that `Bitmap::index` maps to this entry, or 0 if the entry is free.
     members: u16,
     is_extent: bool,
     /// Number of writes that wait for the region's bit or are in flight.
@@ -93,7 +93,7 @@ impl ActiveRegion {
 
 /// The write-intent bitmap. See the module documentation.
 #[derive(Debug)]
-pub(crate) struct Wib {
+pub(crate) struct Bitmap {
     pub(crate) geometry: Geometry,
     /// Desired on-disk bitmap: all active and dirty regions.
     pub(crate) bits: RegionBits,
@@ -125,7 +125,7 @@ pub(crate) struct Wib {
     pub(crate) skips_bitmap_wait: bool,
 }
 
-impl Wib {
+impl Bitmap {
     pub(crate) fn new(geometry: Geometry, inherited: RegionBits, options: &Options, epoch: Epoch) -> Self {
         Self {
             stamps: Stamps::new(&geometry, epoch),
@@ -534,20 +534,25 @@ mod tests {
 
     use super::*;
 
-    fn wib(inherited: &[u32], max: u32) -> Wib {
+    fn bitmap(inherited: &[u32], max: u32) -> Bitmap {
         let geometry = Geometry::new(64, 4).unwrap();
         let mut bits = RegionBits::empty(16);
         inherited.iter().for_each(|r| bits.insert(*r));
-        Wib::new(geometry, bits, &Options { live_regions_max: max, extent_regions: 1, ..Options::default() }, Epoch(1))
+        Bitmap::new(
+            geometry,
+            bits,
+            &Options { live_regions_max: max, extent_regions: 1, ..Options::default() },
+            Epoch(1),
+        )
     }
 
-    fn regions(wib: &Wib) -> Vec<u32> {
-        wib.bits.iter().collect()
+    fn regions(bitmap: &Bitmap) -> Vec<u32> {
+        bitmap.bits.iter().collect()
     }
 
     #[test]
     fn rule_18_a_cold_region_is_ready_when_its_bit_is_durable() {
-        let mut w = wib(&[], 8);
+        let mut w = bitmap(&[], 8);
         assert!(!w.begin_write((3, 3), 1));
         w.mark((3, 3), 1);
         assert_eq!((regions(&w), w.version(0)), (vec![3], 2));
@@ -559,7 +564,7 @@ mod tests {
 
     #[test]
     fn rule_18_a_bit_clears_only_when_no_write_began_since_the_flush_did() {
-        let mut w = wib(&[], 8);
+        let mut w = bitmap(&[], 8);
         w.mark((1, 2), 1);
         w.settle(|_| 9, |_| u64::MAX);
         assert_eq!(w.cool(1, false), 0, "a write is in flight");
@@ -573,7 +578,7 @@ mod tests {
 
     #[test]
     fn rule_18_a_region_cleared_and_written_again_needs_a_newer_version() {
-        let mut w = wib(&[], 8);
+        let mut w = bitmap(&[], 8);
         w.mark((1, 1), 1);
         w.settle(|_| 2, |_| u64::MAX);
         w.end_write((1, 1));
@@ -585,7 +590,7 @@ mod tests {
 
     #[test]
     fn rule_18_resynced_regions_become_active() {
-        let mut w = wib(&[0, 5], 8);
+        let mut w = bitmap(&[0, 5], 8);
         assert!(w.touches_inherited((4, 6)) && !w.touches_inherited((1, 4)) && !w.touches_inherited((6, 15)));
         w.mark_resynced(5, true, 7);
         w.mark_resynced(5, true, 7);
@@ -599,7 +604,7 @@ mod tests {
 
     #[test]
     fn the_oldest_regions_make_room() {
-        let mut w = wib(&[], 4);
+        let mut w = bitmap(&[], 4);
         for region in 0..4 {
             w.mark((region, region), 10 + u64::from(region));
             w.settle(|_| 99, |_| u64::MAX);
@@ -618,7 +623,7 @@ mod tests {
 
     #[test]
     fn the_table_holds_no_more_than_its_bound_and_one_large_command() {
-        let mut w = wib(&[], 4);
+        let mut w = bitmap(&[], 4);
         w.mark((15, 15), 1);
         assert!(w.has_room((0, 5)));
         w.mark((0, 5), 1);
@@ -633,7 +638,7 @@ mod tests {
 
     #[test]
     fn incoming_regions_count_as_active() {
-        let mut w = wib(&[1, 2], 2);
+        let mut w = bitmap(&[1, 2], 2);
         w.mark((0, 0), 1);
         assert!(!w.is_full(0) && w.is_full(1));
     }
@@ -663,7 +668,7 @@ mod tests {
         /// regions do.
         #[test]
         fn rule_18_bits_agree_with_a_naive_model(steps in proptest::collection::vec(step(), 1..120)) {
-            let mut w = wib(&[], 6);
+            let mut w = bitmap(&[], 6);
             let mut writes: Vec<(u32, u32)> = Vec::new();
             let mut ever = BTreeSet::new();
             let mut began: BTreeMap<u32, bool> = BTreeMap::new();

@@ -294,12 +294,12 @@ impl Mirror {
 
     /// Whether the metadata of every expected leg matches the state in memory.
     pub(crate) fn meta_is_settled(&self) -> bool {
-        let Some(wib) = &self.wib else { return true };
+        let Some(bitmap) = &self.bitmap else { return true };
         let version = self.meta.version;
         self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| {
             let blocks = (0u32..).zip(&m.blocks);
             m.superblock.durable >= version
-                && blocks.into_iter().all(|(b, copy)| copy.durable >= wib.version(b))
+                && blocks.into_iter().all(|(b, copy)| copy.durable >= bitmap.version(b))
                 && self.has_all_stamps(m)
         })
     }
@@ -334,16 +334,16 @@ impl Mirror {
     /// regions get a new generation when the record changes (rule 9).
     #[must_use]
     pub fn dirty_regions(&self) -> Option<&RegionBits> {
-        self.wib.as_ref().map(|w| &w.bits)
+        self.bitmap.as_ref().map(|w| &w.bits)
     }
 
     /// Marks a region as ready once its bit is durable on all expected legs.
     fn settle_bits(&mut self) {
-        let Some(wib) = self.wib.as_mut().filter(|w| w.has_pending()) else { return };
+        let Some(bitmap) = self.bitmap.as_mut().filter(|w| w.has_pending()) else { return };
         let (legs, expected) = (&self.legs, self.expected);
         // A checksum page is valid wherever the bit is clear. With checksums, the bit must therefore be durable even on
         // a last replica whose metadata area has failed.
-        let all = wib.sums.is_some();
+        let all = bitmap.sums.is_some();
         let durable = |block: u32| {
             let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
             let held = held.filter(|m| all || m.broken_until().is_none());
@@ -356,7 +356,7 @@ impl Mirror {
             let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
             held.map(|m| m.stamps.durable(block)).min().unwrap_or(u64::MAX)
         };
-        if wib.settle(durable, stamped) {
+        if bitmap.settle(durable, stamped) {
             self.resume_marked();
         }
     }
@@ -389,16 +389,16 @@ impl Mirror {
 
     /// Returns the next run of bitmap blocks that a leg lacks, and marks it as sent.
     fn next_bits(&mut self, id: LegId) -> Option<(u32, u32)> {
-        let wib = self.wib.as_ref()?;
+        let bitmap = self.bitmap.as_ref()?;
         let meta = self.legs.get_mut(id)?.meta.as_deref_mut()?;
-        let lacks = |(b, copy): (u32, &BlockCopy)| copy.sent == 0 && copy.durable < wib.version(b);
+        let lacks = |(b, copy): (u32, &BlockCopy)| copy.sent == 0 && copy.durable < bitmap.version(b);
         let first = (0u32..).zip(&meta.blocks).find(|(b, copy)| lacks((*b, copy)))?.0;
         let mut count = 0;
         for (block, copy) in (first..).zip(&mut meta.blocks[first as usize..]) {
             if !lacks((block, copy)) {
                 break;
             }
-            copy.sent = wib.version(block);
+            copy.sent = bitmap.version(block);
             count += 1;
         }
         Some((first, count))
@@ -412,18 +412,18 @@ impl Mirror {
         encoded: &mut Option<(u32, u32, Arc<[u8]>)>,
         out: &mut Vec<Action>,
     ) {
-        let Some(wib) = &self.wib else { return };
+        let Some(bitmap) = &self.bitmap else { return };
         let data = match encoded {
             Some((f, c, data)) if (*f, *c) == (first, count) => Arc::clone(data),
             _ => {
                 let mut bytes = Vec::new();
-                (first..first + count).for_each(|block| encode_bits(&wib.bits, block, &mut bytes));
+                (first..first + count).for_each(|block| encode_bits(&bitmap.bits, block, &mut bytes));
                 let data: Arc<[u8]> = bytes.into();
                 *encoded = Some((first, count, Arc::clone(&data)));
                 data
             }
         };
-        let block = wib.geometry.bits_start() + u64::from(first);
+        let block = bitmap.geometry.bits_start() + u64::from(first);
         self.send_meta(id, MetaPart::Bits { first, count }, MetaOp::Write { block, data }, out);
     }
 
@@ -457,7 +457,7 @@ impl Mirror {
 
     /// Builds the current superblock of a leg.
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
-        let (leg, config, wib) = (self.legs.get(id)?, &self.gate.config, self.wib.as_ref()?);
+        let (leg, config, bitmap) = (self.legs.get(id)?, &self.gate.config, self.bitmap.as_ref()?);
         let found = &leg.meta.as_deref()?.found;
         // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener
         // also detects the rollback.
@@ -476,7 +476,7 @@ impl Mirror {
             replica: leg.replica.clone(),
             record,
             block_size: self.block_size,
-            region_blocks: wib.geometry.region_blocks(),
+            region_blocks: bitmap.geometry.region_blocks(),
             state,
             // The boot ID is updated only if the replica is certain to hold every acknowledged write (rule 1).
             // Otherwise the old boot ID is kept, so that this replica still shows a possible cache loss. This matters
@@ -578,7 +578,7 @@ impl Mirror {
     /// Evaluates the superblock and bitmap read from a leg. Returns `false` for an in-sync replica that was rolled
     /// back.
     fn evaluate_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
-        let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return true };
+        let Some(geometry) = self.bitmap.as_ref().map(|w| w.geometry) else { return true };
         let own = self.own_superblock(id, data);
         let found = Found::of(own.as_ref());
         // The rollback check comes first, because nothing else in the metadata of a rolled-back replica can be trusted.
@@ -600,11 +600,11 @@ impl Mirror {
     /// Injected bug (rule 9): assumes that a rebuild target already has the bitmap.
     fn injected_bitmap_versions(&self, joins: bool) -> Vec<u64> {
         #[cfg(feature = "injected-bugs")]
-        if let Some(wib) = self.wib.as_ref()
+        if let Some(bitmap) = self.bitmap.as_ref()
             && joins
             && self.options.bug == Some(crate::InjectedBug::Rule09JoinWithoutBits)
         {
-            return (0..wib.geometry.bits_blocks()).map(|b| wib.version(b)).collect();
+            return (0..bitmap.geometry.bits_blocks()).map(|b| bitmap.version(b)).collect();
         }
         let _ = joins;
         Vec::new()

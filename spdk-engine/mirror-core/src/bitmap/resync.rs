@@ -178,7 +178,7 @@ impl Regions {
 impl Mirror {
     /// Assigns the next dirty regions to free slots.
     pub(crate) fn pump_regions(&mut self, out: &mut Vec<Action>) {
-        if self.wib.as_ref().is_none_or(|w| w.inherited_left == 0) {
+        if self.bitmap.as_ref().is_none_or(|w| w.inherited_left == 0) {
             self.regions.stalled = false;
             return;
         }
@@ -194,7 +194,7 @@ impl Mirror {
             if self.regions.slots[slot].stage == Stage::Free {
                 let Some(region) = self.next_region() else { return };
                 self.regions.slots[slot] = Slot { region, ..FREE };
-                let start = self.wib.as_ref().map_or(0, |w| w.geometry.range_of(region).0);
+                let start = self.bitmap.as_ref().map_or(0, |w| w.geometry.range_of(region).0);
                 self.lock_window(slot, start);
             }
         }
@@ -218,18 +218,18 @@ impl Mirror {
     }
 
     fn next_region(&mut self) -> Option<u32> {
-        let (regions, wib) = (&mut self.regions, self.wib.as_ref()?);
-        regions.stalled = wib.is_full(regions.active());
+        let (regions, bitmap) = (&mut self.regions, self.bitmap.as_ref()?);
+        regions.stalled = bitmap.is_full(regions.active());
         if regions.stalled {
             return None;
         }
         while let Some(region) = regions.next_urgent() {
-            if wib.inherited.contains(region) && !regions.is_active(region) {
+            if bitmap.inherited.contains(region) && !regions.is_active(region) {
                 return Some(region);
             }
         }
         // Checked after the urgent regions: only the background resync must leave table space for host writes.
-        regions.stalled = wib.is_crowded();
+        regions.stalled = bitmap.is_crowded();
         // During a close, the background resync continues only if the close depends on it, either directly or through
         // host commands that may be waiting for the resync of all regions.
         let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
@@ -238,15 +238,15 @@ impl Mirror {
         }
         // Terminates quickly, because only regions that occupy a slot are skipped.
         (0..=regions.slots.len()).find_map(|_| {
-            let region = wib.inherited.next(regions.cursor).or_else(|| wib.inherited.next(0))?;
+            let region = bitmap.inherited.next(regions.cursor).or_else(|| bitmap.inherited.next(0))?;
             regions.cursor = region + 1;
             (!regions.is_active(region)).then_some(region)
         })
     }
 
     fn lock_window(&mut self, slot: usize, lba: u64) {
-        let Some(wib) = self.wib.as_ref() else { return };
-        let end = wib.geometry.range_of(self.regions.slots[slot].region).1;
+        let Some(bitmap) = self.bitmap.as_ref() else { return };
+        let end = bitmap.geometry.range_of(self.regions.slots[slot].region).1;
         let blocks = u64::from(self.copies.window()).min(end.saturating_sub(lba));
         let owner = LockOwner::Region(u32::try_from(slot).unwrap_or(u32::MAX));
         let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Resync, owner);
@@ -435,14 +435,14 @@ impl Mirror {
             self.release_lock(key);
         }
         let is_durable = self.members_have_bitmap();
-        let (Some(wib), now) = (self.wib.as_mut(), self.now) else { return };
+        let (Some(bitmap), now) = (self.bitmap.as_mut(), self.now) else { return };
         let next = lba + u64::from(blocks);
-        if next < wib.geometry.range_of(region).1 {
+        if next < bitmap.geometry.range_of(region).1 {
             self.regions.slots[slot as usize].region = region;
             return self.lock_window(slot as usize, next);
         }
-        wib.mark_resynced(region, is_durable, now);
-        let all = wib.inherited_left == 0;
+        bitmap.mark_resynced(region, is_durable, now);
+        let all = bitmap.inherited_left == 0;
         let idle = self.options.clear_idle_ns;
         self.marks.check_at.get_or_insert(now.saturating_add(idle));
         if all {

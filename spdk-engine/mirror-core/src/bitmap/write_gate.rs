@@ -92,14 +92,14 @@ impl Mirror {
             return false;
         }
         let parks = lock.is_some() && self.must_park(op, lba, blocks);
-        let (Some(wib), Some(key)) = (self.wib.as_mut(), lock) else { return true };
-        let range = wib.geometry.regions_of(lba, blocks);
+        let (Some(bitmap), Some(key)) = (self.bitmap.as_mut(), lock) else { return true };
+        let range = bitmap.geometry.regions_of(lba, blocks);
         let stage = if parks {
-            self.regions.want(wib.inherited_of(range));
+            self.regions.want(bitmap.inherited_of(range));
             Stage::Parked
         } else if op == Op::Read {
             return true;
-        } else if wib.begin_write(range, self.now) {
+        } else if bitmap.begin_write(range, self.now) {
             self.host.set_marked(slot);
             return true;
         } else {
@@ -116,11 +116,11 @@ impl Mirror {
     /// Whether a command has to wait for a resync.
     #[inline]
     pub(crate) fn must_park(&self, op: Op, lba: u64, blocks: u32) -> bool {
-        let Some(wib) = self.wib.as_ref().filter(|w| w.inherited_left > 0) else { return false };
+        let Some(bitmap) = self.bitmap.as_ref().filter(|w| w.inherited_left > 0) else { return false };
         if op == Op::Flush {
             return self.flushes_wait;
         }
-        let dirty = wib.touches_inherited(wib.geometry.regions_of(lba, blocks));
+        let dirty = bitmap.touches_inherited(bitmap.geometry.regions_of(lba, blocks));
         if op == Op::Read { dirty && !injected!(self.options, Rule18ReadInherited) } else { dirty || self.writes_wait }
     }
 
@@ -138,8 +138,8 @@ impl Mirror {
     /// Stops counting a completed write against its regions.
     #[inline(always)]
     pub(crate) fn unmark(&mut self, lba: u64, blocks: u32) {
-        if let Some(wib) = self.wib.as_mut() {
-            wib.end_write(wib.geometry.regions_of(lba, blocks));
+        if let Some(bitmap) = self.bitmap.as_mut() {
+            bitmap.end_write(bitmap.geometry.regions_of(lba, blocks));
         }
     }
 
@@ -163,17 +163,17 @@ impl Mirror {
 
     fn mark_waiting(&mut self) {
         while let Some(slot) = self.marks.room.front().copied() {
-            let Some(wib) = self.wib.as_mut() else { return };
+            let Some(bitmap) = self.bitmap.as_mut() else { return };
             if let Some(op) = self.host.get(slot) {
-                let range = wib.geometry.regions_of(op.lba, op.blocks);
+                let range = bitmap.geometry.regions_of(op.lba, op.blocks);
                 // The on-disk checksums of the rest of the region are valid under its current generation, so the
                 // generation must be known before the write changes it.
-                let knows_stamps = wib.sums.is_none() || wib.stamps.is_known();
-                if !knows_stamps || !wib.has_room(range) {
+                let knows_stamps = bitmap.sums.is_none() || bitmap.stamps.is_known();
+                if !knows_stamps || !bitmap.has_room(range) {
                     // Stop at the first command that does not fit, so that later ones cannot starve it.
                     return;
                 }
-                wib.mark(range, self.now);
+                bitmap.mark(range, self.now);
                 self.host.set_marked(slot);
                 self.marks.marked.push(slot);
             }
@@ -188,9 +188,9 @@ impl Mirror {
     pub(crate) fn resume_marked(&mut self) {
         let mut waiting = std::mem::take(&mut self.marks.marked);
         waiting.retain(|slot| {
-            let Some(wib) = self.wib.as_ref() else { return false };
+            let Some(bitmap) = self.bitmap.as_ref() else { return false };
             let Some(op) = self.host.get(*slot).filter(|o| o.stage == Stage::Marking) else { return false };
-            let ready = wib.is_ready(wib.geometry.regions_of(op.lba, op.blocks));
+            let ready = bitmap.is_ready(bitmap.geometry.regions_of(op.lba, op.blocks));
             if ready {
                 self.end_hold(*slot);
             }
@@ -225,22 +225,22 @@ impl Mirror {
     /// Selects the regions whose bits are to be cleared now. Returns `false` if there are none.
     fn cool_regions(&mut self) -> bool {
         let fails = self.broken().next().is_some();
-        let Some(wib) = self.wib.as_mut() else { return false };
+        let Some(bitmap) = self.bitmap.as_mut() else { return false };
         let due = self.marks.check_at.is_some_and(|at| at <= self.now);
-        let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && wib.is_crowded());
+        let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && bitmap.is_crowded());
         // Checksum pages must be written before a close.
-        let closes = self.life == Lifecycle::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
+        let closes = self.life == Lifecycle::Draining && self.host.is_empty() && bitmap.sums.is_some() && !fails;
         if !(crowded || closes || (due && self.life == Lifecycle::Running)) {
             return false;
         }
         let idle = self.options.clear_idle_ns;
-        wib.split_extents(self.now);
+        bitmap.split_extents(self.now);
         if due {
-            let next = wib.oldest_idle(idle);
+            let next = bitmap.oldest_idle(idle);
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
         }
         let until = if closes { self.now } else { self.now.saturating_sub(idle) };
-        wib.cool(until, crowded) > 0
+        bitmap.cool(until, crowded) > 0
     }
 
     fn move_round(&mut self, out: &mut Vec<Action>) {
@@ -278,13 +278,13 @@ impl Mirror {
         }
         self.marks.round = None;
         self.end_checkpoint(out);
-        if let Some(wib) = self.wib.as_mut().filter(|_| self.marks.clears) {
+        if let Some(bitmap) = self.bitmap.as_mut().filter(|_| self.marks.clears) {
             // Bits are cleared only after the checkpoint is confirmed, so that a rollback always leaves evidence (rule
             // 24).
-            wib.clear_cooled();
+            bitmap.clear_cooled();
             let idle = self.options.clear_idle_ns;
-            let next = wib.oldest_idle(idle);
-            let pause = if wib.has_backlog { 0 } else { idle / 2 };
+            let next = bitmap.oldest_idle(idle);
+            let pause = if bitmap.has_backlog { 0 } else { idle / 2 };
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(pause)));
         }
         self.meta.pump = true;
@@ -296,8 +296,8 @@ impl Mirror {
         (self.marks.round, self.marks.checkpoint) = (None, None);
         self.abandon_checkpoint();
         self.pages.outdate();
-        if let Some(wib) = self.wib.as_mut() {
-            wib.stop_cooling();
+        if let Some(bitmap) = self.bitmap.as_mut() {
+            bitmap.stop_cooling();
         }
         self.rescan = true;
     }

@@ -124,11 +124,11 @@ fn series_of(leg: &Leg) -> Option<u32> {
 
 impl Mirror {
     pub(crate) fn sums(&self) -> Option<&Sums> {
-        self.wib.as_ref()?.sums.as_ref()
+        self.bitmap.as_ref()?.sums.as_ref()
     }
 
     pub(crate) fn sums_mut(&mut self) -> Option<&mut Sums> {
-        self.wib.as_mut()?.sums.as_mut()
+        self.bitmap.as_mut()?.sums.as_mut()
     }
 
     /// Whether the driver must report checksums of written and read data.
@@ -250,14 +250,14 @@ impl Mirror {
 
     /// Requests the pages of a range that are not in memory. Returns `true` if all are loaded.
     pub(crate) fn want_pages(&mut self, lba: u64, blocks: u32) -> bool {
-        let Some(wib) = self.wib.as_mut() else { return true };
-        let Some(sums) = wib.sums.as_mut() else { return true };
-        let (first, last) = wib.geometry.regions_of(lba, blocks);
+        let Some(bitmap) = self.bitmap.as_mut() else { return true };
+        let Some(sums) = bitmap.sums.as_mut() else { return true };
+        let (first, last) = bitmap.geometry.regions_of(lba, blocks);
         let mut all = true;
         for region in first..=last {
             if !sums.is_read(region) {
                 all = false;
-                sums.want(region, wib.stamps.get(region));
+                sums.want(region, bitmap.stamps.get(region));
             }
         }
         all
@@ -316,7 +316,7 @@ impl Mirror {
     }
 
     fn pump_loads(&mut self, out: &mut Vec<Action>) {
-        if self.wib.as_ref().is_none_or(|w| !w.stamps.is_known()) {
+        if self.bitmap.as_ref().is_none_or(|w| !w.stamps.is_known()) {
             return; // Pages cannot be validated until the region generations are known.
         }
         for load in std::mem::take(&mut self.pages.loads) {
@@ -330,7 +330,7 @@ impl Mirror {
     }
 
     fn step_load(&mut self, load: Load, out: &mut Vec<Action>) {
-        let inherited = self.wib.as_ref().is_some_and(|w| w.inherited.contains(load.region));
+        let inherited = self.bitmap.as_ref().is_some_and(|w| w.inherited.contains(load.region));
         if load.leg.is_some() {
             return self.pages.loads.push(load);
         }
@@ -367,7 +367,7 @@ impl Mirror {
             return;
         }
         load.tried.insert(leg);
-        let Some(table) = self.wib.as_mut().and_then(|w| w.sums.as_mut()) else { return };
+        let Some(table) = self.bitmap.as_mut().and_then(|w| w.sums.as_mut()) else { return };
         let Some(id) = table.base(region) else {
             table.merge(region, None); // The whole region was overwritten in the meantime.
             self.pages.loads.swap_remove(at);
@@ -395,10 +395,10 @@ impl Mirror {
     /// Starts saving the next page that a replica lacks, if no other save or round is in progress.
     fn save_missing(&mut self) {
         let idle = self.pages.saves.is_empty() && self.marks.is_idle() && self.life == Lifecycle::Running;
-        let Some(wib) = self.wib.as_ref().filter(|w| idle && w.stamps.is_known()) else { return };
+        let Some(bitmap) = self.bitmap.as_ref().filter(|w| idle && w.stamps.is_known()) else { return };
         while let Some(region) = self.pages.missing.next(0) {
             self.pages.missing.remove(region);
-            if !wib.bits.contains(region) {
+            if !bitmap.bits.contains(region) {
                 let (sent, done) = (LegMask::EMPTY, LegMask::EMPTY);
                 return self.pages.saves.push(Save { region, page: None, sent, done, of_round: false });
             }
@@ -408,12 +408,12 @@ impl Mirror {
     /// Saves the pages of the cooling regions, and returns whether they are durable on all legs. Call it only after the
     /// flush.
     pub(crate) fn round_is_saved(&mut self, out: &mut Vec<Action>) -> bool {
-        let Some(wib) = self.wib.as_ref().filter(|w| w.sums.is_some()) else { return true };
+        let Some(bitmap) = self.bitmap.as_ref().filter(|w| w.sums.is_some()) else { return true };
         if self.injects_clear_before_save() {
             return true;
         }
         if self.pages.round.is_none() {
-            self.pages.round = Some(wib.cooling_regions().collect());
+            self.pages.round = Some(bitmap.cooling_regions().collect());
         }
         self.pump_saves(out);
         self.pump_loads(out);
@@ -460,10 +460,10 @@ impl Mirror {
     /// Advances one save, and drops it when it is complete.
     fn step_save(&mut self, mut save: Save, out: &mut Vec<Action>) {
         let region = save.region;
-        let Some(wib) = self.wib.as_mut() else { return };
-        let stamp = wib.stamps.get(region);
-        let wanted = !save.of_round || wib.is_cooling(region);
-        let Some(sums) = wib.sums.as_mut() else { return };
+        let Some(bitmap) = self.bitmap.as_mut() else { return };
+        let stamp = bitmap.stamps.get(region);
+        let wanted = !save.of_round || bitmap.is_cooling(region);
+        let Some(sums) = bitmap.sums.as_mut() else { return };
         let current = save.page.as_ref().is_some_and(|(of, _)| *of == stamp);
         let still_valid = wanted && current;
         if !still_valid && !save.sent.is_empty() {
@@ -543,7 +543,7 @@ impl Mirror {
 
     /// Whether clearing the bitmap now would make outdated pages valid.
     pub(crate) fn has_unsaved_pages(&self) -> bool {
-        self.keeps_sums() && self.wib.as_ref().is_some_and(|w| w.live_len() > 0)
+        self.keeps_sums() && self.bitmap.as_ref().is_some_and(|w| w.live_len() > 0)
     }
 
     /// Updates the checksums when an unmap or write-zeroes command is sent.

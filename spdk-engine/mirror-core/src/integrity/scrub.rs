@@ -382,7 +382,7 @@ impl Mirror {
             }
         }
         self.scrub.count(|found| found.checked += u64::from(blocks));
-        if let Some(regions) = self.wib.as_ref().filter(|_| learned).map(|w| w.geometry.regions_of(lba, blocks)) {
+        if let Some(regions) = self.bitmap.as_ref().filter(|_| learned).map(|w| w.geometry.regions_of(lba, blocks)) {
             (regions.0..=regions.1).for_each(|region| self.pages.lacks(region));
         }
         // Reversed, because parts are taken from the end of the list.

@@ -16,14 +16,14 @@
 //! *Failures.* If the stored record is neither the one that the update expects nor the one that it proposes, another
 //! engine owns the volume or the record was rewritten. The caller then stops permanently.
 
-use crate::events::{Nanos, SwapId, SwapOutcome, SwapReason};
+use crate::events::{Nanos, UpdateId, UpdateOutcome, UpdateReason};
 use crate::membership::record::Config;
 
 #[derive(Debug)]
-pub(crate) struct PendingSwap {
-    pub(crate) id: SwapId,
+pub(crate) struct PendingUpdate {
+    pub(crate) id: UpdateId,
     pub(crate) next: Config,
-    pub(crate) reason: SwapReason,
+    pub(crate) reason: UpdateReason,
     /// Time of the next retry, or `None` while a request is in flight.
     pub(crate) retry_at: Option<Nanos>,
 }
@@ -32,7 +32,7 @@ pub(crate) struct PendingSwap {
 #[derive(Debug)]
 pub(crate) enum UpdateResult {
     /// The proposed record is committed.
-    Committed(SwapReason),
+    Committed(UpdateReason),
     /// The update must be retried later.
     Unsettled { unknown: bool },
     /// Another writer has replaced the record.
@@ -44,8 +44,8 @@ pub(crate) enum UpdateResult {
 #[derive(Debug)]
 pub(crate) struct Gate {
     pub(crate) config: Config,
-    pub(crate) pending: Option<PendingSwap>,
-    next_swap: u64,
+    pub(crate) pending: Option<PendingUpdate>,
+    next_update: u64,
 }
 
 /// Whether two records have the same version and the same sets.
@@ -55,31 +55,31 @@ fn is_same_record(a: &Config, b: &Config) -> bool {
 
 impl Gate {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, pending: None, next_swap: 0 }
+        Self { config, pending: None, next_update: 0 }
     }
 
     /// Whether an acknowledgement must wait for this replica.
     pub(crate) fn requires(&self, replica: &crate::ReplicaId) -> bool {
         self.config.in_sync.contains(replica)
-            || self.pending.as_ref().is_some_and(|swap| swap.next.in_sync.contains(replica))
+            || self.pending.as_ref().is_some_and(|update| update.next.in_sync.contains(replica))
     }
 
-    fn fresh_id(&mut self) -> SwapId {
-        let id = SwapId(self.next_swap);
-        self.next_swap += 1;
+    fn fresh_id(&mut self) -> UpdateId {
+        let id = UpdateId(self.next_update);
+        self.next_update += 1;
         id
     }
 
     /// Starts a membership update. No other update may be pending.
-    pub(crate) fn propose(&mut self, next: Config, reason: SwapReason) -> SwapId {
-        debug_assert!(self.pending.is_none(), "one swap at a time");
+    pub(crate) fn propose(&mut self, next: Config, reason: UpdateReason) -> UpdateId {
+        debug_assert!(self.pending.is_none(), "one update at a time");
         let id = self.fresh_id();
-        self.pending = Some(PendingSwap { id, next, reason, retry_at: None });
+        self.pending = Some(PendingUpdate { id, next, reason, retry_at: None });
         id
     }
 
     /// Returns the pending update with a new ID if its retry is due.
-    pub(crate) fn retry(&mut self, now: Nanos) -> Option<(SwapId, Config, SwapReason)> {
+    pub(crate) fn retry(&mut self, now: Nanos) -> Option<(UpdateId, Config, UpdateReason)> {
         if self.pending.as_ref().is_none_or(|s| s.retry_at.is_none_or(|at| at > now)) {
             return None;
         }
@@ -91,23 +91,23 @@ impl Gate {
     }
 
     /// Processes a response from the membership store.
-    pub(crate) fn answer(&mut self, id: SwapId, outcome: SwapOutcome, retry_at: Nanos) -> UpdateResult {
+    pub(crate) fn answer(&mut self, id: UpdateId, outcome: UpdateOutcome, retry_at: Nanos) -> UpdateResult {
         let Some(pending) = self.pending.as_mut().filter(|s| s.id == id && s.retry_at.is_none()) else {
             return UpdateResult::Ignored;
         };
         match outcome {
-            SwapOutcome::Committed => self.commit(),
+            UpdateOutcome::Committed => self.commit(),
             // An earlier attempt has committed. This arm must come first, or the next one would treat that record as
             // foreign.
-            SwapOutcome::Refused { current } if is_same_record(&current, &pending.next) => self.commit(),
-            SwapOutcome::Refused { current } if current.version() != self.config.version() => {
+            UpdateOutcome::Refused { current } if is_same_record(&current, &pending.next) => self.commit(),
+            UpdateOutcome::Refused { current } if current.version() != self.config.version() => {
                 UpdateResult::Superseded(Box::new(current))
             }
-            SwapOutcome::Refused { .. } => {
+            UpdateOutcome::Refused { .. } => {
                 pending.retry_at = Some(retry_at);
                 UpdateResult::Unsettled { unknown: false }
             }
-            SwapOutcome::Unknown => {
+            UpdateOutcome::Unknown => {
                 pending.retry_at = Some(retry_at);
                 UpdateResult::Unsettled { unknown: true }
             }

@@ -255,7 +255,7 @@ impl Mirror {
             return self.answer(slot, Err(HostError::NoSpace), out);
         }
         // Dirty regions must be resynchronized, and write-intent bits durable, before any data is sent (rule 18).
-        if self.wib.is_some() && !self.enter_regions(slot) {
+        if self.bitmap.is_some() && !self.enter_regions(slot) {
             return;
         }
         let expected = self.expected;

@@ -1,6 +1,6 @@
 //! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12).
 //!
-//! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_swap`] compares the flags with
+//! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_update`] compares the flags with
 //! the record and requests one update at a time, most urgent first: leave, snapshot, revert, expand, abandon a rebuild,
 //! start a rebuild, join, close. An update takes effect only when it is committed.
 //!
@@ -30,7 +30,7 @@ pub mod record;
 pub(crate) mod straggler;
 
 use crate::bitmap::persist::LegMeta;
-use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, SwapId, SwapOutcome, SwapReason};
+use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, UpdateId, UpdateOutcome, UpdateReason};
 use crate::io::ack_gate::UpdateResult;
 use crate::io::flushes::ignores_flushes;
 use crate::io::host::{HostOp, Stage};
@@ -140,7 +140,7 @@ impl Mirror {
     /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see
     /// [`crate::rollback::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
-        let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
+        let Some(geometry) = self.bitmap.as_ref().map(|w| w.geometry) else { return };
         let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.meta.is_some() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
         (leg.role, leg.meta) = (Role::Announced, Some(Box::new(LegMeta::new(&geometry))));
@@ -191,7 +191,7 @@ impl Mirror {
     /// Whether a pending update removes this leg's replica, or the leg is not in sync.
     pub(crate) fn removal_is_pending(&self, id: LegId) -> bool {
         let Some(leg) = self.legs.get(id).filter(|l| l.role == Role::Member) else { return true };
-        self.gate.pending.as_ref().is_some_and(|swap| !swap.next.in_sync.contains(&leg.replica))
+        self.gate.pending.as_ref().is_some_and(|update| !update.next.in_sync.contains(&leg.replica))
     }
 
     /// Restarts the grace window of all lost legs when the first one returns after a total loss (rule 12).
@@ -228,8 +228,8 @@ impl Mirror {
         out: &mut Vec<Action>,
     ) {
         let mut fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up);
-        if let Some(wib) = self.wib.as_ref().filter(|_| meta) {
-            fresh.meta = Some(Box::new(LegMeta::new(&wib.geometry)));
+        if let Some(bitmap) = self.bitmap.as_ref().filter(|_| meta) {
+            fresh.meta = Some(Box::new(LegMeta::new(&bitmap.geometry)));
         }
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
@@ -360,11 +360,11 @@ impl Mirror {
     }
 
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
-        let swap = self.gate.pending.as_ref().and_then(|s| s.retry_at);
+        let update = self.gate.pending.as_ref().and_then(|s| s.retry_at);
         let lost = self.legs.iter().filter(|l| !l.is_failed()).filter_map(|l| self.grace_end(l.id));
         let later = self.lease_deadline().into_iter().chain(self.marks.check_at).chain(self.stragglers.check_at);
         let held = self.snapshot_deadline().into_iter().chain(self.revert_deadline()).chain(self.expansion_deadline());
-        lost.chain(swap)
+        lost.chain(update)
             .chain(later)
             .chain(self.pace.waits)
             .chain(held)
@@ -376,30 +376,30 @@ impl Mirror {
     }
 
     /// Requests the next membership update, or retries the pending one.
-    pub(crate) fn pump_swap(&mut self, now: Nanos, out: &mut Vec<Action>) {
+    pub(crate) fn pump_update(&mut self, now: Nanos, out: &mut Vec<Action>) {
         // Failed rebuild targets are dropped first, so that the update planned below can remove them from `R`.
         self.drop_failed_rebuild_targets(out);
         self.begin_announced(out);
         let ask = if self.gate.pending.is_some() {
             self.gate.retry(now)
         } else {
-            self.plan_swap().map(|(next, reason)| {
+            self.plan_update().map(|(next, reason)| {
                 let next = self.with_checkpoints(next);
-                let swap = self.gate.propose(next.clone(), reason);
-                (swap, next, reason)
+                let update = self.gate.propose(next.clone(), reason);
+                (update, next, reason)
             })
         };
-        if let Some((swap, next, reason)) = ask {
-            out.push(Action::Swap { swap, expect: self.gate.config.version(), next: Box::new(next), reason });
+        if let Some((update, next, reason)) = ask {
+            out.push(Action::Update { update, expect: self.gate.config.version(), next: Box::new(next), reason });
             // The new replica is required as soon as the update is sent, because it may commit without a response
             // (rules 7 and 10).
-            if reason == SwapReason::Join {
+            if reason == UpdateReason::Join {
                 self.update_expected();
             }
         }
     }
 
-    fn plan_swap(&mut self) -> Option<(Config, SwapReason)> {
+    fn plan_update(&mut self) -> Option<(Config, UpdateReason)> {
         let recorded = &self.gate.config.rebuilding;
         self.abandoned.retain(|r| recorded.contains(r));
         // Removals come first, because acknowledgements are waiting for them (rule 6).
@@ -424,7 +424,7 @@ impl Mirror {
     }
 
     /// Plans the removal of ejected replicas, without shrinking `S` below its minimum (rule 6).
-    fn plan_leave(&self) -> Option<(Config, SwapReason)> {
+    fn plan_leave(&self) -> Option<(Config, UpdateReason)> {
         if self.leaving() == 0 || self.may_leave() == 0 {
             return None; // Common case: avoids cloning the record.
         }
@@ -433,10 +433,10 @@ impl Mirror {
         for leg in leaving.take(self.may_leave()) {
             next.in_sync.remove(&leg.replica);
         }
-        (next.in_sync != self.gate.config.in_sync).then_some((next, SwapReason::Leave))
+        (next.in_sync != self.gate.config.in_sync).then_some((next, UpdateReason::Leave))
     }
 
-    fn plan_abandon(&self) -> Option<(Config, SwapReason)> {
+    fn plan_abandon(&self) -> Option<(Config, UpdateReason)> {
         if self.abandoned.is_empty() {
             return None;
         }
@@ -444,21 +444,21 @@ impl Mirror {
         for replica in &self.abandoned {
             next.rebuilding.remove(replica);
         }
-        Some((next, SwapReason::AbandonRebuild))
+        Some((next, UpdateReason::AbandonRebuild))
     }
 
-    fn plan_start(&self) -> Option<(Config, SwapReason)> {
+    fn plan_start(&self) -> Option<(Config, UpdateReason)> {
         let announced = |l: &&Leg| l.role == Role::Announced && l.eject.is_none();
         if self.life != Lifecycle::Running || self.expansion.is_some() || !self.legs.iter().any(|l| announced(&l)) {
             return None;
         }
         let mut next = self.next_config();
         next.rebuilding.extend(self.legs.iter().filter(announced).map(|l| l.replica.clone()));
-        (next.rebuilding != self.gate.config.rebuilding).then_some((next, SwapReason::StartRebuild))
+        (next.rebuilding != self.gate.config.rebuilding).then_some((next, UpdateReason::StartRebuild))
     }
 
     /// Plans the join of rebuild targets that are copied, flushed and already required for acknowledgements (rule 10).
-    fn plan_join(&self) -> Option<(Config, SwapReason)> {
+    fn plan_join(&self) -> Option<(Config, UpdateReason)> {
         let ready = |l: &&Leg| l.role == Role::Admitted && l.eject.is_none() && l.is_up() && self.may_join(l);
         if self.life != Lifecycle::Running || self.blocks_joins() || !self.legs.iter().any(|l| ready(&l)) {
             return None;
@@ -468,7 +468,7 @@ impl Mirror {
             next.rebuilding.remove(&leg.replica);
             next.in_sync.insert(leg.replica.clone());
         }
-        Some((next, SwapReason::Join))
+        Some((next, UpdateReason::Join))
     }
 
     /// Drops failed rebuild targets that are not in `S` of the committed or the pending record.
@@ -538,15 +538,21 @@ impl Mirror {
         self.update_expected();
     }
 
-    pub(crate) fn apply_swap_answer(&mut self, now: Nanos, swap: SwapId, outcome: SwapOutcome, out: &mut Vec<Action>) {
-        let retry_at = now.saturating_add(self.options.swap_retry_ns);
-        match self.gate.answer(swap, outcome, retry_at) {
+    pub(crate) fn apply_update_answer(
+        &mut self,
+        now: Nanos,
+        update: UpdateId,
+        outcome: UpdateOutcome,
+        out: &mut Vec<Action>,
+    ) {
+        let retry_at = now.saturating_add(self.options.update_retry_ns);
+        match self.gate.answer(update, outcome, retry_at) {
             UpdateResult::Committed(reason) => self.committed(reason, out),
             UpdateResult::Superseded(current) => {
                 self.stop(StopReason::Superseded { current: current.version() }, out);
             }
             UpdateResult::Unsettled { unknown: true } => {
-                out.push(Action::Event(Event::SwapUnknown { swap }));
+                out.push(Action::Event(Event::UpdateUnknown { update }));
                 self.inject_assumed_commit(out);
             }
             UpdateResult::Unsettled { unknown: false } | UpdateResult::Ignored => {}
@@ -564,9 +570,9 @@ impl Mirror {
         let _ = out;
     }
 
-    fn committed(&mut self, reason: SwapReason, out: &mut Vec<Action>) {
+    fn committed(&mut self, reason: UpdateReason, out: &mut Vec<Action>) {
         let config = self.gate.config.clone();
-        if reason == SwapReason::Join {
+        if reason == UpdateReason::Join {
             self.refresh_grace(self.now); // Legs that were lost together get a full grace window from now.
         }
         let gone = self.legs.mask(|l| l.role == Role::Member && !config.in_sync.contains(&l.replica));
@@ -584,7 +590,7 @@ impl Mirror {
         }
         // Regions that may differ need a generation under the new record before acknowledgements resume (rule 9).
         self.advance_stamps();
-        if reason == SwapReason::Expand {
+        if reason == UpdateReason::Expand {
             self.expansion_recorded();
         }
         // Acknowledgements stop waiting for removed legs here, but stay blocked until the survivors have stored the
@@ -592,17 +598,17 @@ impl Mirror {
         self.update_expected();
         self.meta.outdate();
         // Checkpoints that were reported while a join was pending did not include the new replica.
-        let behind = reason == SwapReason::Join && self.record() != config;
+        let behind = reason == UpdateReason::Join && self.record() != config;
         out.push(Action::Event(Event::ConfigChanged { config: Box::new(config) }));
         out.extend(behind.then_some(Action::Event(Event::Checkpointed)));
         // The operation ends after `ConfigChanged`, so that the driver sees the new record before the result.
-        if reason == SwapReason::Snapshot {
+        if reason == UpdateReason::Snapshot {
             self.snapshot_recorded(out);
         }
-        if reason == SwapReason::Revert {
+        if reason == UpdateReason::Revert {
             self.revert_recorded(out);
         }
-        if reason == SwapReason::Close {
+        if reason == UpdateReason::Close {
             self.closed(out);
         }
     }

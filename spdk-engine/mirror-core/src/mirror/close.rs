@@ -2,7 +2,7 @@
 //! marks first the superblocks and then the membership record as clean.
 //!
 //! ```text
-//! Running ─▶ Draining ─▶ ClosingFlush ─▶ ClosingMeta ─▶ ClosingSwap ─▶ Closed
+//! Running ─▶ Draining ─▶ ClosingFlush ─▶ ClosingMeta ─▶ ClosingUpdate ─▶ Closed
 //!                                             └─ dirty regions remain, or a metadata area fails: Closed, and the
 //!                                                record stays unclean
 //! ```
@@ -13,12 +13,12 @@
 //! the mirror stops and the record stays unclean.
 
 use super::{Lifecycle, Mirror};
-use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, SwapReason};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, UpdateReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 
 impl Mirror {
-    /// Advances a clean close through the drain and the flush. `pump_swap` sends the final membership update.
+    /// Advances a clean close through the drain and the flush. `pump_update` sends the final membership update.
     pub(crate) fn pump_close(&mut self, out: &mut Vec<Action>) {
         if self.life == Lifecycle::Draining
             && self.host.is_empty()
@@ -46,7 +46,7 @@ impl Mirror {
                 return self.closed(out);
             }
             // The record is marked clean last, after all replicas are flushed and their superblocks are durable.
-            self.life = Lifecycle::ClosingSwap;
+            self.life = Lifecycle::ClosingUpdate;
         }
         let Lifecycle::ClosingFlush { mut sent, done } = self.life else { return };
         for leg in self.expected.without(sent.or(done)).iter() {
@@ -62,8 +62,8 @@ impl Mirror {
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
             self.life = Lifecycle::ClosingMeta;
             // Bits may be cleared only if the region generations are durable on every replica.
-            if let Some(wib) = self.wib.as_mut().filter(|_| !stuck) {
-                wib.clear_all();
+            if let Some(bitmap) = self.bitmap.as_mut().filter(|_| !stuck) {
+                bitmap.clear_all();
             }
             self.meta.closing = self.inherited_left() == 0 && !self.hosts_must_detach && !self.has_unsaved_pages();
             self.meta.outdate();
@@ -87,11 +87,11 @@ impl Mirror {
     }
 
     /// Returns the membership update that records a clean close, once all other steps are done.
-    pub(crate) fn plan_close(&self) -> Option<(Config, SwapReason)> {
-        (self.life == Lifecycle::ClosingSwap).then(|| {
+    pub(crate) fn plan_close(&self) -> Option<(Config, UpdateReason)> {
+        (self.life == Lifecycle::ClosingUpdate).then(|| {
             let mut next = self.gate.config.clone();
             next.clean = true;
-            (next, SwapReason::Close)
+            (next, UpdateReason::Close)
         })
     }
 

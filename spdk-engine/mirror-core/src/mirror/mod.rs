@@ -16,7 +16,7 @@ pub(crate) mod status;
 
 use std::collections::VecDeque;
 
-use crate::bitmap::Wib;
+use crate::bitmap::Bitmap;
 use crate::bitmap::persist::MetaState;
 use crate::bitmap::resync::Regions;
 use crate::bitmap::write_gate::Marks;
@@ -35,7 +35,7 @@ use crate::membership::partition::Gone;
 use crate::membership::record::{Epoch, ReplicaId, VolumeId};
 use crate::membership::straggler::Stragglers;
 use crate::mirror::legs::{IoEntry, IoIds, IoTable, LegMask, Legs, MetaPart, Owner, Role};
-use crate::mirror::new::{CoreError, check_bounds, open_legs, open_wib};
+use crate::mirror::new::{CoreError, check_bounds, open_bitmap, open_legs};
 use crate::mirror::params::{OpenParams, Options};
 use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
@@ -71,7 +71,7 @@ pub(crate) enum Lifecycle {
     /// All replicas are flushed, and the close is being written to their metadata areas.
     ClosingMeta,
     /// The membership update that marks the record clean is pending.
-    ClosingSwap,
+    ClosingUpdate,
     Closed,
     Stopped,
 }
@@ -93,7 +93,7 @@ pub struct Mirror {
     pub(crate) repairs: Repairs,
     pub(crate) lease: Lease,
     /// Write-intent bitmap, or `None` if the volume has no metadata areas.
-    pub(crate) wib: Option<Wib>,
+    pub(crate) bitmap: Option<Bitmap>,
     pub(crate) meta: MetaState,
     /// Epoch of the most recent earlier engine that may have served I/O.
     pub(crate) served: Option<Epoch>,
@@ -162,19 +162,19 @@ impl Mirror {
         if params.num_blocks != params.config.size_blocks {
             return Err(CoreError::Size { num_blocks: params.num_blocks, recorded: params.config.size_blocks });
         }
-        // Read before `open_wib`, which takes `params.meta`.
+        // Read before `open_bitmap`, which takes `params.meta`.
         let served = params.meta.as_ref().and_then(|m| m.served);
         let reverted_and_outdated = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
-        let wib = open_wib(&mut params)?;
-        let legs = open_legs(&params, wib.as_ref())?;
+        let bitmap = open_bitmap(&mut params)?;
+        let legs = open_legs(&params, bitmap.as_ref())?;
         let options = params.options;
         let opened_single = params.config.in_sync.len() == 1;
-        let region_slots = if wib.is_some() { options.copy_queue_depth } else { 0 };
-        let regions = wib.as_ref().map_or(0, |w| w.geometry.regions());
-        let unit = wib.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
+        let region_slots = if bitmap.is_some() { options.copy_queue_depth } else { 0 };
+        let regions = bitmap.as_ref().map_or(0, |w| w.geometry.regions());
+        let unit = bitmap.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
         let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
-        let flushes_wait = wib.is_some() && legs.iter().any(|l| l.changed);
-        let writes_wait = wib.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
+        let flushes_wait = bitmap.is_some() && legs.iter().any(|l| l.changed);
+        let writes_wait = bitmap.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
         let mut core = Self {
             volume: params.volume,
             block_size: params.block_size,
@@ -195,7 +195,7 @@ impl Mirror {
             pace: Throttle::new(options.paced),
             repairs: Repairs::default(),
             lease: Lease::default(),
-            wib,
+            bitmap,
             meta: MetaState::new(reverted_and_outdated),
             served,
             marks: Marks::default(),
@@ -280,7 +280,7 @@ impl Mirror {
             Input::HostsDetached => self.apply_hosts_detached(),
             Input::ReplicaCount { count } => self.replica_count = Some(count),
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),
-            Input::SwapAnswer { swap, outcome } => self.apply_swap_answer(now, swap, outcome, out),
+            Input::UpdateAnswer { update, outcome } => self.apply_update_answer(now, update, outcome, out),
             Input::AddLeg { leg, replica, local, meta } => self.apply_add_leg(leg, replica, (local, meta), out),
             Input::RemoveLeg { leg } => self.apply_remove_leg(leg, out),
             Input::Abandon { replica } => self.apply_abandon(replica),
@@ -372,7 +372,7 @@ impl Mirror {
             self.pump_expand(out);
             self.pump_close(out);
             // Runs last, so that it sees the ejections and stage changes of the steps above.
-            self.pump_swap(now, out);
+            self.pump_update(now, out);
             // The steps above may have released range locks or unblocked commands, which requires another iteration.
             if self.ready.is_empty() && !self.rescan {
                 return;
@@ -382,7 +382,7 @@ impl Mirror {
 
     /// Advances all work on the write-intent bitmap and the metadata areas, if the volume has them.
     fn pump_bits(&mut self, out: &mut Vec<Action>) {
-        if self.wib.is_some() {
+        if self.bitmap.is_some() {
             self.retry_meta();
             self.retry_verifications(out);
             self.pump_pages(out);
@@ -574,7 +574,7 @@ impl Mirror {
     fn injects_early_ack(&self) -> bool {
         #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::InjectedBug::Rule06AckBeforeSwap)
+            self.options.bug == Some(crate::InjectedBug::Rule06AckBeforeUpdate)
         }
         #[cfg(not(feature = "injected-bugs"))]
         {

@@ -3,7 +3,7 @@
 //! *Failures.* [`CoreError`] names the parameter, its value and the constraint. Nothing has been started at that point.
 
 use crate::LEGS_MAX;
-use crate::bitmap::Wib;
+use crate::bitmap::Bitmap;
 use crate::bitmap::persist::LegMeta;
 use crate::events::Nanos;
 use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, STAMPS_PER_BLOCK, page_tag};
@@ -114,7 +114,7 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
 }
 
 /// Creates the initial write-intent bitmap, if the volume has metadata areas.
-pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError> {
+pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, CoreError> {
     let Some(meta) = params.meta.take() else { return Ok(None) };
     if let Some(leg) = params.resync_from {
         return Err(CoreError::ResyncWithBitmap(leg.0));
@@ -128,19 +128,19 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     let changed =
         params.legs.iter().any(|leg| leg.changed || (leg.rolled_back && params.config.in_sync.contains(&leg.replica)));
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
-    let mut wib = Wib::new(geometry, inherited, options, params.config.epoch);
-    wib.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
+    let mut bitmap = Bitmap::new(geometry, inherited, options, params.config.epoch);
+    bitmap.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
     #[cfg(feature = "injected-bugs")]
     {
-        wib.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
-        wib.skips_bitmap_wait = options.bug == Some(crate::InjectedBug::Rule18DataBeforeBits);
-        wib.stamps.keeps_dirty = options.bug == Some(crate::InjectedBug::Rule09DirtyNotStamped);
+        bitmap.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
+        bitmap.skips_bitmap_wait = options.bug == Some(crate::InjectedBug::Rule18DataBeforeBits);
+        bitmap.stamps.keeps_dirty = options.bug == Some(crate::InjectedBug::Rule09DirtyNotStamped);
         let number = u32::try_from(params.config.config_number.0).unwrap_or(u32::MAX);
-        wib.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
+        bitmap.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
     }
     // Regions whose data changes need a new generation: the dirty regions, which this engine will resynchronize, and
     // all regions after a revert.
-    wib.stamp_inherited();
+    bitmap.stamp_inherited();
     #[allow(unused_mut)]
     let mut stamps_all = meta.reverted;
     #[cfg(feature = "injected-bugs")]
@@ -148,9 +148,9 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
         stamps_all &= options.bug != Some(crate::InjectedBug::Rule09RevertKeepsStamps);
     }
     if stamps_all {
-        wib.stamp_all();
+        bitmap.stamp_all();
     }
-    Ok(Some(wib))
+    Ok(Some(bitmap))
 }
 
 /// Creates the checksum table, if checksums are enabled and the layout supports them.
@@ -172,7 +172,7 @@ pub(crate) fn known_instance(instance: &str) -> String {
     if instance.len() > INSTANCE_BYTES_MAX { String::new() } else { instance.to_owned() }
 }
 
-pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, CoreError> {
+pub(crate) fn open_legs(params: &OpenParams, bitmap: Option<&Bitmap>) -> Result<Legs, CoreError> {
     let mut legs = Legs::new();
     for LegInit { leg, replica, local, up, meta, instance, changed, rolled_back } in &params.legs {
         let role = if params.config.in_sync.contains(replica) { Role::Member } else { Role::Announced };
@@ -186,7 +186,7 @@ pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, 
         (fresh.changed, fresh.unequal, fresh.rolled_back) = (changed, changed, *rolled_back);
         // Writes of an earlier engine may not have been flushed yet.
         fresh.changes = u64::from(!params.flushed);
-        fresh.meta = wib.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));
+        fresh.meta = bitmap.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));
         if !known || !legs.insert(fresh) {
             return Err(CoreError::Leg { leg: leg.0, replica: replica.clone() });
         }

@@ -54,7 +54,7 @@ pub struct Options {
     /// Time after which an unresponsive leg is reset if its peers respond. A flush may take five times as long.
     pub hung_ns: Nanos,
     /// Delay before a membership update is retried.
-    pub swap_retry_ns: Nanos,
+    pub update_retry_ns: Nanos,
     /// Maximum number of in-flight host commands. Further commands fail with [`crate::HostError::Busy`].
     pub max_inflight: u32,
     /// Blocks copied at a time. 0 means 1 MiB.
@@ -106,7 +106,7 @@ impl Default for Options {
             // Longer than a disk's own retries and shorter than a host's timeout. An unnecessary ejection costs little,
             // because the replica is rebuilt quickly.
             hung_ns: 2_000_000_000,
-            swap_retry_ns: 100_000_000,
+            update_retry_ns: 100_000_000,
             // Eight host queues of depth 128, the typical maximum of one Linux initiator per volume.
             max_inflight: 1024,
             copy_window_blocks: 0,

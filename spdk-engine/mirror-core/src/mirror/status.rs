@@ -1,7 +1,7 @@
 //! Read-only status of a mirror.
 
 use super::{Lifecycle, Mirror};
-use crate::bitmap::Wib;
+use crate::bitmap::Bitmap;
 use crate::events::{HostId, IoId, LegId, Nanos};
 use crate::integrity::checksum_io::PageSpace;
 use crate::integrity::scrub::ScrubStatus;
@@ -17,7 +17,7 @@ pub struct Status {
     /// Host commands in flight.
     pub inflight: usize,
     /// A membership update is pending.
-    pub swapping: bool,
+    pub updating: bool,
     /// `S` may not shrink further and acknowledgements wait.
     pub frozen: bool,
     /// Hosts are waiting for a resync.
@@ -109,7 +109,7 @@ impl Mirror {
     }
 
     pub(crate) fn inherited_left(&self) -> u32 {
-        self.wib.as_ref().map_or(0, |w| w.inherited_left)
+        self.bitmap.as_ref().map_or(0, |w| w.inherited_left)
     }
 
     /// Whether one more host command would be accepted.
@@ -155,7 +155,7 @@ impl Mirror {
         Status {
             config: self.record(),
             inflight: self.host.len(),
-            swapping: self.gate.pending.is_some(),
+            updating: self.gate.pending.is_some(),
             frozen: self.frozen,
             resyncing: self.barrier.is_some() || self.writes_wait,
             held_reads: self.lease.held,
@@ -166,7 +166,7 @@ impl Mirror {
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),
             leaving: self.legs.iter().filter(|l| l.role == Role::Member && l.is_failed()).map(|l| l.id).collect(),
             inherited_regions: self.inherited_left(),
-            live_regions: self.wib.as_ref().map_or(0, Wib::active_regions),
+            live_regions: self.bitmap.as_ref().map_or(0, Bitmap::active_regions),
             scrub: self.scrub.status(),
             keeps_sums: self.keeps_sums(),
             without_sums: self.legs.iter().filter(|l| lacks_room(l)).map(|l| l.id).collect(),

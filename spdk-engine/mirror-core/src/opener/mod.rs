@@ -60,7 +60,7 @@ pub use types::*;
 use self::bits::MemberBits;
 use self::power::Recorded;
 use crate::LEGS_MAX;
-use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
+use crate::events::{LegId, Nanos, UpdateId, UpdateOutcome};
 use crate::format::{RegionBits, Superblock};
 use crate::membership::record::{Config, Epoch, ReplicaId};
 use crate::mirror::params::{LegInit, OpenParams, Options};
@@ -80,7 +80,7 @@ enum Phase {
 /// A membership update that is retried until its outcome is known.
 #[derive(Debug)]
 struct Cas {
-    id: SwapId,
+    id: UpdateId,
     base: Config,
     next: Config,
     /// Time of the next retry. `None` while a request is in flight.
@@ -255,29 +255,29 @@ impl Opener {
     }
 
     fn send_cas(&mut self, base: Config, next: Config, out: &mut Vec<OpenAction>) -> Cas {
-        let id = SwapId(self.next_cas);
+        let id = UpdateId(self.next_cas);
         self.next_cas += 1;
         out.push(OpenAction::DoCas { cas: id, expect: base.version(), next: next.clone() });
         Cas { id, base, next, retry_at: None }
     }
 
-    fn apply_cas(&mut self, now: Nanos, id: SwapId, outcome: SwapOutcome, out: &mut Vec<OpenAction>) {
+    fn apply_cas(&mut self, now: Nanos, id: UpdateId, outcome: UpdateOutcome, out: &mut Vec<OpenAction>) {
         let (Phase::Raising(cas) | Phase::Deciding(cas)) = &mut self.phase else { return };
         if cas.id != id || cas.retry_at.is_some() {
             return;
         }
         let next_version = cas.next.version();
         match outcome {
-            SwapOutcome::Committed => self.cas_committed(out),
+            UpdateOutcome::Committed => self.cas_committed(out),
             // An earlier attempt has committed. This arm must come first, or the next arm would mistake this opener's
             // own update for that of another engine.
-            SwapOutcome::Refused { current } if current.version() == next_version => self.cas_committed(out),
-            SwapOutcome::Refused { current } if current.version() != cas.base.version() => {
+            UpdateOutcome::Refused { current } if current.version() == next_version => self.cas_committed(out),
+            UpdateOutcome::Refused { current } if current.version() != cas.base.version() => {
                 self.cas_lost(current, out);
             }
             // The outcome is unknown, or the update was rejected although the version is unchanged. Retry to settle it
             // (rule 7).
-            SwapOutcome::Refused { .. } | SwapOutcome::Unknown => {
+            UpdateOutcome::Refused { .. } | UpdateOutcome::Unknown => {
                 cas.retry_at = Some(now.saturating_add(self.params.waits.retry_ns));
             }
         }
@@ -381,7 +381,7 @@ impl Opener {
             }
             Phase::Raising(cas) | Phase::Deciding(cas) if cas.retry_at.is_some_and(|at| at <= now) => {
                 cas.retry_at = None;
-                cas.id = SwapId(self.next_cas);
+                cas.id = UpdateId(self.next_cas);
                 self.next_cas += 1;
                 out.push(OpenAction::DoCas { cas: cas.id, expect: cas.base.version(), next: cas.next.clone() });
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::LEGS_MAX;
-use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
+use crate::events::{LegId, Nanos, UpdateId, UpdateOutcome};
 use crate::membership::record::{
     Config, ConfigError, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, VolumeId,
 };
@@ -198,9 +198,9 @@ pub enum OpenInput {
     /// Response to [`OpenAction::DoCas`].
     CasAnswer {
         /// ID of the membership update.
-        cas: SwapId,
+        cas: UpdateId,
         /// Outcome of the update.
-        outcome: SwapOutcome,
+        outcome: UpdateOutcome,
     },
     /// Response to [`OpenAction::Promote`].
     Promoted {
@@ -236,7 +236,7 @@ pub enum OpenAction {
     /// Replace the record of version `expect` by `next`.
     DoCas {
         /// ID of the update, to be returned in the response.
-        cas: SwapId,
+        cas: UpdateId,
         /// Expected version of the stored record.
         expect: ConfigVersion,
         /// The new record.

@@ -27,10 +27,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::bitmap::Wib;
+use crate::bitmap::Bitmap;
 use crate::bitmap::persist::LegMeta;
 use crate::bitmap::resync::Regions;
-use crate::events::{Action, BlockRange, ExpandError, LegError, LegId, Nanos, Op, Payload, SwapReason};
+use crate::events::{Action, BlockRange, ExpandError, LegError, LegId, Nanos, Op, Payload, UpdateReason};
 use crate::format::{Geometry, RegionBits};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, ReplicaId};
@@ -128,7 +128,7 @@ impl Mirror {
             return Err(ExpandError::Rebuilding);
         }
         self.check_expanded(grown)?;
-        match &self.wib {
+        match &self.bitmap {
             Some(_) => geometry(num_blocks, self.block_size, self.options.region_blocks)
                 .map(Some)
                 .map_err(|_| ExpandError::Layout { num_blocks }),
@@ -233,11 +233,11 @@ impl Mirror {
     }
 
     /// Returns the membership update that records the new size.
-    pub(crate) fn plan_expand(&self) -> Option<(Config, SwapReason)> {
+    pub(crate) fn plan_expand(&self) -> Option<(Config, UpdateReason)> {
         let expansion = self.expansion.as_ref().filter(|e| e.stage == Stage::Recording)?;
         let mut next = self.next_config();
         next.size_blocks = expansion.num_blocks;
-        Some((next, SwapReason::Expand))
+        Some((next, UpdateReason::Expand))
     }
 
     /// Switches to the new layout after the new size has been recorded.
@@ -245,12 +245,12 @@ impl Mirror {
         let Some(expansion) = &mut self.expansion else { return };
         expansion.stage = Stage::Publishing;
         self.num_blocks = expansion.num_blocks;
-        if let (Some(wib), Some(geometry)) = (&mut self.wib, expansion.geometry) {
+        if let (Some(bitmap), Some(geometry)) = (&mut self.bitmap, expansion.geometry) {
             let mut fresh =
-                Wib::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
-            fresh.copy_injected_bugs(wib);
+                Bitmap::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
+            fresh.copy_injected_bugs(bitmap);
             fresh.sums = open_sums(&self.options, &self.volume, &self.gate.config.lineage, &geometry);
-            *wib = fresh;
+            *bitmap = fresh;
             for leg in self.legs.iter_mut().filter(|l| l.meta.is_some()) {
                 leg.meta = Some(Box::new(LegMeta::new(&geometry)));
             }
@@ -313,7 +313,7 @@ impl Mirror {
         #[cfg(feature = "injected-bugs")]
         {
             let bug = match how {
-                ExpansionBug::Early => crate::InjectedBug::Rule20PublishedBeforeSwap,
+                ExpansionBug::Early => crate::InjectedBug::Rule20PublishedBeforeUpdate,
                 ExpansionBug::Grown => crate::InjectedBug::Rule20MemberTooSmall,
                 ExpansionBug::Carried => crate::InjectedBug::Rule20PublishedBeforeCarried,
             };

@@ -33,7 +33,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::events::{Action, DropReason, Nanos, RevertError, StopReason, SwapReason};
+use crate::events::{Action, DropReason, Nanos, RevertError, StopReason, UpdateReason};
 use crate::membership::record::{Config, Head, HeadId, ReplicaId, TreeVersion};
 use crate::mirror::legs::{Leg, Role};
 use crate::mirror::{Lifecycle, Mirror};
@@ -159,7 +159,7 @@ impl Mirror {
 
     /// Whether the membership update that records the revert is pending.
     fn is_recording_revert(&self) -> bool {
-        self.revert.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == SwapReason::Revert)
+        self.revert.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == UpdateReason::Revert)
     }
 
     /// Advances the revert in progress.
@@ -183,7 +183,7 @@ impl Mirror {
     }
 
     /// Returns the membership update that records the new head, once every replica in `S` has it.
-    pub(crate) fn plan_revert(&self) -> Option<(Config, SwapReason)> {
+    pub(crate) fn plan_revert(&self) -> Option<(Config, UpdateReason)> {
         let revert = self.revert.as_ref()?;
         let Stage::Recording { prepared } = &revert.stage else { return None };
         if !self.gate.config.in_sync.is_subset(prepared) && !self.injects_unprepared_replica() {
@@ -195,7 +195,7 @@ impl Mirror {
         let mut next = self.next_config();
         next.tree.version = next.tree.version.next();
         next.tree.head = Some(revert.head.clone());
-        Some((next, SwapReason::Revert))
+        Some((next, UpdateReason::Revert))
     }
 
     /// Stops the mirror after the new head is recorded, because the replicas are serving an obsolete head.

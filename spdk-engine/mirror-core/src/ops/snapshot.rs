@@ -23,7 +23,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, SnapshotError, SwapReason};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, SnapshotError, UpdateReason};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, LastSnapshot, ReplicaId, SnapshotId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -173,7 +173,7 @@ impl Mirror {
 
     /// Whether the membership update that records the snapshot is pending.
     fn is_recording(&self) -> bool {
-        self.snapshot.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == SwapReason::Snapshot)
+        self.snapshot.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == UpdateReason::Snapshot)
     }
 
     /// Advances the snapshot in progress.
@@ -257,7 +257,7 @@ impl Mirror {
     }
 
     /// Returns the membership update that records the snapshot, once every replica in `S` has it.
-    pub(crate) fn plan_snapshot(&self) -> Option<(Config, SwapReason)> {
+    pub(crate) fn plan_snapshot(&self) -> Option<(Config, UpdateReason)> {
         let snapshot = self.snapshot.as_ref()?;
         let Stage::Recording { taken } = &snapshot.stage else { return None };
         let members = &self.gate.config.in_sync;
@@ -270,7 +270,7 @@ impl Mirror {
         let mut next = self.next_config();
         next.tree.version = next.tree.version.next();
         next.tree.last = Some(LastSnapshot { id: snapshot.id.clone(), replicas: members.clone() });
-        Some((next, SwapReason::Snapshot))
+        Some((next, UpdateReason::Snapshot))
     }
 
     /// Completes the snapshot after it has been recorded.

@@ -141,8 +141,8 @@ impl Mirror {
     /// durable (rule 9). Called when the record or the set of written legs changes.
     pub(crate) fn advance_stamps(&mut self) {
         let number = self.gate.config.config_number.0;
-        if let Some(wib) = self.wib.as_mut() {
-            wib.advance_stamps(number);
+        if let Some(bitmap) = self.bitmap.as_mut() {
+            bitmap.advance_stamps(number);
             self.meta.carried = false;
             self.meta.pump = true;
             self.pages.outdate();
@@ -151,38 +151,38 @@ impl Mirror {
 
     /// Whether a leg has every generation that acknowledgements wait for.
     pub(crate) fn carries_stamps(&self, meta: &LegMeta) -> bool {
-        let Some(wib) = &self.wib else { return true };
-        (0..wib.stamps.blocks()).all(|block| meta.stamps.durable(block) >= wib.stamps.floor_of(block))
+        let Some(bitmap) = &self.bitmap else { return true };
+        (0..bitmap.stamps.blocks()).all(|block| meta.stamps.durable(block) >= bitmap.stamps.floor_of(block))
     }
 
     /// Whether a leg's generations match those in memory.
     pub(crate) fn has_all_stamps(&self, meta: &LegMeta) -> bool {
-        let Some(wib) = &self.wib else { return true };
-        (0..wib.stamps.blocks()).all(|block| meta.stamps.durable(block) >= wib.stamps.version(block))
+        let Some(bitmap) = &self.bitmap else { return true };
+        (0..bitmap.stamps.blocks()).all(|block| meta.stamps.durable(block) >= bitmap.stamps.version(block))
     }
 
     /// Whether a rebuild target lacks no region and its durable generations reflect that (rule 9).
     pub(crate) fn has_taken_over(&self, meta: &LegMeta) -> bool {
-        let Some(wib) = &self.wib else { return true };
-        let (stamps, floor) = (&wib.stamps, meta.stamps.floor);
+        let Some(bitmap) = &self.bitmap else { return true };
+        let (stamps, floor) = (&bitmap.stamps, meta.stamps.floor);
         let has = |block: u32| meta.stamps.durable(block) >= stamps.version(block).min(floor).max(1);
         meta.stamps.complete && meta.stamps.lacking.is_empty() && (0..stamps.blocks()).all(has)
     }
 
     /// Queues changed blocks for all legs, and settles legs that have been read completely.
     pub(crate) fn pump_stamps(&mut self, out: &mut Vec<Action>) {
-        if self.wib.as_ref().is_some_and(|w| !w.stamps.is_known()) {
+        if self.bitmap.as_ref().is_some_and(|w| !w.stamps.is_known()) {
             self.find_stamps();
         }
-        let Some(wib) = self.wib.as_mut() else { return };
-        while let Some(block) = wib.stamps.next_changed() {
+        let Some(bitmap) = self.bitmap.as_mut() else { return };
+        while let Some(block) = bitmap.stamps.next_changed() {
             for leg in self.legs.iter_mut() {
                 if let Some(meta) = leg.meta.as_deref_mut() {
                     meta.stamps.todo.insert(block);
                 }
             }
         }
-        if self.wib.as_ref().is_some_and(|w| w.stamps.is_known()) {
+        if self.bitmap.as_ref().is_some_and(|w| w.stamps.is_known()) {
             // A leg can be compared only after the generations of the in-sync replicas have been merged.
             let ready = |m: &LegMeta| m.stamps.is_read() && !m.stamps.settled;
             for leg in self.legs.mask(|l| !l.is_failed() && l.meta.as_deref().is_some_and(ready)).iter() {
@@ -202,20 +202,20 @@ impl Mirror {
         if waits || none_read {
             return;
         }
-        if let Some(wib) = self.wib.as_mut() {
-            wib.stamps.become_known();
-            self.rescan |= wib.sums.is_some(); // Writes and checksum pages may be waiting for the generations.
+        if let Some(bitmap) = self.bitmap.as_mut() {
+            bitmap.stamps.become_known();
+            self.rescan |= bitmap.sums.is_some(); // Writes and checksum pages may be waiting for the generations.
         }
     }
 
     /// Determines the origin of a leg's generations from its superblock.
     pub(crate) fn classify_generations(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
-        let Some(wib) = self.wib.as_ref() else { return };
+        let Some(bitmap) = self.bitmap.as_ref() else { return };
         let own = |s: &&Superblock| {
             s.record.lineage == self.gate.config.lineage
                 && s.record.size_blocks == self.num_blocks
                 && s.block_size == self.block_size
-                && s.region_blocks == wib.geometry.region_blocks()
+                && s.region_blocks == bitmap.geometry.region_blocks()
         };
         let origin = match found.filter(own) {
             Some(s) if Some(s.record.epoch) == self.served => Origin::Current,
@@ -230,8 +230,8 @@ impl Mirror {
     /// Sends the next read or write of generations. Returns `false` while the bitmap of a rebuild target must not be
     /// written yet.
     pub(crate) fn pump_leg_stamps(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
-        let Some(wib) = &self.wib else { return true };
-        let (start, blocks) = (wib.geometry.stamps_start(), wib.stamps.blocks());
+        let Some(bitmap) = &self.bitmap else { return true };
+        let (start, blocks) = (bitmap.geometry.stamps_start(), bitmap.stamps.blocks());
         let member = self.legs.get(id).is_some_and(|l| l.role == Role::Member);
         let Some(meta) = self.meta_of(id) else { return true };
         if meta.stamps.area == Area::Unread {
@@ -257,7 +257,7 @@ impl Mirror {
 
     /// Returns the next run of blocks that a leg lacks, and marks it as sent.
     fn next_stamps(&mut self, id: LegId) -> Option<(u32, u32)> {
-        let stamps = &self.wib.as_ref()?.stamps;
+        let stamps = &self.bitmap.as_ref()?.stamps;
         let mine = &mut self.legs.get_mut(id)?.meta.as_deref_mut()?.stamps;
         if mine.pretends {
             while let Some(block) = mine.todo.next(0) {
@@ -287,14 +287,14 @@ impl Mirror {
     fn image(&self, id: LegId, first: u32, count: u32) -> Arc<[u8]> {
         let mut bytes = Vec::new();
         let lacking = self.legs.get(id).and_then(|l| l.meta.as_deref()).map(|m| &m.stamps.lacking);
-        if let Some(wib) = &self.wib {
+        if let Some(bitmap) = &self.bitmap {
             let value = |r: u32| match lacking.is_some_and(|l| l.contains(r)) {
                 true => Stamp::UNKNOWN,
-                false => wib.stamps.get(r),
+                false => bitmap.stamps.get(r),
             };
             for block in first..first + count {
                 let from = block * STAMPS_PER_BLOCK;
-                let to = from.saturating_add(STAMPS_PER_BLOCK).min(wib.geometry.regions());
+                let to = from.saturating_add(STAMPS_PER_BLOCK).min(bitmap.geometry.regions());
                 encode_stamps((from..to).map(value), block, &mut bytes);
             }
         }
@@ -303,7 +303,7 @@ impl Mirror {
 
     /// Handles the completion of a read of generations.
     pub(crate) fn stamps_read(&mut self, id: LegId, (first, count): (u32, u32), read: Result<Arc<[u8]>, LegError>) {
-        let Some((blocks, regions)) = self.wib.as_ref().map(|w| (w.stamps.blocks(), w.geometry.regions())) else {
+        let Some((blocks, regions)) = self.bitmap.as_ref().map(|w| (w.stamps.blocks(), w.geometry.regions())) else {
             return;
         };
         let Some(meta) = self.meta_of(id) else { return };
@@ -326,11 +326,11 @@ impl Mirror {
         let counts = meta.stamps.origin == Origin::Current;
         if counts
             && self.legs.get(id).is_some_and(|l| l.role == Role::Member)
-            && let Some(wib) = self.wib.as_mut()
+            && let Some(bitmap) = self.bitmap.as_mut()
         {
             // Merged only after the whole area is read, and only from in-sync replicas whose superblock the last engine
             // wrote.
-            wib.stamps.merge(&held);
+            bitmap.stamps.merge(&held);
         }
         if let Some(meta) = self.meta_of(id) {
             meta.stamps.held = held;
@@ -359,14 +359,14 @@ impl Mirror {
         let trusted = !joins || self.trusts_generations(id, out);
         let lacking = if joins { self.regions_to_copy(id, trusted) } else { RegionBits::default() };
         let pretends = joins && self.injects_join_without_generations();
-        let (Some(leg), Some(wib)) = (self.legs.get_mut(id), self.wib.as_ref()) else { return };
+        let (Some(leg), Some(bitmap)) = (self.legs.get_mut(id), self.bitmap.as_ref()) else { return };
         let Some(meta) = leg.meta.as_deref_mut() else { return };
         meta.found.page_series = meta.found.page_series.wrapping_add(u32::from(!trusted));
         let mine = &mut meta.stamps;
-        let stamps = &wib.stamps;
+        let stamps = &bitmap.stamps;
         for block in 0..stamps.blocks() {
             let from = block * STAMPS_PER_BLOCK;
-            let to = from.saturating_add(STAMPS_PER_BLOCK).min(wib.geometry.regions());
+            let to = from.saturating_add(STAMPS_PER_BLOCK).min(bitmap.geometry.regions());
             let is_right = |r: u32| {
                 let held = mine.held.get(r as usize).copied().unwrap_or(Stamp::UNKNOWN);
                 if !lacking.contains(r) {
@@ -389,7 +389,7 @@ impl Mirror {
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
         let known = mine.origin != Origin::Foreign || leg.cloned;
-        self.rescan |= wib.sums.is_some(); // Checksum page I/O waits for `page_series`.
+        self.rescan |= bitmap.sums.is_some(); // Checksum page I/O waits for `page_series`.
         if joins {
             self.copies.plan(id, lacking, known);
         }
@@ -397,18 +397,18 @@ impl Mirror {
 
     /// Returns the regions that must be copied to a rebuild target.
     fn regions_to_copy(&self, id: LegId, trusted: bool) -> RegionBits {
-        let (Some(wib), Some(meta)) = (&self.wib, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
+        let (Some(bitmap), Some(meta)) = (&self.bitmap, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
             return RegionBits::default();
         };
-        let (regions, mine) = (wib.geometry.regions(), &meta.stamps);
+        let (regions, mine) = (bitmap.geometry.regions(), &meta.stamps);
         if !trusted || mine.origin == Origin::Foreign {
             return RegionBits::full(regions);
         }
-        let mut lacking = wib.bits.clone();
+        let mut lacking = bitmap.bits.clone();
         lacking.union_with(&mine.bits);
         let differs = |r: u32| {
             let held = mine.held.get(r as usize).copied().unwrap_or(Stamp::UNKNOWN);
-            held == Stamp::UNKNOWN || held != wib.stamps.get(r)
+            held == Stamp::UNKNOWN || held != bitmap.stamps.get(r)
         };
         (0..regions).filter(|r| differs(*r)).for_each(|r| lacking.insert(r));
         lacking
@@ -416,7 +416,7 @@ impl Mirror {
 
     /// Gives a rebuild target the current generations of regions that were copied and flushed.
     pub(crate) fn take_over_stamps(&mut self, id: LegId, regions: &[u32]) {
-        let (Some(leg), Some(wib)) = (self.legs.get_mut(id), self.wib.as_ref()) else { return };
+        let (Some(leg), Some(bitmap)) = (self.legs.get_mut(id), self.bitmap.as_ref()) else { return };
         let Some(meta) = leg.meta.as_deref_mut() else { return };
         let mine = &mut meta.stamps;
         for region in regions {
@@ -429,7 +429,7 @@ impl Mirror {
                 copy.sent = if copy.sent == 0 { 0 } else { STALE };
             }
         }
-        mine.floor = wib.stamps.clock();
+        mine.floor = bitmap.stamps.clock();
         self.meta.pump = true;
         if self.keeps_sums() {
             regions.iter().for_each(|region| self.pages.lacks(*region));

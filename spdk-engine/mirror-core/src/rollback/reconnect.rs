@@ -102,7 +102,7 @@ impl Mirror {
     /// The read of [`Self::begin_verification`] has ended.
     pub(crate) fn verification_done(&mut self, id: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         let slots = self.meta.take_read();
-        let retry_at = self.now.saturating_add(self.options.swap_retry_ns.max(1));
+        let retry_at = self.now.saturating_add(self.options.update_retry_ns.max(1));
         let found = match (result, slots, self.legs.get_mut(id)) {
             (Err(LegError::Gone), ..) | (.., None) => return,
             (Ok(()), Some(slots), _) => Found::of(self.own_superblock(id, &slots).as_ref()),
@@ -162,7 +162,7 @@ impl Mirror {
         self.interrupt_revert(out);
         let was_equal = self.inherited_left() == 0;
         let has_peers = self.expected.len() > 1 && !injected!(self.options, Rule24ReconnectWithoutResync);
-        if !has_peers || !self.wib.as_mut().is_some_and(crate::bitmap::Wib::inherit_uncovered) {
+        if !has_peers || !self.bitmap.as_mut().is_some_and(crate::bitmap::Bitmap::inherit_uncovered) {
             return;
         }
         self.opened_single = false;

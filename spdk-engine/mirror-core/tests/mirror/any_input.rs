@@ -7,7 +7,7 @@ use crate::common::{self, MS, Meta, config, geometry, params, regions, replica, 
 use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
     Action, Config, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp, Mirror, Op, Options,
-    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, SwapId, SwapOutcome,
+    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, UpdateId, UpdateOutcome,
 };
 use proptest::prelude::*;
 
@@ -18,8 +18,8 @@ enum Step {
     Unauthenticated { leg: u32, io: u64 },
     Lost(u32),
     Back { leg: u32, cache_lost: bool },
-    Swap { pick: u8 },
-    WrongSwap(u64),
+    Update { pick: u8 },
+    WrongUpdate(u64),
     Add { leg: u32, name: u8 },
     Remove(u32),
     Pass(u64),
@@ -39,8 +39,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0u32..99, any::<u64>()).prop_map(|(leg, io)| Step::Unauthenticated { leg, io }),
         2 => (0u32..20).prop_map(Step::Lost),
         4 => (0u32..20, proptest::bool::weighted(0.1)).prop_map(|(leg, cache_lost)| Step::Back { leg, cache_lost }),
-        8 => (0u8..6).prop_map(|pick| Step::Swap { pick }),
-        1 => any::<u64>().prop_map(Step::WrongSwap),
+        8 => (0u8..6).prop_map(|pick| Step::Update { pick }),
+        1 => any::<u64>().prop_map(Step::WrongUpdate),
         2 => (0u32..20, 0u8..5).prop_map(|(leg, name)| Step::Add { leg, name }),
         1 => (0u32..20).prop_map(Step::Remove),
         3 => (0u64..1500).prop_map(Step::Pass),
@@ -64,7 +64,7 @@ struct Any {
     legs: BTreeMap<LegId, ReplicaId>,
     /// Replicas that are in sync although their metadata area has failed.
     without: BTreeSet<ReplicaId>,
-    swaps: Vec<(SwapId, Config)>,
+    updates: Vec<(UpdateId, Config)>,
     /// Number of completions of each submitted command.
     answers: BTreeMap<HostId, u32>,
     stopped: bool,
@@ -106,8 +106,8 @@ impl Any {
                     *self.answers.entry(id).or_default() += 1;
                     assert!(!(self.stopped && result.is_ok()), "success after a stop");
                 }
-                Action::Swap { swap, expect, next, .. } => {
-                    assert_eq!(expect, self.record.version(), "a swap expects the record that stands");
+                Action::Update { update, expect, next, .. } => {
+                    assert_eq!(expect, self.record.version(), "an update expects the record that stands");
                     self.record.check_successor(&next).unwrap();
                     if next.tree.head != self.record.tree.head {
                         let prepared = next.tree.head.as_ref().and_then(|h| self.prepared.get(&h.id)).unwrap();
@@ -116,7 +116,7 @@ impl Any {
                         assert!(next.in_sync.is_subset(&self.taken), "a member lacks the snapshot");
                         assert_eq!(next.tree.last.as_ref().map(|l| &l.replicas), Some(&next.in_sync));
                     }
-                    self.swaps.push((swap, *next));
+                    self.updates.push((update, *next));
                 }
                 Action::MetaIo { leg, io, op } => self.metas.push(Meta { leg, io, op }),
                 Action::Event(Event::MetaFailed { leg, .. }) => self.without.extend(self.legs.get(&leg).cloned()),
@@ -241,21 +241,21 @@ impl Any {
                 self.lose(LegId(leg));
                 Input::LegBack { leg: LegId(leg), cache_lost }
             }
-            Step::Swap { pick } if !self.swaps.is_empty() => {
-                let (swap, next) = self.swaps.remove(0);
+            Step::Update { pick } if !self.updates.is_empty() => {
+                let (update, next) = self.updates.remove(0);
                 let outcome = match pick {
-                    0 => SwapOutcome::Unknown,
-                    1 => SwapOutcome::Refused { current: self.record.clone() },
+                    0 => UpdateOutcome::Unknown,
+                    1 => UpdateOutcome::Refused { current: self.record.clone() },
                     _ => {
                         self.record = next;
-                        SwapOutcome::Committed
+                        UpdateOutcome::Committed
                     }
                 };
-                Input::SwapAnswer { swap, outcome }
+                Input::UpdateAnswer { update, outcome }
             }
-            Step::Swap { .. } => Input::Tick,
-            Step::WrongSwap(swap) => {
-                Input::SwapAnswer { swap: SwapId(swap | 1 << 40), outcome: SwapOutcome::Committed }
+            Step::Update { .. } => Input::Tick,
+            Step::WrongUpdate(update) => {
+                Input::UpdateAnswer { update: UpdateId(update | 1 << 40), outcome: UpdateOutcome::Committed }
             }
             Step::Add { leg, name } => {
                 let replica = replica(["a", "b", "c", "d", "e"][usize::from(name)]);
@@ -348,7 +348,7 @@ proptest! {
             disks,
             legs,
             without: BTreeSet::new(),
-            swaps: Vec::new(),
+            updates: Vec::new(),
             answers: BTreeMap::new(),
             stopped: false,
             record,

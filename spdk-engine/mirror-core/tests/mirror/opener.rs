@@ -5,7 +5,7 @@ use crate::common::opening::{Bench, clean};
 use crate::common::{MS, config, replica, set};
 use mirror_core::{
     Config, ConfigNumber, EngineIncarnation, Epoch, LegId, Lineage, OpenAction, OpenError, OpenEvent, OpenInput,
-    PromoteError, RecordError, ReplicaFacts, SwapOutcome,
+    PromoteError, RecordError, ReplicaFacts, UpdateOutcome,
 };
 
 #[test]
@@ -16,7 +16,7 @@ fn rule_15_epoch_is_raised_before_any_replica_is_activated() {
     assert_eq!((next.epoch, next.engine_incarnation.as_str(), next.clean), (Epoch(6), "e6", false));
     assert_eq!(next.config_number, ConfigNumber(10), "no set changed");
     assert!(b.promotes().is_empty());
-    b.cas(SwapOutcome::Committed);
+    b.cas(UpdateOutcome::Committed);
     assert_eq!(b.promotes(), ["a", "b"]);
 }
 
@@ -25,7 +25,7 @@ fn after_a_clean_close_all_promoted_members_stay() {
     let mut b = Bench::raised(&clean(&["a", "b"], &[], 1));
     b.promoted("a", Ok(()));
     b.promoted("b", Ok(()));
-    assert!(b.asked().is_none(), "nothing changed, nothing to swap");
+    assert!(b.asked().is_none(), "nothing changed, nothing to update");
     let params = b.connect();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
     assert!(params.legs.iter().all(|l| l.up) && params.legs[1].local);
@@ -44,11 +44,11 @@ fn rule_15_members_not_promoted_leave_by_cas_before_anything_is_served() {
     assert!(b.asked().is_none() && b.ready().is_none());
     b.advance(MS);
     let ready = b.connect_all();
-    assert!(ready.is_none(), "the swap comes first");
+    assert!(ready.is_none(), "the update comes first");
     let (_, next) = b.asked().unwrap();
     assert_eq!((next.in_sync, next.config_number), (set(&["a", "c"]), ConfigNumber(11)));
     let waits = b.out.iter().all(|a| !matches!(a, OpenAction::Ready(_)));
-    assert!(waits, "the swap comes first");
+    assert!(waits, "the update comes first");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn after_an_unclean_stop_one_member_is_the_source_and_the_others_are_rebuilt() {
         (&set(&["b"]), &set(&["a", "c", "d"])),
         "the local one is the source"
     );
-    b.cas(SwapOutcome::Committed);
+    b.cas(UpdateOutcome::Committed);
     let params = b.ready().unwrap();
     assert_eq!(params.legs.len(), 4);
     mirror_core::Mirror::open(params).unwrap();
@@ -109,13 +109,13 @@ fn rule_07_a_cas_of_unknown_outcome_is_settled_unchanged() {
     let mut b = Bench::new();
     b.record(clean(&["a"], &[], 1));
     let (first, next) = b.asked().unwrap();
-    b.cas(SwapOutcome::Unknown);
+    b.cas(UpdateOutcome::Unknown);
     assert!(b.asked().is_none() && b.promotes().is_empty());
     b.advance(250 * MS);
     let (second, again) = b.asked().unwrap();
     assert_ne!(first, second);
     assert_eq!(next, again);
-    b.cas(SwapOutcome::Refused { current: next });
+    b.cas(UpdateOutcome::Refused { current: next });
     assert_eq!(b.promotes(), ["a"], "the first attempt had been committed");
 }
 
@@ -125,7 +125,7 @@ fn rule_15_a_last_change_of_the_old_engine_is_built_upon() {
     b.record(clean(&["a", "b"], &[], 1));
     let mut current = config(&["a"], &[], 1);
     current.config_number = ConfigNumber(11);
-    b.cas(SwapOutcome::Refused { current });
+    b.cas(UpdateOutcome::Refused { current });
     let (_, next) = b.asked().unwrap();
     assert_eq!((next.epoch, next.in_sync), (Epoch(6), set(&["a"])));
 }
@@ -134,7 +134,7 @@ fn rule_15_a_last_change_of_the_old_engine_is_built_upon() {
 fn half_promoted(record: &Config, dead: &[&str]) -> Bench {
     let mut b = Bench::with(dead);
     b.record(record.clone());
-    b.cas(SwapOutcome::Committed);
+    b.cas(UpdateOutcome::Committed);
     b.promoted("a", Ok(()));
     b.promoted("b", Err(PromoteError::Unusable));
     b
@@ -146,7 +146,7 @@ fn rule_16_the_old_engines_lease_is_waited_for_when_a_member_was_not_promoted() 
     assert!(b.out.iter().any(|a| matches!(a, OpenAction::Event(OpenEvent::LeaseWait { .. }))));
     assert!(b.out.contains(&OpenAction::WakeAt { at: b.now + 11_000 * MS }));
     b.advance(10_999 * MS);
-    assert!(!b.goes_on(), "the sets are not even swapped: the next engine would not wait for the oldest");
+    assert!(!b.goes_on(), "the sets are not even updated: the next engine would not wait for the oldest");
     b.advance(MS);
     assert!(b.connect_all().is_none());
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
@@ -228,8 +228,8 @@ fn rule_16_final_owner_of_the_record_must_be_dead() {
     assert!(b.opener.follows_dead());
     // The old engine's last update, which the membership store had not applied yet.
     let current = Config { config_number: ConfigNumber(11), ..config(&["a", "b"], &[], 1) };
-    b.cas(SwapOutcome::Refused { current });
-    b.cas(SwapOutcome::Committed);
+    b.cas(UpdateOutcome::Refused { current });
+    b.cas(UpdateOutcome::Committed);
     b.promoted("a", Ok(()));
     b.promoted("b", Err(PromoteError::Unusable));
     assert!(b.goes_on() && b.opener.follows_dead());
@@ -242,7 +242,7 @@ fn rule_21_a_newer_epoch_a_missing_record_and_another_lineage_end_the_attempt() 
     let mut current = config(&["a"], &[], 1);
     current.epoch = Epoch(6);
     current.engine_incarnation = EngineIncarnation::new("other").unwrap();
-    b.cas(SwapOutcome::Refused { current });
+    b.cas(UpdateOutcome::Refused { current });
     assert_eq!(b.failed(), Some(OpenError::Superseded));
 
     let mut b = Bench::new();

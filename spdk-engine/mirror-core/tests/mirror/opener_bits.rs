@@ -8,7 +8,7 @@ use crate::common::{MS, config, regions, replica, set, superblock};
 use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
 use mirror_core::{
     Config, ConfigNumber, Epoch, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams,
-    SwapOutcome, UnservedEpoch,
+    UnservedEpoch, UpdateOutcome,
 };
 
 /// Returns a metadata area as written by an engine of `epoch`.
@@ -98,7 +98,7 @@ fn rule_18_a_member_whose_bits_cannot_be_read_is_copied_in_full() {
     b.advance(5_000 * MS); // The third replica does not respond.
     let next = b.asked().unwrap().1;
     assert_eq!((next.in_sync, next.rebuilding), (set(&["a"]), set(&["b", "c"])));
-    b.cas(SwapOutcome::Committed);
+    b.cas(UpdateOutcome::Committed);
     assert_eq!(inherited(&b.ready().unwrap()), [3]);
 }
 
@@ -167,7 +167,7 @@ fn rule_21_a_record_that_went_back_while_it_was_raised_ends_the_attempt() {
     let mut b = Bench::new();
     b.record(config(&["a", "b"], &[], 1));
     let restored = Config { config_number: ConfigNumber(9), ..config(&["a", "b", "c"], &[], 1) };
-    b.cas(SwapOutcome::Refused { current: restored });
+    b.cas(UpdateOutcome::Refused { current: restored });
     assert_eq!(b.failed(), Some(OpenError::Superseded));
 }
 
@@ -193,7 +193,7 @@ fn rule_18_attempts_that_never_served_do_not_make_bits_untrusted() {
     for (told, expected) in [(unserved, 1), (None, 16)] {
         let mut b = Bench::told(&[], told);
         b.record(record.clone());
-        b.cas(SwapOutcome::Committed);
+        b.cas(UpdateOutcome::Committed);
         b.meta = true;
         ["a", "b"].iter().for_each(|name| b.promoted(name, Ok(())));
         b.connect_all();

@@ -65,5 +65,5 @@ fn rule_12_a_remote_replica_stays_in_sync_although_the_local_one_is_far_faster()
             b.reply(write, leg, Ok(()));
         }
     }
-    assert!(b.resets.is_empty() && b.swaps.is_empty() && b.done.len() == 1000);
+    assert!(b.resets.is_empty() && b.updates.is_empty() && b.done.len() == 1000);
 }

@@ -340,7 +340,7 @@ fn rule_18_a_full_member_becomes_the_source() {
     let back = b.copies()[0];
     assert_eq!(back.leg, read.leg);
     b.finish(back, Ok(()));
-    assert!(b.swaps.is_empty() && b.core.status().inherited_regions == 0, "lack of space ejects nobody");
+    assert!(b.updates.is_empty() && b.core.status().inherited_regions == 0, "lack of space ejects nobody");
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn rule_18_close_with_inherited_regions_left_keeps_their_bits_and_the_record_unc
         b.settle_io();
         b.settle_meta();
     }
-    assert!(b.closed && b.swaps.is_empty());
+    assert!(b.closed && b.updates.is_empty());
     assert!(!b.core.config().clean);
     assert_eq!(b.core.dirty_regions().unwrap().iter().collect::<Vec<_>>(), [3, 9]);
 }

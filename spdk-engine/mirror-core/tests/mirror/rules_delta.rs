@@ -2,7 +2,7 @@
 
 use crate::common::{self, Bench, MS, REGION, opened, replica, set, warm, with_bits};
 use mirror_core::format::{RegionBits, Stamp, decode_stamps};
-use mirror_core::{Input, LegError, LegId, Op, OpenParams, Payload, SwapReason};
+use mirror_core::{Input, LegError, LegId, Op, OpenParams, Payload, UpdateReason};
 
 /// First metadata block of the region generations in these volumes.
 const STAMPS: usize = 3;
@@ -24,7 +24,7 @@ fn cool(b: &mut Bench) {
 fn without_b(b: &mut Bench) {
     b.lose(1);
     b.advance(1_000 * MS);
-    assert_eq!(b.asked().reason, SwapReason::Leave);
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
     b.commit();
     b.settle_meta();
 }
@@ -45,8 +45,8 @@ fn rebuild(b: &mut Bench, leg: u32) -> Vec<u64> {
             b.finish(io, Ok(()));
         }
         b.settle_meta();
-        if !b.swaps.is_empty() {
-            let joins = b.swaps[0].reason == SwapReason::Join;
+        if !b.updates.is_empty() {
+            let joins = b.updates[0].reason == UpdateReason::Join;
             b.commit();
             b.settle_meta();
             if joins {
@@ -106,7 +106,7 @@ fn rule_09_only_what_changed_is_copied_to_a_member_that_was_away() {
     add(&mut b, 2, "b", disk);
     assert_eq!(rebuild(&mut b, 2), [4, 9], "9 was live when it left");
     assert_eq!(b.core.config().in_sync, set(&["a", "b"]));
-    assert_eq!(stamps_of(&b.disks[&LegId(2)]), stamps_of(&b.disks[&LegId(0)]), "taken over before the swap");
+    assert_eq!(stamps_of(&b.disks[&LegId(2)]), stamps_of(&b.disks[&LegId(0)]), "taken over before the update");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn rule_08_an_interrupted_rebuild_goes_on_where_it_was_and_copies_again_what_was
     // Everything is copied, flushed and taken over, but the join never commits.
     b.settle_io();
     b.settle_meta();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     let (a, rebuild_target) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
     // The engine crashes. The next one cannot reach b at first, and a host overwrites a copied region.
     let mut b = next_engine(&["a"], &[], &[a], &[]);
@@ -209,7 +209,7 @@ fn rule_09_acknowledgements_wait_for_the_new_stamps_of_what_is_live() {
 }
 
 #[test]
-fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_swap_is_committed() {
+fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_update_is_committed() {
     let mut b = opened(&["a"], &[]);
     add(&mut b, 1, "b", vec![0; 64 * 4096]);
     b.commit();
@@ -217,8 +217,8 @@ fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_swap_is_comm
     warm(&mut b, 7);
     b.settle_io();
     b.settle_meta();
-    assert_eq!(b.asked().reason, SwapReason::Join);
-    b.answer(mirror_core::SwapOutcome::Refused { current: b.core.config().clone() });
+    assert_eq!(b.asked().reason, UpdateReason::Join);
+    b.answer(mirror_core::UpdateOutcome::Refused { current: b.core.config().clone() });
     let rebuild_target = b.disks[&LegId(1)].clone();
     let before = stamps_of(&rebuild_target)[7];
     b.lose(1);
@@ -226,11 +226,11 @@ fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_swap_is_comm
     b.input(Input::Tick);
     b.settle_io();
     b.settle_meta();
-    if b.swaps.is_empty() {
+    if b.updates.is_empty() {
         b.advance(1_000 * MS);
     }
     // Regardless of the update's outcome, b misses further writes to the active region 7.
-    while !b.swaps.is_empty() {
+    while !b.updates.is_empty() {
         b.commit();
         b.settle_meta();
     }
@@ -262,7 +262,7 @@ fn one_read_feeds_all_replicas_that_lack_a_region() {
     for _ in 0..20 {
         b.settle_meta();
         b.settle_io();
-        if !b.swaps.is_empty() {
+        if !b.updates.is_empty() {
             b.commit();
         }
     }

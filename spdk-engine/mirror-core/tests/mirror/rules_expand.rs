@@ -1,7 +1,7 @@
 //! Rule 20: a new size is published only when the record and every in-sync replica have it.
 
 use crate::common::{BLOCKS, Bench, MS, opened, params, replica, set, warm};
-use mirror_core::{ExpandError, HostError, Input, LegError, LegId, SwapReason};
+use mirror_core::{ExpandError, HostError, Input, LegError, LegId, UpdateReason};
 
 const MORE: u64 = 2 * BLOCKS;
 
@@ -15,20 +15,20 @@ fn refused(b: &mut Bench, num_blocks: u64, grown: &[&str]) -> ExpandError {
 }
 
 #[test]
-fn rule_20_the_size_is_shown_after_the_swap_and_after_every_member_carries_it() {
+fn rule_20_the_size_is_shown_after_the_update_and_after_every_member_carries_it() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 0);
     let write = b.write(0, 1);
     expand(&mut b, MORE, &["a", "b"]);
     b.start();
-    assert!(b.swaps.is_empty(), "what is in flight is finished first");
+    assert!(b.updates.is_empty(), "what is in flight is finished first");
     let held = b.write(1, 1);
     assert!(b.legs_of(held).is_empty());
     b.reply_all(write);
     b.settle_io();
-    assert!(b.swaps.is_empty(), "the write is neither flushed nor covered by a checkpoint");
+    assert!(b.updates.is_empty(), "the write is neither flushed nor covered by a checkpoint");
     b.settle();
-    assert_eq!((b.asked().reason, b.asked().next.size_blocks), (SwapReason::Expand, MORE));
+    assert_eq!((b.asked().reason, b.asked().next.size_blocks), (UpdateReason::Expand, MORE));
     assert!(b.metas.is_empty() && b.expansions.is_empty());
     b.commit();
     assert!(b.expansions.is_empty(), "no member carries it");
@@ -56,7 +56,7 @@ fn rule_20_all_or_nothing() {
     assert_eq!(refused(&mut b, BLOCKS, &["a", "b", "c"]), ExpandError::NotLarger { size_blocks: BLOCKS });
     let beyond = b.read(BLOCKS, 1);
     assert_eq!(b.result_of(beyond), Some(Err(HostError::OutOfRange)));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -96,5 +96,5 @@ fn rule_20_a_member_that_cannot_flush_ends_it() {
     let flush = b.ios.iter().find(|io| io.leg == LegId(1)).cloned().unwrap();
     b.finish(flush, Err(LegError::Media));
     assert_eq!(b.expansions, [(MORE, Err(ExpandError::Flush(LegError::Media)))]);
-    assert!(b.swaps.iter().all(|swap| swap.next.size_blocks == BLOCKS));
+    assert!(b.updates.iter().all(|update| update.next.size_blocks == BLOCKS));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::{BLOCKS, Bench, HashRequest, Io, MS, REGION, opened, replica, set, warm, with_bits};
-use mirror_core::{CopySlot, DropReason, HostId, Input, LegError, LegId, Op, Payload, SwapReason};
+use mirror_core::{CopySlot, DropReason, HostId, Input, LegError, LegId, Op, Payload, UpdateReason};
 use proptest::prelude::*;
 
 /// Starts with replicas a and b, and ejects b.
@@ -26,7 +26,7 @@ fn returned() -> Bench {
     let disk = b.disks[&LegId(1)].clone();
     b.disks.insert(LegId(2), disk);
     b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false, meta: true });
-    assert_eq!(b.asked().reason, SwapReason::StartRebuild);
+    assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
     b.commit();
     b.settle_meta();
     b
@@ -39,7 +39,7 @@ fn asked(b: &Bench, leg: u32) -> HashRequest {
 fn join(b: &mut Bench) {
     b.settle_io();
     b.settle_meta();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     b.commit();
     b.settle_meta();
     assert_eq!(b.core.config().in_sync, set(&["a", "b"]));
@@ -247,7 +247,7 @@ proptest! {
         }
         for round in 0..100_000usize {
             if !d.step(round) {
-                match d.b.swaps.first().map(|s| s.reason) {
+                match d.b.updates.first().map(|s| s.reason) {
                     Some(_) => d.b.commit(),
                     None => break,
                 }

@@ -3,7 +3,7 @@
 use crate::common::{self, BLOCKS, Bench, MS, params, set};
 use mirror_core::{
     CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Mirror, Op, Payload, StopReason,
-    SwapReason,
+    UpdateReason,
 };
 
 #[test]
@@ -60,7 +60,7 @@ fn rule_01_a_lost_cache_is_harmless_after_a_flush() {
     b.reply_all(f);
     b.lose(1);
     b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn rule_01_a_flush_does_not_cover_writes_in_flight() {
     b.reply_all(w);
     b.lose(1);
     b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
-    assert_eq!(b.asked().reason, SwapReason::Leave);
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn rule_03_a_write_waits_for_an_overlapping_read() {
 }
 
 #[test]
-fn rule_03_a_read_waits_while_the_write_waits_for_its_swap() {
+fn rule_03_a_read_waits_while_the_write_waits_for_its_update() {
     let mut b = Bench::of(&["a", "b"]);
     let w = b.write(0, 4);
     b.reply(w, 0, Ok(()));
@@ -163,7 +163,7 @@ fn a_read_that_fails_is_tried_on_every_other_member() {
     assert_eq!(b.legs_of(r), [1 - first]);
     b.reply(r, 1 - first, Err(LegError::Media));
     assert_eq!(b.result_of(r), Some(Err(HostError::Media)));
-    assert!(b.swaps.is_empty(), "a read error ejects nobody");
+    assert!(b.updates.is_empty(), "a read error ejects nobody");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_e
         writes.into_iter().for_each(|io| b.finish(io, Ok(())));
     }
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
-    assert!(b.swaps.is_empty(), "lack of space ejects nobody");
+    assert!(b.updates.is_empty(), "lack of space ejects nobody");
     assert_eq!(b.ios_of(r).len(), 1);
 }
 
@@ -237,14 +237,14 @@ fn full_replicas_are_resynced_from_the_one_with_least_space() {
     assert_eq!(writes.iter().map(|c| c.leg).collect::<Vec<_>>(), [LegId(0), first]);
     writes.into_iter().for_each(|io| b.finish(io, Ok(())));
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
-    assert!(b.swaps.is_empty(), "lack of space ejects nobody");
+    assert!(b.updates.is_empty(), "lack of space ejects nobody");
 }
 
 /// Repairs a range of 20 blocks without a lost replica, whose removal is delayed by a pending membership update.
 fn repaired_without_b() -> (Bench, HostId) {
     let mut b = Bench::of(&["a", "b"]);
     b.input(Input::AddLeg { leg: LegId(2), replica: common::replica("c"), local: false, meta: false });
-    assert_eq!(b.asked().reason, SwapReason::StartRebuild);
+    assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
     let w = b.write(0, 20);
     b.reply(w, 0, Err(LegError::NoSpace));
     b.lose(1);
@@ -315,7 +315,7 @@ fn a_write_that_fails_everywhere_is_an_error_and_keeps_all_members() {
     b.reply(w, 1, Err(LegError::Media));
     b.settle_io();
     assert_eq!(b.result_of(w), Some(Err(HostError::Media)));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     assert!(b.has_event(|e| matches!(e, Event::RangeRepaired { lba: 0, blocks: 4 })));
 }
 
@@ -395,7 +395,7 @@ fn a_leg_number_used_again_inherits_nothing() {
     b.commit();
     b.reply_all(open);
     b.settle_io();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn close_drains_flushes_every_member_and_records_it() {
         [(0, Op::Flush, Payload::None), (1, Op::Flush, Payload::None)]
     );
     b.settle_io();
-    assert!(b.asked().next.clean && b.asked().reason == SwapReason::Close);
+    assert!(b.asked().next.clean && b.asked().reason == UpdateReason::Close);
     assert!(!b.closed);
     b.commit();
     assert!(b.closed && b.core.is_finished());
@@ -425,11 +425,11 @@ fn close_waits_for_a_lost_member_and_goes_on_without_it() {
     b.lose(1);
     b.input(Input::Close);
     b.settle_io();
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     b.advance(1000 * MS);
-    assert_eq!(b.asked().reason, SwapReason::Leave);
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
     b.commit();
-    assert_eq!(b.asked().reason, SwapReason::Close);
+    assert_eq!(b.asked().reason, UpdateReason::Close);
 }
 
 #[test]

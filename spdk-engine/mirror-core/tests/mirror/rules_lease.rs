@@ -1,7 +1,7 @@
 //! Tests of the read lease (rule 16).
 
 use crate::common::{Bench, MS, params, set};
-use mirror_core::{HostError, Input, LegError, LegId, Op, StopReason, SwapReason};
+use mirror_core::{HostError, Input, LegError, LegId, Op, StopReason, UpdateReason};
 
 const LEASE: u64 = 10_000 * MS;
 
@@ -68,7 +68,7 @@ fn rule_16_a_member_that_answers_nothing_of_use_is_asked_with_pauses_and_leaves_
     b.reply_all(r);
     let [bad] = probed(&b)[..] else { panic!("one member is read and one is asked: {:?}", probed(&b)) };
     let mut asked = 0;
-    while b.swaps.is_empty() {
+    while b.updates.is_empty() {
         answer_probe(&mut b, bad, Err(LegError::Other));
         asked += 1;
         assert!(probed(&b).is_empty() && asked < 20, "not again at once, nor for ever");
@@ -134,7 +134,7 @@ fn rule_16_a_lost_member_is_waited_for_until_it_has_left() {
     assert_eq!((b.result_of(r), probed(&b)), (None, vec![]));
     b.advance(1000 * MS);
     assert_eq!(b.asked().next.in_sync, set(&["a"]));
-    assert_eq!(b.result_of(r), None, "the swap may fail: another engine may have promoted it");
+    assert_eq!(b.result_of(r), None, "the update may fail: another engine may have promoted it");
     b.commit();
     assert_eq!(b.result_of(r), Some(Ok(())));
 }
@@ -182,10 +182,10 @@ fn rule_16_a_read_is_not_held_for_ever() {
 }
 
 #[test]
-fn rule_16_a_rebuild_target_confirms_from_when_its_swap_is_sent() {
+fn rule_16_a_rebuild_target_confirms_from_when_its_update_is_sent() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     b.settle_io();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     b.hold_probes = true;
     b.advance(LEASE);
     let r = b.read(0, 1);

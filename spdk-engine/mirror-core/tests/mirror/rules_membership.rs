@@ -3,7 +3,7 @@
 use crate::common::{Bench, MS, config, params, replica, set};
 use mirror_core::{
     ConfigNumber, DropReason, EngineIncarnation, Epoch, Event, HostError, Input, LegError, LegId, Op, StopReason,
-    SwapOutcome, SwapReason,
+    UpdateOutcome, UpdateReason,
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
@@ -39,7 +39,7 @@ fn rule_06_the_set_never_becomes_empty() {
     let w = b.write(0, 1);
     b.lose(1);
     b.advance(100_000 * MS);
-    assert!(b.swaps.is_empty() && b.done.is_empty());
+    assert!(b.updates.is_empty() && b.done.is_empty());
     b.back(1);
     b.reply_all(w);
     assert_eq!(b.result_of(w), Some(Ok(())));
@@ -52,7 +52,7 @@ fn rule_06_strict_mode_freezes_at_its_minimum_and_thaws() {
     let w = b.write(0, 1);
     b.reply_all(w);
     b.advance(60_000 * MS);
-    assert!(b.swaps.is_empty() && b.result_of(w).is_none());
+    assert!(b.updates.is_empty() && b.result_of(w).is_none());
     assert!(b.has_event(|e| *e == Event::Frozen) && b.core.status().frozen);
     b.back(1);
     assert_eq!(b.legs_of(w), [1], "what it missed is sent again");
@@ -68,11 +68,11 @@ fn rule_06_a_frozen_volume_is_healed_by_a_new_replica_under_its_frozen_writes() 
     b.reply(frozen, 0, Ok(()));
     b.reply(frozen, 1, Err(LegError::Media));
     let behind = b.write(4, 1);
-    assert!(b.swaps.is_empty() && b.core.status().frozen);
+    assert!(b.updates.is_empty() && b.core.status().frozen);
     add(&mut b, 2, "c");
     b.commit();
     b.settle_io();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     assert_eq!(b.asked().next.in_sync, set(&["a", "b", "c"]));
     assert!(b.done.is_empty());
     b.commit();
@@ -103,7 +103,7 @@ fn rule_06_a_copy_under_a_frozen_write_comes_from_a_member_that_has_it() {
 }
 
 #[test]
-fn rule_06_a_lost_member_is_taken_back_until_its_swap_is_sent() {
+fn rule_06_a_lost_member_is_taken_back_until_its_update_is_sent() {
     // Two replicas fail together in strict mode. Only one may leave, and the other reconnects.
     let mut b = Bench::new(params(&["a", "b", "c"], &[], 2));
     let w = b.write(0, 1);
@@ -124,23 +124,23 @@ fn rule_06_a_lost_member_is_taken_back_until_its_swap_is_sent() {
 }
 
 #[test]
-fn rule_07_unknown_outcome_is_settled_by_the_same_swap_again() {
+fn rule_07_unknown_outcome_is_settled_by_the_same_update_again() {
     let mut b = Bench::of(&["a", "b"]);
     let w = b.write(0, 1);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::Media));
     let first = b.asked().clone();
-    b.answer(SwapOutcome::Unknown);
-    assert!(b.swaps.is_empty() && b.result_of(w).is_none());
+    b.answer(UpdateOutcome::Unknown);
+    assert!(b.updates.is_empty() && b.result_of(w).is_none());
     b.advance(100 * MS);
     let again = b.asked().clone();
-    assert_ne!(first.swap, again.swap);
+    assert_ne!(first.update, again.update);
     assert_eq!((&first.expect, &first.next), (&again.expect, &again.next));
     // A late response to the first attempt is ignored.
-    b.input(Input::SwapAnswer { swap: first.swap, outcome: SwapOutcome::Committed });
+    b.input(Input::UpdateAnswer { update: first.update, outcome: UpdateOutcome::Committed });
     assert_eq!(b.result_of(w), None);
     // The first attempt had been committed: the second finds its own proposal.
-    b.answer(SwapOutcome::Refused { current: again.next.clone() });
+    b.answer(UpdateOutcome::Refused { current: again.next.clone() });
     assert_eq!(b.result_of(w), Some(Ok(())));
 }
 
@@ -150,7 +150,7 @@ fn rule_07_a_record_that_did_not_move_is_tried_again() {
     let w = b.write(0, 1);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::Media));
-    b.answer(SwapOutcome::Refused { current: config(&["a", "b"], &[], 1) });
+    b.answer(UpdateOutcome::Refused { current: config(&["a", "b"], &[], 1) });
     assert!(b.result_of(w).is_none() && b.stopped.is_none());
     b.advance(100 * MS);
     b.commit();
@@ -161,8 +161,8 @@ fn rule_07_a_record_that_did_not_move_is_tried_again() {
 fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     b.settle_io();
-    assert_eq!(b.asked().reason, SwapReason::Join);
-    b.answer(SwapOutcome::Unknown);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
+    b.answer(UpdateOutcome::Unknown);
     // The rebuild target fails now. The queued request may still commit {a, b}.
     b.lose(1);
     let w = b.write(0, 1);
@@ -170,7 +170,7 @@ fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
     b.advance(50 * MS);
     assert_eq!(b.result_of(w), None);
     b.advance(1000 * MS);
-    assert_eq!(b.asked().reason, SwapReason::Join, "settled first, removed after");
+    assert_eq!(b.asked().reason, UpdateReason::Join, "settled first, removed after");
     assert_eq!(b.result_of(w), None);
     b.commit();
     assert_eq!(b.result_of(w), None);
@@ -204,7 +204,7 @@ fn rule_08_an_abandoned_rebuild_leaves_the_record() {
     };
     b.finish(copy_write, Err(LegError::NoSpace));
     assert_eq!(b.drops, [(LegId(1), DropReason::CopyFailed(LegError::NoSpace))]);
-    assert_eq!((b.asked().reason, b.asked().next.rebuilding.len()), (SwapReason::AbandonRebuild, 0));
+    assert_eq!((b.asked().reason, b.asked().next.rebuilding.len()), (UpdateReason::AbandonRebuild, 0));
     assert_eq!(b.asked().next.config_number, ConfigNumber(11));
 }
 
@@ -215,14 +215,14 @@ fn rule_08_a_replica_that_is_being_rebuilt_and_never_came_can_leave_the_record()
     let mut b = Bench::new(params);
     for stays in ["a", "c", "x"] {
         b.input(Input::Abandon { replica: replica(stays) });
-        assert!(b.swaps.is_empty(), "{stays} is in sync, connected or unknown");
+        assert!(b.updates.is_empty(), "{stays} is in sync, connected or unknown");
     }
     b.input(Input::Abandon { replica: replica("b") });
-    assert_eq!((b.asked().reason, &b.asked().next.rebuilding), (SwapReason::AbandonRebuild, &set(&["c"])));
+    assert_eq!((b.asked().reason, &b.asked().next.rebuilding), (UpdateReason::AbandonRebuild, &set(&["c"])));
     assert_eq!(b.asked().next.config_number, ConfigNumber(11));
     b.commit();
     add(&mut b, 7, "b");
-    assert_eq!(b.asked().reason, SwapReason::StartRebuild, "it is welcome again");
+    assert_eq!(b.asked().reason, UpdateReason::StartRebuild, "it is welcome again");
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn rule_10_the_rebuild_target_is_never_a_source_until_added() {
     };
     assert!(all_from_a(&mut b));
     b.settle_io();
-    assert!(all_from_a(&mut b), "not while the swap is under way");
-    b.answer(SwapOutcome::Unknown);
+    assert!(all_from_a(&mut b), "not while the update is under way");
+    b.answer(UpdateOutcome::Unknown);
     assert!(all_from_a(&mut b), "nor while its outcome is unknown");
     b.advance(100 * MS);
     b.commit();
@@ -276,11 +276,11 @@ fn rule_10_a_window_is_copied_under_a_lock_and_flushed_before_joining() {
     while let Some(io) = b.copies().first().copied() {
         b.finish(io, Ok(()));
     }
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     let flush: Vec<_> = b.ios.clone();
     assert_eq!(flush.iter().map(|io| (io.leg.0, io.op)).collect::<Vec<_>>(), [(1, Op::Flush)]);
     b.finish(flush[0], Ok(()));
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn rule_10_a_rebuild_target_lost_within_grace_goes_on_and_is_dropped_after_it() 
     b.advance(500 * MS);
     b.back(1);
     b.settle_io();
-    assert_eq!((b.result_of(w), b.asked().reason), (Some(Ok(())), SwapReason::Join));
+    assert_eq!((b.result_of(w), b.asked().reason), (Some(Ok(())), UpdateReason::Join));
 
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
@@ -328,7 +328,7 @@ fn rule_12_a_stalled_rebuild_target_gets_the_long_window_until_a_write_waits_for
     let mut b = stalled(true);
     b.back(1);
     b.settle_io();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
 }
 
 /// Lets seconds pass in which only leg 0 responds.
@@ -361,13 +361,13 @@ fn rule_12_a_lost_member_is_waited_for_and_its_writes_are_sent_again() {
     b.reply(w, 2, Ok(()));
     b.lose(1);
     b.advance(999 * MS);
-    assert!(b.swaps.is_empty() && b.result_of(w).is_none());
+    assert!(b.updates.is_empty() && b.result_of(w).is_none());
     b.back(1);
     assert_eq!(b.legs_of(w), [1]);
     b.reply_all(w);
     assert_eq!(b.result_of(w), Some(Ok(())));
     b.advance(10_000 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn rule_12_after_the_grace_window_it_leaves() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.lose(1);
     b.advance(999 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     assert_eq!(b.wake, Some(b.now + MS));
     b.advance(MS);
     assert_eq!(b.asked().next.in_sync, set(&["a", "c"]));
@@ -386,9 +386,9 @@ fn rule_12_an_announced_restart_is_waited_for_longer() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.input(Input::LegLost { leg: LegId(1), announced: true });
     b.advance(9_999 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     b.advance(MS);
-    assert_eq!(b.asked().reason, SwapReason::Leave);
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
 }
 
 #[test]
@@ -396,15 +396,15 @@ fn rule_12_when_all_members_are_lost_the_engine_is_the_suspect() {
     let mut b = Bench::of(&["a", "b", "c"]);
     (0..3).for_each(|leg| b.lose(leg));
     b.advance(100_000 * MS);
-    assert!(b.swaps.is_empty() && b.has_event(|e| *e == Event::Suspect));
+    assert!(b.updates.is_empty() && b.has_event(|e| *e == Event::Suspect));
     // When the first replica returns, the others get a new grace window.
     b.back(0);
     b.advance(500 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     b.back(1);
     b.back(2);
     b.advance(20_000 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn rule_12_when_most_are_lost_they_are_waited_for_longer() {
     b.lose(0);
     b.lose(1);
     b.advance(9_999 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     b.advance(MS);
     assert_eq!(b.asked().next.in_sync, set(&["c"]));
 }
@@ -434,9 +434,9 @@ fn rule_12_a_member_that_is_silent_while_another_is_lost_looks_bad_too() {
     assert_eq!(asked, [0, 2], "all others are asked for a sign of life at once");
     complete_probe(&mut b, 0);
     b.advance(1000 * MS);
-    assert!(b.swaps.is_empty() && b.has_event(|e| *e == Event::Suspect), "two of three look bad");
+    assert!(b.updates.is_empty() && b.has_event(|e| *e == Event::Suspect), "two of three look bad");
     b.advance(500 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     complete_probe(&mut b, 2);
     assert_eq!(b.asked().next.in_sync, set(&["a", "c"]), "it was one alone after all, and its window is over");
 }
@@ -451,11 +451,11 @@ fn rule_12_partition_detected_leg_by_leg_ejects_no_replica() {
     b.lose(2);
     complete_probe(&mut b, 0);
     b.advance(7_999 * MS);
-    assert!(b.swaps.is_empty(), "{:?}", b.swaps);
+    assert!(b.updates.is_empty(), "{:?}", b.updates);
     b.back(1);
     b.back(2);
     b.advance(20_000 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 /// Returns a mirror in which only `b` was lost and has been ejected.
@@ -473,10 +473,10 @@ fn rule_12_one_that_left_shortly_before_still_looks_bad() {
     let mut b = one_left();
     b.lose(2);
     b.advance(9_999 * MS);
-    assert!(b.swaps.is_empty(), "two of three were lost within two seconds");
+    assert!(b.updates.is_empty(), "two of three were lost within two seconds");
     b.back(2);
     b.advance(20_000 * MS);
-    assert!(b.swaps.is_empty() && b.core.config().in_sync == set(&["a", "c"]));
+    assert!(b.updates.is_empty() && b.core.config().in_sync == set(&["a", "c"]));
 }
 
 #[test]
@@ -498,7 +498,7 @@ fn rule_12_one_that_left_long_before_or_is_back_says_nothing() {
     add(&mut b, 3, "b");
     b.lose(2);
     b.advance(1000 * MS);
-    assert_eq!(b.swaps.last().unwrap().next.in_sync, set(&["a", "c"]), "the rebuild of b starts first");
+    assert_eq!(b.updates.last().unwrap().next.in_sync, set(&["a", "c"]), "the rebuild of b starts first");
     b.commit();
     assert_eq!(b.asked().next.in_sync, set(&["a"]), "the engine reaches b");
 }
@@ -513,11 +513,11 @@ fn rule_12_a_lost_member_of_two_is_a_single_loss() {
     b.hold_probes = true;
     b.lose(1);
     b.advance(9_999 * MS);
-    assert!(b.swaps.is_empty(), "the other one does not");
+    assert!(b.updates.is_empty(), "the other one does not");
 }
 
 #[test]
-fn rule_12_a_latecomer_is_not_taken_back_once_its_swap_is_sent() {
+fn rule_12_a_latecomer_is_not_taken_back_once_its_update_is_sent() {
     let mut b = Bench::of(&["a", "b"]);
     b.lose(1);
     b.advance(1000 * MS);
@@ -561,7 +561,7 @@ fn rule_15_another_owner_in_the_record_stops_everything() {
     let mut current = config(&["b"], &[], 1);
     current.epoch = Epoch(6);
     current.engine_incarnation = EngineIncarnation::new("e6").unwrap();
-    b.answer(SwapOutcome::Refused { current });
+    b.answer(UpdateOutcome::Refused { current });
     assert!(matches!(b.stopped, Some(StopReason::Superseded { .. })));
     assert_eq!(b.result_of(w), Some(Err(HostError::PathGone)));
 }
@@ -575,11 +575,11 @@ fn an_orderly_removal_keeps_writing_until_it_is_recorded() {
     let r = b.read(8, 1);
     assert_eq!(b.legs_of(r), [0]);
     b.reply_all(w);
-    assert_eq!(b.result_of(w), Some(Ok(())), "nothing waits for the swap: both have the write");
+    assert_eq!(b.result_of(w), Some(Ok(())), "nothing waits for the update: both have the write");
     b.commit();
     assert_eq!(b.drops, [(LegId(1), DropReason::Removed)]);
     b.input(Input::RemoveLeg { leg: LegId(0) });
-    assert!(b.swaps.is_empty() && b.has_event(|e| matches!(e, Event::RemoveRefused { .. })));
+    assert!(b.updates.is_empty() && b.has_event(|e| matches!(e, Event::RemoveRefused { .. })));
 }
 
 #[test]
@@ -589,7 +589,7 @@ fn legs_that_may_not_be_added_are_dropped() {
     add(&mut b, 2, "b");
     add(&mut b, 16, "c");
     assert_eq!(b.drops.len(), 3);
-    assert!(b.drops.iter().all(|d| d.1 == DropReason::Refused) && b.swaps.is_empty());
+    assert!(b.drops.iter().all(|d| d.1 == DropReason::Refused) && b.updates.is_empty());
 }
 
 #[test]
@@ -605,7 +605,7 @@ fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
         b.finish(io, Ok(()));
     }
     assert_eq!((b.result_of(w), b.result_of(r)), (Some(Ok(())), Some(Ok(()))));
-    assert!(b.has_event(|e| *e == Event::Resynced) && b.swaps.is_empty());
+    assert!(b.has_event(|e| *e == Event::Resynced) && b.updates.is_empty());
 }
 
 #[test]
@@ -633,7 +633,7 @@ fn equalising_takes_another_source_when_the_first_cannot_be_read() {
     b.commit();
     b.settle_io();
     assert_eq!(b.result_of(r), Some(Ok(())));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]

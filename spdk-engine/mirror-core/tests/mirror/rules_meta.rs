@@ -3,7 +3,7 @@
 use crate::common::{Bench, MS, Meta, REGION, opened, params, replica, set, warm, with_bits};
 use mirror_core::format::ReplicaState;
 use mirror_core::{
-    ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Mirror, Op, SwapReason,
+    ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Mirror, Op, UpdateReason,
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
@@ -11,7 +11,7 @@ fn add(b: &mut Bench, leg: u32, name: &str) {
 }
 
 #[test]
-fn rule_09_a_rebuild_target_has_live_and_inherited_bits_before_the_swap_that_adds_it() {
+fn rule_09_a_rebuild_target_has_live_and_inherited_bits_before_the_update_that_adds_it() {
     let mut b = opened(&["a", "b"], &[7]);
     warm(&mut b, 0);
     b.lose(1); // Prevents the resync of region 7.
@@ -24,19 +24,19 @@ fn rule_09_a_rebuild_target_has_live_and_inherited_bits_before_the_swap_that_add
     assert!(matches!(stamps.op, MetaOp::Read { block: 3, blocks: 1 }));
     b.finish_meta(&stamps, Ok(()));
     b.settle_io();
-    assert!(b.swaps.is_empty(), "copied and flushed, but without bits");
+    assert!(b.updates.is_empty(), "copied and flushed, but without bits");
     let bits = b.metas.iter().find(|m| m.leg == LegId(2)).cloned().unwrap();
     assert_eq!(bits.bits(), Some(vec![0, 7]));
     b.finish_meta(&bits, Ok(()));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     let mut mine = b.metas.iter().filter(|m| m.leg == LegId(2)).cloned();
     let (stamps, superblock) = (mine.next().unwrap(), mine.next().unwrap());
     assert_eq!(superblock.superblock().unwrap().state, ReplicaState::Rebuilding);
     b.finish_meta(&superblock, Ok(()));
-    assert!(b.swaps.is_empty(), "and without stamps");
+    assert!(b.updates.is_empty(), "and without stamps");
     assert!(matches!(stamps.op, MetaOp::Write { block: 3, .. }));
     b.finish_meta(&stamps, Ok(()));
-    assert_eq!((b.asked().reason, b.asked().next.in_sync.len()), (SwapReason::Join, 3));
+    assert_eq!((b.asked().reason, b.asked().next.in_sync.len()), (UpdateReason::Join, 3));
     b.commit();
     let member = b.metas.iter().find_map(|m| m.superblock().filter(|_| m.leg == LegId(2))).unwrap();
     assert_eq!((member.state, member.record.config_number), (ReplicaState::Member, b.core.config().config_number));
@@ -210,7 +210,7 @@ fn rule_06_a_new_replica_takes_the_place_of_one_that_cannot_carry_the_record() {
             b.finish_meta(&meta, result);
         }
         b.settle_io();
-        if !b.swaps.is_empty() {
+        if !b.updates.is_empty() {
             b.commit();
         }
     }
@@ -226,7 +226,7 @@ fn rule_21_a_close_that_no_meta_area_carries_is_not_clean() {
     b.finish_meta(&superblock, Err(LegError::Media));
     b.input(Input::Close);
     b.settle_io();
-    assert!(b.closed && b.swaps.is_empty(), "{:?}", b.swaps);
+    assert!(b.closed && b.updates.is_empty(), "{:?}", b.updates);
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn rule_06_a_frozen_volume_with_cold_writes_is_healed_by_a_new_replica() {
     for _ in 0..200 {
         b.settle_meta();
         b.settle_io();
-        if !b.swaps.is_empty() {
+        if !b.updates.is_empty() {
             b.commit();
         }
     }
@@ -272,14 +272,14 @@ fn rule_06_a_frozen_volume_with_cold_writes_is_healed_by_a_new_replica() {
 }
 
 #[test]
-fn close_clears_the_bits_and_tells_the_superblocks_before_the_swap() {
+fn close_clears_the_bits_and_tells_the_superblocks_before_the_update() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 3);
     b.input(Input::Close);
     b.settle_io();
     b.confirm_checkpoint();
     b.settle_io();
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     assert_eq!(b.bit_writes(), [(0, vec![]), (1, vec![])]);
     let states: Vec<_> = b.metas.iter().filter_map(Meta::superblock).map(|s| s.state).collect();
     assert_eq!(states, [ReplicaState::ClosedClean; 2]);
@@ -303,7 +303,7 @@ fn legs_without_a_meta_area_are_left_alone() {
     add(&mut b, 2, "c");
     b.commit();
     b.settle_io();
-    assert!(b.metas.is_empty() && b.asked().reason == SwapReason::Join, "opened without any");
+    assert!(b.metas.is_empty() && b.asked().reason == UpdateReason::Join, "opened without any");
 }
 
 #[test]

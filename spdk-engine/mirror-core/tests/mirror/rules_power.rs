@@ -7,7 +7,7 @@ use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, Superblock, encode_bit
 use mirror_core::{
     Config, EngineIncarnation, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
     OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason,
-    SwapOutcome, VolumeId,
+    UpdateOutcome, VolumeId,
 };
 
 /// An opener that has activated replicas with the given boot IDs.
@@ -51,7 +51,7 @@ impl Opening {
             OpenAction::DoCas { cas, .. } => Some(*cas),
             _ => None,
         });
-        self.input(OpenInput::CasAnswer { cas: cas.unwrap(), outcome: SwapOutcome::Committed });
+        self.input(OpenInput::CasAnswer { cas: cas.unwrap(), outcome: UpdateOutcome::Committed });
     }
 
     /// Connects all legs and returns superblocks with the given boot IDs. A leg with `None` does not connect.
@@ -211,7 +211,7 @@ fn rule_01_when_the_only_unchanged_member_goes_the_changed_ones_serve_nothing() 
     let r = b.read(5, 1);
     let reads = b.copies();
     b.finish(reads[0], Err(LegError::Media));
-    assert!(b.swaps.is_empty(), "before any swap that makes them the set");
+    assert!(b.updates.is_empty(), "before any update that makes them the set");
     assert!(matches!(b.stopped, Some(StopReason::CacheLost { .. })), "{:?}", b.events);
     assert_eq!(b.result_of(r), Some(Err(mirror_core::HostError::PathGone)));
 }
@@ -222,7 +222,7 @@ fn rule_01_what_an_older_engine_wrote_is_lost_with_the_cache_too() {
         let mut b = Bench::new(OpenParams { flushed, ..params(&["a", "b"], &[], 1) });
         b.lose(1);
         b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
-        b.swaps.len()
+        b.updates.len()
     };
     assert_eq!((back_without_cache(false), back_without_cache(true)), (1, 0));
 }
@@ -293,7 +293,7 @@ fn rule_01_a_close_while_hosts_must_detach_is_not_clean() {
         b.settle_io();
         b.settle_meta();
     }
-    assert!(b.closed && b.swaps.is_empty(), "{:?}", b.swaps);
+    assert!(b.closed && b.updates.is_empty(), "{:?}", b.updates);
 }
 
 /// `a` was activated and connected, but its session ended before its superblock was read.

@@ -125,7 +125,7 @@ fn rule_21_a_rebuilt_record_is_never_clean() {
 }
 
 #[test]
-fn rule_22_data_goes_only_after_a_swap_took_the_replica_out() {
+fn rule_22_data_goes_only_after_an_update_took_the_replica_out() {
     let record = config(&["a"], &["b"], 1);
     let old = knows(9, &["a", "b", "c"]);
     assert_eq!(may_delete(Some(&record), &replica("a"), &old), Err(KeepReason::Recorded("in_sync")));

@@ -8,7 +8,7 @@ use crate::common::{self, Bench, MS, config, opened, params, regions, replica, s
 use mirror_core::format::{META_BLOCK_BYTES, STAMPS_PER_BLOCK, Stamp, Superblock, decode_stamps, encode_bits};
 use mirror_core::{
     Config, DropReason, Epoch, Head, HeadId, HostError, Input, LegId, MetaOp, Op, OpenAction, PromoteError,
-    RevertError, SnapshotError, SnapshotId, StopReason, SwapOutcome, SwapReason, Tree, TreeVersion,
+    RevertError, SnapshotError, SnapshotId, StopReason, Tree, TreeVersion, UpdateOutcome, UpdateReason,
 };
 
 const WITHIN: u64 = 5_000 * MS;
@@ -39,12 +39,12 @@ fn rule_19_members_prepare_then_the_record_names_the_head_and_the_core_stops() {
     let mut b = opened(&["a", "b"], &[]);
     begin(&mut b, "h");
     assert_eq!(b.ready, [(head("h").id, vec![replica("a"), replica("b")])]);
-    assert!(b.swaps.is_empty(), "nobody has prepared anything");
+    assert!(b.updates.is_empty(), "nobody has prepared anything");
     let w = b.write(0, 1);
     assert_eq!(b.result_of(w), Some(Err(HostError::PathGone)), "no host is attached");
     prepared(&mut b, "h", &["a", "b"]);
     let asked = b.asked().clone();
-    assert_eq!((asked.reason, asked.next.tree.version), (SwapReason::Revert, TreeVersion(1)));
+    assert_eq!((asked.reason, asked.next.tree.version), (UpdateReason::Revert, TreeVersion(1)));
     assert_eq!(asked.next.tree.head, Some(head("h")));
     assert_eq!(asked.next.config_number, asked.expect.config_number.next());
     let r = b.read(0, 1);
@@ -62,12 +62,12 @@ fn rule_19_a_member_that_cannot_hold_it_leaves_before_the_record_names_it() {
     begin(&mut b, "h");
     prepared(&mut b, "h", &["a", "c"]);
     let asked = b.asked().clone();
-    assert_eq!((asked.reason, asked.next.in_sync), (SwapReason::Leave, set(&["a", "c"])));
+    assert_eq!((asked.reason, asked.next.in_sync), (UpdateReason::Leave, set(&["a", "c"])));
     assert_eq!(asked.next.tree, Tree::default());
     b.commit();
     assert!(b.drops.contains(&(LegId(1), DropReason::RevertMissed)));
     b.settle_meta();
-    assert_eq!((b.asked().reason, b.asked().next.in_sync.clone()), (SwapReason::Revert, set(&["a", "c"])));
+    assert_eq!((b.asked().reason, b.asked().next.in_sync.clone()), (UpdateReason::Revert, set(&["a", "c"])));
 }
 
 #[test]
@@ -75,10 +75,10 @@ fn rule_19_no_replica_joins_between_request_and_record() {
     let mut b = Bench::new(params(&["a"], &[], 1));
     b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: false });
     b.commit();
-    while b.swaps.is_empty() {
+    while b.updates.is_empty() {
         b.settle_io();
     }
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     begin(&mut b, "h");
     assert!(b.ready.is_empty(), "who is a member is open");
     b.commit();
@@ -89,9 +89,9 @@ fn rule_19_no_replica_joins_between_request_and_record() {
     b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: false });
     b.commit();
     b.settle_io();
-    assert!(b.swaps.is_empty(), "it has all blocks and waits");
+    assert!(b.updates.is_empty(), "it has all blocks and waits");
     b.input(Input::RevertAbort { id: head("h").id });
-    assert_eq!((ended(&b), b.asked().reason), (Some(Err(RevertError::Aborted)), SwapReason::Join));
+    assert_eq!((ended(&b), b.asked().reason), (Some(Err(RevertError::Aborted)), UpdateReason::Join));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn strict_mode_does_not_shrink_for_it() {
     begin(&mut b, "h");
     prepared(&mut b, "h", &["b"]);
     assert_eq!(ended(&b), Some(Err(RevertError::MayNotShrink { missed: vec![replica("a")] })));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn rule_07_no_command_succeeds_while_the_revert_outcome_is_unknown() {
     let mut b = opened(&["a", "b"], &[]);
     begin(&mut b, "h");
     prepared(&mut b, "h", &["a", "b"]);
-    b.answer(SwapOutcome::Unknown);
+    b.answer(UpdateOutcome::Unknown);
     b.advance(WITHIN * 2);
-    assert_eq!((b.reverts.len(), b.swaps.len()), (0, 1), "it is asked again, and nothing ends by time");
+    assert_eq!((b.reverts.len(), b.updates.len()), (0, 1), "it is asked again, and nothing ends by time");
     b.input(Input::RevertAbort { id: head("h").id });
     b.input(Input::Close);
     let r = b.read(0, 1);

@@ -7,7 +7,7 @@ use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, newest_superblock};
 use mirror_core::{
     Checkpoint, Config, DropReason, EngineIncarnation, Event, Input, LegId, MetaUnreadable, Nanos, OpenAction,
     OpenError, OpenEvent, OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError,
-    ReplicaFacts, StopReason, SwapOutcome, SwapReason, VolumeId,
+    ReplicaFacts, StopReason, UpdateOutcome, UpdateReason, VolumeId,
 };
 
 const SECOND: Nanos = 1_000 * MS;
@@ -74,7 +74,7 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
             match action {
                 OpenAction::ReadRecord => inputs.push_back(OpenInput::RecordRead { result: Ok(record.clone()) }),
                 OpenAction::DoCas { cas, .. } => {
-                    inputs.push_back(OpenInput::CasAnswer { cas, outcome: SwapOutcome::Committed });
+                    inputs.push_back(OpenInput::CasAnswer { cas, outcome: UpdateOutcome::Committed });
                 }
                 OpenAction::Promote { replica, .. } => {
                     let result = image(replica.as_str()).map(|_| facts.clone()).ok_or(PromoteError::Unreachable);
@@ -295,7 +295,7 @@ fn rule_24_a_replica_that_reconnects_behind_its_checkpoint_leaves() {
     let reads = [b.read(0, 1), b.read(0, 1)];
     b.settle_meta();
     assert!(reads.iter().all(|read| !b.legs_of(*read).contains(&0)));
-    assert_eq!((b.asked().reason, &b.asked().next.in_sync), (SwapReason::Leave, &set(&["b"])));
+    assert_eq!((b.asked().reason, &b.asked().next.in_sync), (UpdateReason::Leave, &set(&["b"])));
     b.commit();
     assert_eq!(b.drops, [(LegId(0), DropReason::RolledBack)]);
 }
@@ -321,7 +321,7 @@ fn rule_24_writes_after_the_last_checkpoint_are_copied_to_a_replica_that_reconne
     let copies = |b: &Bench| b.copies().iter().map(|io| (io.leg.0, io.lba / REGION)).collect::<Vec<_>>();
     assert_eq!(copies(&b), [(1, 3)], "the region is read from the replica that stayed");
     b.settle();
-    assert!(b.swaps.is_empty() && !b.has_event(|event| matches!(event, Event::RolledBack { .. })));
+    assert!(b.updates.is_empty() && !b.has_event(|event| matches!(event, Event::RolledBack { .. })));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use crate::common::{self, Bench, MS, opened, params, replica, set, warm};
 use mirror_core::{
-    DropReason, HostError, Input, LegError, LegId, Op, Options, SnapshotError, SnapshotId, SwapOutcome, SwapReason,
-    TreeVersion,
+    DropReason, HostError, Input, LegError, LegId, Op, Options, SnapshotError, SnapshotId, TreeVersion, UpdateOutcome,
+    UpdateReason,
 };
 
 const HOLD: u64 = 5_000 * MS;
@@ -60,7 +60,7 @@ fn changes_in_flight_are_finished_and_flushed_before_members_are_asked_and_later
     taken(&mut b, "s", &["a", "b"]);
     assert!(b.ios_of(after).is_empty(), "nothing is written before the record names it");
     let asked = b.asked().clone();
-    assert_eq!((asked.reason, asked.next.tree.version), (SwapReason::Snapshot, TreeVersion(1)));
+    assert_eq!((asked.reason, asked.next.tree.version), (UpdateReason::Snapshot, TreeVersion(1)));
     assert_eq!(asked.next.config_number, asked.expect.config_number.next());
     let last = asked.next.tree.last.clone().unwrap();
     assert_eq!((last.id, last.replicas), (id("s"), set(&["a", "b"])));
@@ -115,12 +115,12 @@ fn rule_19_a_member_that_missed_it_leaves_before_the_record_names_it() {
     let asked = b.asked().clone();
     assert_eq!(
         (asked.reason, asked.next.in_sync, asked.next.tree.version),
-        (SwapReason::Leave, set(&["a", "c"]), TreeVersion(0))
+        (UpdateReason::Leave, set(&["a", "c"]), TreeVersion(0))
     );
     b.commit();
     assert!(b.drops.contains(&(LegId(1), DropReason::SnapshotMissed)));
     assert!(b.ios_of(w).is_empty());
-    assert_eq!(b.asked().reason, SwapReason::Snapshot);
+    assert_eq!(b.asked().reason, UpdateReason::Snapshot);
     b.commit();
     assert_eq!(ended(&b), Some(Ok(TreeVersion(1))));
     assert_eq!(b.core.config().tree.last.as_ref().unwrap().replicas, set(&["a", "c"]));
@@ -136,7 +136,7 @@ fn a_member_that_may_not_leave_undoes_the_snapshot() {
     let w = b.write(0, 1);
     taken(&mut b, "s", &["a"]);
     assert_eq!(ended(&b), Some(Err(SnapshotError::MayNotShrink { missed: vec![replica("b")] })));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
     assert_eq!(b.legs_of(w), [0, 1]);
     held(&mut b, "t");
     taken(&mut b, "t", &[]);
@@ -153,7 +153,7 @@ fn rule_12_partitioned_engine_ejects_no_replica_for_a_missed_snapshot() {
     let missed = vec![replica("b"), replica("c")];
     assert_eq!(ended(&b), Some(Err(SnapshotError::MayNotShrink { missed })));
     b.advance(1_000 * MS);
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn a_member_that_is_lost_meanwhile_leaves_by_its_window_and_the_others_go_on() {
     b.settle_io();
     assert!(b.held.is_empty(), "it may still come back");
     b.advance(Options::default().grace_ns);
-    assert_eq!(b.asked().reason, SwapReason::Leave);
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
     b.commit();
     b.settle_io();
     assert_eq!(b.held, [(id("s"), vec![replica("a"), replica("b")])]);
@@ -184,16 +184,16 @@ fn pause_times_out_and_a_late_report_is_ignored() {
     assert_eq!(b.legs_of(w), [0, 1]);
     taken(&mut b, "s", &["a", "b"]);
     assert_eq!(ended(&b), Some(Err(SnapshotError::NotHeld)));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 #[test]
-fn rule_07_a_swap_of_unknown_outcome_is_settled_while_hosts_go_on_after_the_hold() {
+fn rule_07_an_update_of_unknown_outcome_is_settled_while_hosts_go_on_after_the_hold() {
     let mut b = two();
     held(&mut b, "s");
     let w = b.write(0, 1);
     taken(&mut b, "s", &["a", "b"]);
-    b.answer(SwapOutcome::Unknown);
+    b.answer(UpdateOutcome::Unknown);
     b.input(Input::SnapshotAbort { id: id("s") });
     assert_eq!(ended(&b), None, "the record may name it");
     assert!(b.ios_of(w).is_empty());
@@ -236,12 +236,12 @@ fn rule_19_no_replica_joins_between_request_and_record() {
     b.settle_io();
     b.settle_meta();
     b.settle_io();
-    assert!(b.swaps.is_empty(), "copied and flushed, but members are being asked");
+    assert!(b.updates.is_empty(), "copied and flushed, but members are being asked");
     taken(&mut b, "s", &["a"]);
-    assert_eq!(b.asked().reason, SwapReason::Snapshot);
+    assert_eq!(b.asked().reason, UpdateReason::Snapshot);
     b.commit();
     b.settle();
-    assert_eq!(b.asked().reason, SwapReason::Join);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
     assert_eq!(b.asked().next.tree.last.as_ref().unwrap().replicas, set(&["a"]), "the joiner has missed it");
 }
 

@@ -34,7 +34,7 @@ fn rule_27_a_full_replica_leaves_if_min_in_sync_and_half_of_the_requested_count_
         } else {
             b.settle_io();
             assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)), "{case}");
-            assert!(b.swaps.is_empty(), "{case}");
+            assert!(b.updates.is_empty(), "{case}");
         }
     }
 }
@@ -66,7 +66,7 @@ fn rule_27_each_window_of_a_resync_can_have_another_source() {
         }
     }
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
-    assert!(b.swaps.is_empty());
+    assert!(b.updates.is_empty());
 }
 
 /// Completes the metadata I/O in flight. Writes fail on the legs in `full`, and first.
@@ -97,7 +97,7 @@ fn rule_27_full_metadata_areas_fail_writes_to_other_regions_until_there_is_space
         let cold = b.write(0, 1);
         settle_with_full(&mut b, full);
         assert_eq!(b.result_of(cold), Some(Err(HostError::NoSpace)));
-        assert!(b.ios.is_empty() && b.swaps.is_empty(), "no data is sent, and no replica leaves");
+        assert!(b.ios.is_empty() && b.updates.is_empty(), "no data is sent, and no replica leaves");
 
         let (read, unmap) = (b.read(0, 1), b.host(Op::Unmap, REGION, 1));
         b.settle_io();
@@ -106,7 +106,7 @@ fn rule_27_full_metadata_areas_fail_writes_to_other_regions_until_there_is_space
         b.advance(1_000 * MS);
         b.settle_meta();
         warm(&mut b, 0);
-        assert!(b.swaps.is_empty());
+        assert!(b.updates.is_empty());
     }
 }
 
@@ -121,5 +121,5 @@ fn rule_27_a_volume_closes_although_its_metadata_areas_are_full() {
         }
         settle_with_full(&mut b, &[0, 1]);
     }
-    assert!(b.closed && b.swaps.is_empty(), "the close is not recorded as clean, and no replica leaves");
+    assert!(b.closed && b.updates.is_empty(), "the close is not recorded as clean, and no replica leaves");
 }

@@ -28,7 +28,7 @@ fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
     let mut b = Bench::of(&["a", "b", "c"]);
     let write = write_outstanding_on(&mut b, 1);
     pass(&mut b, 1900);
-    assert!(b.resets.is_empty() && b.swaps.is_empty(), "disks have their time");
+    assert!(b.resets.is_empty() && b.updates.is_empty(), "disks have their time");
     // The peers last responded when they completed the write.
     pass(&mut b, 800);
     assert_eq!((b.resets.clone(), hung(&b)), (vec![LegId(1)], 1));
@@ -51,7 +51,7 @@ fn rule_12_it_leaves_also_when_only_two_are_left() {
     // The last replica is never ejected, however long it takes.
     b.write(5, 1);
     pass(&mut b, 60_000);
-    assert!(b.swaps.is_empty() && hung(&b) == 1);
+    assert!(b.updates.is_empty() && hung(&b) == 1);
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn rule_12_no_replica_is_ejected_for_being_as_slow_as_most() {
     let write = b.write(0, 1);
     b.reply(write, 2, Ok(()));
     pass(&mut b, 11_000);
-    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    assert!(b.resets.is_empty() && b.updates.is_empty());
     // One of the two responds, so the other is now the only straggler.
     b.reply(write, 1, Ok(()));
     pass(&mut b, 3000);
@@ -79,7 +79,7 @@ fn rule_12_most_are_waited_for_longer_and_all_for_ever() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.write(0, 1);
     pass(&mut b, 60_000);
-    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    assert!(b.resets.is_empty() && b.updates.is_empty());
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn rule_12_strict_mode_waits_for_a_slow_member() {
     let mut b = Bench::new(params(&["a", "b"], &[], 2));
     let write = write_outstanding_on(&mut b, 1);
     pass(&mut b, 60_000);
-    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    assert!(b.resets.is_empty() && b.updates.is_empty());
     b.reply(write, 1, Ok(()));
     assert_eq!(b.result_of(write), Some(Ok(())));
 }
@@ -117,7 +117,7 @@ fn rule_12_suspended_engine_ejects_no_replica() {
     let write = write_outstanding_on(&mut b, 1);
     b.advance(60_000 * MS);
     pass(&mut b, 1500);
-    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    assert!(b.resets.is_empty() && b.updates.is_empty());
     b.reply(write, 1, Ok(()));
     assert_eq!(b.result_of(write), Some(Ok(())));
 }

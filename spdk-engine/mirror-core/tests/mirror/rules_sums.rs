@@ -228,9 +228,9 @@ fn a_closed_volume_has_all_its_pages() {
     volume.write(5, 1, 8);
     volume.bench.input(Input::Close);
     volume.settle();
-    let swap = volume.bench.swaps.last().unwrap().clone();
-    assert!(swap.next.clean);
-    volume.bench.input(Input::SwapAnswer { swap: swap.swap, outcome: mirror_core::SwapOutcome::Committed });
+    let update = volume.bench.updates.last().unwrap().clone();
+    assert!(update.next.clean);
+    volume.bench.input(Input::UpdateAnswer { update: update.update, outcome: mirror_core::UpdateOutcome::Committed });
     assert!(volume.bench.closed);
     let mut volume = volume.reopen(&[]);
     volume.data[0][5] = 7;

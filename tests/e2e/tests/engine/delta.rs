@@ -84,7 +84,7 @@ impl Bench {
                 }
             }
         }
-        panic!("no swap: {}", self.engine.log());
+        panic!("no update: {}", self.engine.log());
     }
 
     fn namespace(&mut self, device: &str) -> Namespace {

@@ -40,13 +40,13 @@ fn next(engine: &Engine, after: &mut u64, kind: &str) -> Value {
     panic!("no {kind} event: {}", engine.log());
 }
 
-fn commit(engine: &Engine, swap: &Value) {
-    let answer = json!({"name": "V", "update": swap["update"], "outcome": "committed"});
+fn commit(engine: &Engine, update: &Value) {
+    let answer = json!({"name": "V", "update": update["update"], "outcome": "committed"});
     engine.rpc("addax_mirror_complete_update", answer).unwrap();
 }
 
 #[test]
-fn a_rebuilt_replica_joins_by_a_swap_and_a_close_is_recorded() {
+fn a_rebuilt_replica_joins_by_an_update_and_a_close_is_recorded() {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     open(&engine, &["a"], &["b"]);
     let mut seen = 0;
@@ -216,7 +216,7 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
 /// Rule 20: hosts see the new size only after all in-sync replicas have the space and a membership update records it.
 /// Host I/O continues meanwhile.
 #[test]
-fn a_volume_grows_under_load_when_its_members_have_and_a_swap_records_it() {
+fn a_volume_grows_under_load_when_its_members_have_and_an_update_records_it() {
     const NQN: &str = "nqn.2026-11.io.addax:volume:grows";
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let large = 2 * SIZE;
@@ -262,10 +262,10 @@ fn a_volume_grows_under_load_when_its_members_have_and_a_swap_records_it() {
     let load = Load::start(address, NQN, &mix).unwrap();
     std::thread::scope(|scope| {
         let growing = scope.spawn(|| engine.rpc("addax_mirror_expand", good));
-        let swap = next(&engine, &mut seen, "membership_update");
-        assert_eq!(swap["next"]["size"], json!(large));
+        let update = next(&engine, &mut seen, "membership_update");
+        assert_eq!(update["next"]["size"], json!(large));
         assert_eq!(blocks(), SIZE / 4096, "hosts see a size that is not recorded");
-        commit(&engine, &swap);
+        commit(&engine, &update);
         assert_eq!(growing.join().unwrap().unwrap(), json!(true));
     });
     assert_eq!(blocks(), large / 4096);

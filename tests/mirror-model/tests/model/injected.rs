@@ -43,7 +43,7 @@ macro_rules! injected {
 injected! {
     rule_01_acknowledging_too_early_is_found: Rule01AckFirst in THREE, by [LOST, STALE];
     rule_03_reads_that_do_not_wait_are_found: Rule03ReadsDoNotWait in THREE, by [STALE];
-    rule_06_acknowledging_before_the_swap_is_found: Rule06AckBeforeSwap in THREE, by [LOST, STALE];
+    rule_06_acknowledging_before_the_update_is_found: Rule06AckBeforeUpdate in THREE, by [LOST, STALE];
     rule_06_shrinking_below_the_minimum_is_found: Rule06StrictShrinks in Bounds { members_min: 2, ..THREE },
         by ["S keeps its minimum"];
     rule_07_assuming_an_outcome_is_found: Rule07AssumeCommitted in THREE, by [LOST, STALE, SOURCES];
@@ -65,7 +65,7 @@ injected! {
         by [STALE];
     rule_16_reading_without_a_lease_is_found: Rule16NoReadGate in TWO, by [STALE];
     rule_16_opening_without_waiting_is_found: Rule16NoWait in TWO, by [STALE];
-    rule_16_waiting_after_the_swap_is_found: Rule16WaitAfterSwap in Bounds { instances: 3, number: 2, ..TWO },
+    rule_16_waiting_after_the_update_is_found: Rule16WaitAfterUpdate in Bounds { instances: 3, number: 2, ..TWO },
         by [STALE];
     rule_16_a_lease_of_the_committed_set_is_found: Rule16LeaseOnCommittedSet in REBUILD_TARGET, by [STALE];
     rule_16_a_dead_last_owner_is_found: Rule16LastOwnerDead in Bounds { instances: 3, number: 2, ..TWO }, by [STALE];

@@ -124,8 +124,8 @@ fn rule_05_holes_that_keep_old_data_are_found() {
 }
 
 #[test]
-fn rule_06_acknowledging_before_the_swap_is_found() {
-    is_found(InjectedBug::Rule06AckBeforeSwap, HISTORY_OR_OLD);
+fn rule_06_acknowledging_before_the_update_is_found() {
+    is_found(InjectedBug::Rule06AckBeforeUpdate, HISTORY_OR_OLD);
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn rule_19_a_member_without_the_snapshot_is_found() {
 
 #[test]
 fn rule_20_a_size_that_the_record_does_not_have_yet_is_found() {
-    is_found(InjectedBug::Rule20PublishedBeforeSwap, &["shows hosts", "opens"]);
+    is_found(InjectedBug::Rule20PublishedBeforeUpdate, &["shows hosts", "opens"]);
 }
 
 #[test]
@@ -344,8 +344,8 @@ fn rule_22_deleting_what_is_still_needed_is_found() {
 }
 
 #[test]
-fn rule_23_swaps_by_a_manager_are_found() {
-    is_found(ModelBug::Rule23ManagerSwaps, &["waited for somebody else"]);
+fn rule_23_updates_by_a_manager_are_found() {
+    is_found(ModelBug::Rule23ManagerUpdates, &["waited for somebody else"]);
 }
 
 /// Every injected bug must have a test that detects it.
@@ -366,7 +366,7 @@ fn every_bug_is_injected() {
 
 #[test]
 fn a_failing_run_shrinks_to_one_that_still_fails() {
-    let found = first_failure(InjectedBug::Rule06AckBeforeSwap, false, &[""]);
+    let found = first_failure(InjectedBug::Rule06AckBeforeUpdate, false, &[""]);
     assert!(found.is_some());
     if let Some((_, scenario, outcome)) = found {
         let small = shrink(&scenario, &outcome);

@@ -11,7 +11,7 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         opens += outcome.opens;
         joins += outcome.joins;
-        unknown += outcome.unknown_swaps;
+        unknown += outcome.unknown_updates;
         acked += outcome.acked;
         hashed += outcome.hashed;
         copied += outcome.copied;
@@ -26,7 +26,7 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     assert!(reported > 10 && escapes > 0, "{restores} images restored: {reported} reported, {escapes} escaped");
     assert!(opens > 300, "only {opens} opens: the runs do not fail over");
     assert!(joins > 150, "only {joins} joins: the runs do not rebuild");
-    assert!(unknown > 10, "only {unknown} swaps of unknown outcome");
+    assert!(unknown > 10, "only {unknown} updates of unknown outcome");
     assert!(acked > 50_000, "only {acked} commands acknowledged");
 }
 

@@ -37,7 +37,7 @@ use engine_rpc::request::{
     UpdateOutcome,
 };
 use mirror_core::format::{Geometry, RegionBits};
-use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, SwapOutcome, VolumeId};
+use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, VolumeId};
 use serde_json::{Value, json};
 
 use crate::app::App;
@@ -62,7 +62,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_remove_leg", When::Runtime, |app, p| async move { remove_leg(&app, p).await });
     m.add("addax_mirror_set_boot_id", When::Runtime, |app, p| async move { set_instance(&app, p).await });
     m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
-    m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { swap_answer(&app, p).await });
+    m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { update_answer(&app, p).await });
     m.add("addax_mirror_set_replica_count", When::Runtime, |app, p| async move { set_replica_count(&app, p).await });
     m.add("addax_mirror_read_metadata", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
     m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
@@ -427,15 +427,15 @@ async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
     app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
+async fn update_answer(app: &App, params: Option<Value>) -> RpcResult {
     let request: CompleteUpdate = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let outcome = match (request.outcome, request.config) {
-        (UpdateOutcome::Committed, _) => SwapOutcome::Committed,
-        (UpdateOutcome::Unknown, _) => SwapOutcome::Unknown,
+        (UpdateOutcome::Committed, _) => mirror_core::UpdateOutcome::Committed,
+        (UpdateOutcome::Unknown, _) => mirror_core::UpdateOutcome::Unknown,
         (UpdateOutcome::Refused, Some(config)) => {
             let current = config.0.parse(mirror.block_size).map_err(|e| refuse(e.to_string()))?;
-            SwapOutcome::Refused { current }
+            mirror_core::UpdateOutcome::Refused { current }
         }
         (UpdateOutcome::Refused, None) => {
             return Err(refuse("config is missing: the outcome refused requires the current membership record"));
@@ -443,12 +443,12 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
     };
     let name = request.name;
     let taken = app.core().call(mirror.home, move |core| {
-        Table::find(core, &name).is_some_and(|device| device.swap_answer(core, request.update, outcome))
+        Table::find(core, &name).is_some_and(|device| device.update_answer(core, request.update, outcome))
     });
     if taken.await == Some(true) {
         Ok(json!(true))
     } else {
-        Err(RpcError::new(-i64::from(libc::ENOENT), format!("swap {} is not waiting for an answer", request.update)))
+        Err(RpcError::new(-i64::from(libc::ENOENT), format!("update {} is not waiting for an answer", request.update)))
     }
 }
 

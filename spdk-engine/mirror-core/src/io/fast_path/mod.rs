@@ -60,16 +60,16 @@ impl Mirror {
             (LockKind::Write, self.expected)
         };
         let mut marked = false;
-        if let Some(wib) = self.wib.as_mut() {
-            let regions = wib.geometry.regions_of(lba, blocks);
+        if let Some(bitmap) = self.bitmap.as_mut() {
+            let regions = bitmap.geometry.regions_of(lba, blocks);
             if op == Op::Read {
-                if wib.sums.as_mut().is_some_and(|sums| !sums.are_read(regions)) {
+                if bitmap.sums.as_mut().is_some_and(|sums| !sums.are_read(regions)) {
                     return None; // The slow path loads their checksum pages.
                 }
             } else {
                 // `begin_write` must be the last check. If it succeeds, it has counted the write, and the command can
                 // no longer fall back to the slow path.
-                marked = wib.begin_write(regions, now);
+                marked = bitmap.begin_write(regions, now);
                 if !marked {
                     return None;
                 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::events::{Action, Input, LegError, MetaOp, Payload, SwapId, SwapOutcome};
+use crate::events::{Action, Input, LegError, MetaOp, Payload, UpdateId, UpdateOutcome};
 use crate::format::{Geometry, META_BLOCK_BYTES, RegionBits};
 use crate::{
     Config, ConfigNumber, EngineIncarnation, Epoch, LegInit, Lineage, MetaInit, OpenParams, Options, ReplicaId,
@@ -23,7 +23,7 @@ enum Step {
     FinishAll,
     Lost(u32),
     Back(u32),
-    Swap { pick: u8 },
+    Update { pick: u8 },
     Add(u8),
     Remove(u32),
     Pass(u64),
@@ -39,7 +39,7 @@ fn step() -> impl Strategy<Value = Step> {
         30 => Just(Step::FinishAll),
         2 => (0u32..4).prop_map(Step::Lost),
         4 => (0u32..4).prop_map(Step::Back),
-        4 => (0u8..6).prop_map(|pick| Step::Swap { pick }),
+        4 => (0u8..6).prop_map(|pick| Step::Update { pick }),
         1 => (3u8..6).prop_map(Step::Add),
         1 => (0u32..6).prop_map(Step::Remove),
         20 => prop_oneof![9 => 0u64..20, 1 => 0u64..6000].prop_map(Step::Pass),
@@ -131,7 +131,7 @@ struct Three {
     cores: [Mirror; 3],
     now: Nanos,
     asked: Vec<Asked>,
-    swaps: Vec<(SwapId, Config)>,
+    updates: Vec<(UpdateId, Config)>,
     record: Config,
     commands: u64,
 }
@@ -143,8 +143,8 @@ impl Three {
         cores[1].fast_path_disabled = true;
         cores[2].fast_path_disabled = true;
         let record = params(bits).config;
-        let (asked, swaps) = (Vec::new(), Vec::new());
-        let mut three = Self { cores, now: 1, asked, swaps, record, commands: 0 };
+        let (asked, updates) = (Vec::new(), Vec::new());
+        let mut three = Self { cores, now: 1, asked, updates, record, commands: 0 };
         three.input(&Input::Tick);
         three
     }
@@ -180,7 +180,7 @@ impl Three {
                 self.asked.push(Asked::Read(leg, io, blocks))
             }
             Action::MetaIo { leg, io, .. } => self.asked.push(Asked::Io(leg, io)),
-            Action::Swap { swap, next, .. } => self.swaps.push((swap, *next)),
+            Action::Update { update, next, .. } => self.updates.push((update, *next)),
             Action::LegDrop { leg, .. } | Action::LegReset { leg } => self.lose(leg),
             _ => {}
         }
@@ -228,17 +228,17 @@ impl Three {
                     self.input(&Input::LegBack { leg: LegId(leg), cache_lost: false });
                 }
             }
-            Step::Swap { pick } => {
-                if let Some((swap, next)) = self.swaps.pop() {
+            Step::Update { pick } => {
+                if let Some((update, next)) = self.updates.pop() {
                     let outcome = match pick {
-                        0 => SwapOutcome::Unknown,
-                        1 => SwapOutcome::Refused { current: self.record.clone() },
+                        0 => UpdateOutcome::Unknown,
+                        1 => UpdateOutcome::Refused { current: self.record.clone() },
                         _ => {
                             self.record = next;
-                            SwapOutcome::Committed
+                            UpdateOutcome::Committed
                         }
                     };
-                    self.input(&Input::SwapAnswer { swap, outcome });
+                    self.input(&Input::UpdateAnswer { update, outcome });
                 }
             }
             Step::Add(number) => {

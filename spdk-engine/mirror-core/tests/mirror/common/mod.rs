@@ -11,8 +11,8 @@ use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, 
 use mirror_core::{
     Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineIncarnation, Epoch, Event, ExpandError, HeadId,
     HostId, HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
-    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, SwapId, SwapOutcome, SwapReason,
-    TreeVersion, VolumeId,
+    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, TreeVersion, UpdateId, UpdateOutcome,
+    UpdateReason, VolumeId,
 };
 
 pub const MS: Nanos = 1_000_000;
@@ -36,11 +36,11 @@ pub struct Meta {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SwapRequest {
-    pub swap: SwapId,
+pub struct UpdateRequest {
+    pub update: UpdateId,
     pub expect: ConfigVersion,
     pub next: Config,
-    pub reason: SwapReason,
+    pub reason: UpdateReason,
 }
 
 pub fn replica(name: &str) -> ReplicaId {
@@ -153,7 +153,7 @@ pub struct Bench {
     /// Outstanding checksum requests.
     pub sums: Vec<HashRequest>,
     pub done: Vec<(HostId, HostResult)>,
-    pub swaps: Vec<SwapRequest>,
+    pub updates: Vec<UpdateRequest>,
     pub drops: Vec<(LegId, DropReason)>,
     pub resets: Vec<LegId>,
     /// Results of expansions.
@@ -193,7 +193,7 @@ impl Bench {
             hashes: Vec::new(),
             sums: Vec::new(),
             done: Vec::new(),
-            swaps: Vec::new(),
+            updates: Vec::new(),
             drops: Vec::new(),
             resets: Vec::new(),
             expansions: Vec::new(),
@@ -235,8 +235,8 @@ impl Bench {
                 Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashRequest { leg, io, lba, blocks }),
                 Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashRequest { leg, io, lba, blocks }),
                 Action::HostDone { id, result } => self.done.push((id, result)),
-                Action::Swap { swap, expect, next, reason } => {
-                    self.swaps.push(SwapRequest { swap, expect, next: *next, reason });
+                Action::Update { update, expect, next, reason } => {
+                    self.updates.push(UpdateRequest { update, expect, next: *next, reason });
                 }
                 Action::WakeAt { at } => self.wake = Some(at),
                 Action::LegDrop { leg, reason } => self.drops.push((leg, reason)),
@@ -405,18 +405,18 @@ impl Bench {
         self.input(Input::Tick);
     }
 
-    pub fn answer(&mut self, outcome: SwapOutcome) {
-        let asked = self.swaps.remove(0);
-        self.input(Input::SwapAnswer { swap: asked.swap, outcome });
+    pub fn answer(&mut self, outcome: UpdateOutcome) {
+        let asked = self.updates.remove(0);
+        self.input(Input::UpdateAnswer { update: asked.update, outcome });
     }
 
     pub fn commit(&mut self) {
-        self.answer(SwapOutcome::Committed);
+        self.answer(UpdateOutcome::Committed);
     }
 
-    pub fn asked(&self) -> &SwapRequest {
-        assert_eq!(self.swaps.len(), 1, "exactly one swap is expected: {:?}", self.swaps);
-        &self.swaps[0]
+    pub fn asked(&self) -> &UpdateRequest {
+        assert_eq!(self.updates.len(), 1, "exactly one update is expected: {:?}", self.updates);
+        &self.updates[0]
     }
 
     pub fn copies(&self) -> Vec<Io> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{MS, REGION, config, replica};
 use mirror_core::{
     Config, EngineIncarnation, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams, OpenWaits,
-    Opener, OpenerParams, Options, PromoteError, ReplicaFacts, SwapId, SwapOutcome, UnservedEpoch, VolumeId,
+    Opener, OpenerParams, Options, PromoteError, ReplicaFacts, UnservedEpoch, UpdateId, UpdateOutcome, VolumeId,
 };
 
 pub struct Bench {
@@ -53,7 +53,7 @@ impl Bench {
     pub fn raised(record: &Config) -> Self {
         let mut bench = Self::new();
         bench.record(record.clone());
-        bench.cas(SwapOutcome::Committed);
+        bench.cas(UpdateOutcome::Committed);
         bench
     }
 
@@ -66,14 +66,14 @@ impl Bench {
         self.input(OpenInput::RecordRead { result: Ok(record) });
     }
 
-    pub fn asked(&self) -> Option<(SwapId, Config)> {
+    pub fn asked(&self) -> Option<(UpdateId, Config)> {
         self.out.iter().find_map(|a| match a {
             OpenAction::DoCas { cas, next, .. } => Some((*cas, next.clone())),
             _ => None,
         })
     }
 
-    pub fn cas(&mut self, outcome: SwapOutcome) {
+    pub fn cas(&mut self, outcome: UpdateOutcome) {
         let (cas, _) = self.asked().unwrap();
         self.input(OpenInput::CasAnswer { cas, outcome });
     }

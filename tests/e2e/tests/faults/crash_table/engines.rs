@@ -40,7 +40,7 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     let door = scene.cluster.door("node-1").unwrap();
     door.shut();
     scene.kill_node("node-2");
-    scene.wait_mirror("asking for a swap", |mirror| mirror["pending_update"].is_object());
+    scene.wait_mirror("asking for an update", |mirror| mirror["pending_update"].is_object());
     scene.wait_silence(Duration::from_millis(300));
     scene.cluster.start_node("node-2").unwrap();
     scene.kill_engine("node-1");

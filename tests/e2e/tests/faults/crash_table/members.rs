@@ -81,7 +81,7 @@ fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
     let door = scene.cluster.door("node-1").unwrap();
     door.shut();
     scene.kill_node("node-2");
-    scene.wait_mirror("asking for a swap", |mirror| mirror["pending_update"].is_object());
+    scene.wait_mirror("asking for an update", |mirror| mirror["pending_update"].is_object());
     scene.wait_silence(Duration::from_millis(500));
     scene.assert_silence(Duration::from_secs(2));
     let unrecorded = scene.record();

@@ -2,7 +2,7 @@
 
 use mirror_core::{
     EngineIncarnation, Epoch, HostId, Input, LegError, LegId, Op, OpenInput, OpenWaits, Opener, OpenerParams,
-    PromoteError, ReplicaFacts, SwapId, SwapOutcome, VolumeId,
+    PromoteError, ReplicaFacts, UpdateId, UpdateOutcome, VolumeId,
 };
 
 use super::*;
@@ -30,7 +30,7 @@ impl World {
             }
             if !request.executed && request.expect == self.record.version() {
                 let free = request.waits.is_none() || self.unheard < self.bounds.unheard;
-                all.extend(free.then_some(Choice::LateSwap(i)));
+                all.extend(free.then_some(Choice::LateUpdate(i)));
             }
         }
         all.extend((0..self.replicas.len()).filter(|r| self.replicas[*r].disk.is_some()).map(Choice::Land));
@@ -80,7 +80,7 @@ impl World {
             Choice::Start(e) => self.start(e),
             Choice::Promote(e, r) => self.promote(e, r),
             Choice::Settle(i) => self.settle(i),
-            Choice::LateSwap(i) => {
+            Choice::LateUpdate(i) => {
                 if self.requests[i].waits.is_some() {
                     self.unheard += 1;
                 }
@@ -293,10 +293,10 @@ impl World {
     }
 
     /// Executes a compare-and-swap in the membership store.
-    fn execute(&mut self, i: usize) -> SwapOutcome {
+    fn execute(&mut self, i: usize) -> UpdateOutcome {
         let request = &self.requests[i];
         if self.record.version() != request.expect {
-            return SwapOutcome::Refused { current: self.record.clone() };
+            return UpdateOutcome::Refused { current: self.record.clone() };
         }
         let next = request.next.clone();
         if let Err(error) = self.record.check_successor(&next) {
@@ -309,33 +309,33 @@ impl World {
             self.happened.push(Happened::Joined);
         }
         self.record = next;
-        SwapOutcome::Committed
+        UpdateOutcome::Committed
     }
 
     fn settle(&mut self, i: usize) {
         let outcome = self.execute(i);
-        let Request { swap, waits, .. } = self.requests.remove(i);
-        self.answer_swap(waits, swap, outcome);
+        let Request { update, waits, .. } = self.requests.remove(i);
+        self.answer_update(waits, update, outcome);
     }
 
     fn timeout(&mut self, i: usize) {
         if !self.requests[i].executed {
             self.unheard += 1;
         }
-        let (swap, waits) = (self.requests[i].swap, self.requests[i].waits.take());
+        let (update, waits) = (self.requests[i].update, self.requests[i].waits.take());
         let copy =
             |r: &Request| (r.waits, &r.expect, &r.next) == (None, &self.requests[i].expect, &self.requests[i].next);
         if self.requests.iter().enumerate().any(|(other, r)| other != i && copy(r)) {
             self.requests.remove(i);
         }
-        self.answer_swap(waits, swap, SwapOutcome::Unknown);
+        self.answer_update(waits, update, UpdateOutcome::Unknown);
     }
 
-    fn answer_swap(&mut self, waits: Option<usize>, swap: SwapId, outcome: SwapOutcome) {
+    fn answer_update(&mut self, waits: Option<usize>, update: UpdateId, outcome: UpdateOutcome) {
         let Some(e) = waits else { return };
         let answer = match self.process(e).job {
-            Job::Opening(_) => Feed::Opener(e, OpenInput::CasAnswer { cas: swap, outcome }),
-            _ => Feed::Mirror(e, Input::SwapAnswer { swap, outcome }),
+            Job::Opening(_) => Feed::Opener(e, OpenInput::CasAnswer { cas: update, outcome }),
+            _ => Feed::Mirror(e, Input::UpdateAnswer { update, outcome }),
         };
         self.feed.push_back(answer);
     }

@@ -111,7 +111,7 @@ fn a_rebuild_and_a_takeover() {
 }
 
 #[test]
-fn swaps_of_unknown_outcome() {
+fn updates_of_unknown_outcome() {
     holds(Bounds { unheard: 1, ..BASE }, &[Happened::Left, Happened::Joined, Happened::Unheard]);
 }
 
@@ -158,8 +158,8 @@ fn rule_03_reads_that_do_not_wait_are_found() {
 }
 
 #[test]
-fn rule_06_acknowledging_before_the_swap_is_found() {
-    is_found(InjectedBug::Rule06AckBeforeSwap, Bounds { breaks: 1, ..BASE }, &[LOST, STALE]);
+fn rule_06_acknowledging_before_the_update_is_found() {
+    is_found(InjectedBug::Rule06AckBeforeUpdate, Bounds { breaks: 1, ..BASE }, &[LOST, STALE]);
 }
 
 #[test]

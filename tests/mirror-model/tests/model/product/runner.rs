@@ -43,7 +43,7 @@ impl World {
                 self.feed.push_back(Feed::Opener(e, OpenInput::RecordRead { result }));
             }
             OpenAction::DoCas { cas, expect, next } => {
-                self.requests.push(Request { swap: cas, expect, next, waits: Some(e), executed: false });
+                self.requests.push(Request { update: cas, expect, next, waits: Some(e), executed: false });
             }
             OpenAction::Promote { replica, epoch, .. } => {
                 let process = self.process(e);
@@ -91,8 +91,8 @@ impl World {
             // Regions are copied whole here.
             Action::HashIo { .. } | Action::SumIo { .. } => {}
             Action::HostDone { id, result } => self.host_done(e, id, result),
-            Action::Swap { swap, expect, next, .. } => {
-                self.requests.push(Request { swap, expect, next: *next, waits: Some(e), executed: false });
+            Action::Update { update, expect, next, .. } => {
+                self.requests.push(Request { update, expect, next: *next, waits: Some(e), executed: false });
             }
             Action::WakeAt { at } => self.process(e).wake = at,
             Action::LegReset { leg } => {
@@ -222,7 +222,7 @@ impl World {
 
 /// Removes the IDs of I/Os and membership updates, and sorts the table of in-flight I/O.
 fn without_names(text: &str) -> String {
-    const NAMES: [&str; 6] = ["IoId(", "SwapId(", "generation: ", "next_swap: ", "next_cas: ", "turn: "];
+    const NAMES: [&str; 6] = ["IoId(", "UpdateId(", "generation: ", "next_update: ", "next_cas: ", "turn: "];
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(table) = rest.find("IoTable { slots: [") {

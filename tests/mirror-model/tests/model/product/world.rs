@@ -22,7 +22,7 @@ use std::sync::Arc;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, decode_bits, newest_superblock};
 use mirror_core::{
     Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, HostId, InjectedBug, Input, IoId, LegId, LegInit,
-    Lineage, MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, ReplicaId, SwapId, VolumeId,
+    Lineage, MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, ReplicaId, UpdateId, VolumeId,
 };
 
 /// Length of one time step. It exceeds the lease, its margin and every other timeout.
@@ -51,7 +51,7 @@ pub enum Choice {
     Start(usize),
     Promote(usize, usize),
     Settle(usize),
-    LateSwap(usize),
+    LateUpdate(usize),
     Timeout(usize),
     Land(usize),
     LandBits(usize),
@@ -175,7 +175,7 @@ struct Replica {
 
 #[derive(Debug)]
 struct Request {
-    swap: SwapId,
+    update: UpdateId,
     expect: ConfigVersion,
     next: Config,
     /// The engine that is waiting for the response.
@@ -329,7 +329,7 @@ impl World {
         Options {
             grace_ns: 1,
             grace_long_ns: 1,
-            swap_retry_ns: 0,
+            update_retry_ns: 0,
             max_inflight: 8,
             copy_window_blocks: 1,
             copy_queue_depth: 1,

@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* All code runs on the home core. The target captures the payload before it arrives here. Each leg I/O
 //! holds its own handles to the buffers, so they stay alive while any leg may read them. Every membership update is
-//! resolved exactly once: by the agent, or as unknown after [`SWAP_DEADLINE_NS`].
+//! resolved exactly once: by the agent, or as unknown after [`UPDATE_DEADLINE_NS`].
 //!
 //! *Late completions.* A process that was suspended (SIGSTOP, a frozen machine) can find completions in its sockets
 //! that arrived before another engine took over the volume. A completion that took longer than [`LATE_NS`] therefore
@@ -43,7 +43,7 @@ use engine_rpc::{
 };
 use mirror_core::{
     Action, BlockRange, CopySlot, DropReason, Event, HostError, HostId, Input, IoId, LegError, LegId, LegIo, Op,
-    OpenParams, Payload, SwapId, SwapOutcome,
+    OpenParams, Payload, UpdateId, UpdateOutcome,
 };
 use nvme_wire::Status;
 use slab::Slab;
@@ -60,7 +60,7 @@ use crate::reactor::timer::TimerId;
 use crate::reactor::{CONTROL, Core};
 
 /// Time that the agent has to respond to a membership update before its outcome counts as unknown.
-pub const SWAP_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;
+pub const UPDATE_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;
 
 /// A completion that takes longer than this may have been pending while the process was suspended and another engine
 /// took over. It shows that the leg performed the I/O, but not that this engine still owns the replica.
@@ -110,8 +110,8 @@ struct Leg {
     last_progress: Nanos,
 }
 
-struct PendingSwap {
-    swap: SwapId,
+struct RequestedUpdate {
+    update: UpdateId,
     value: PendingUpdate,
     timer: TimerId,
 }
@@ -176,7 +176,7 @@ pub struct Device {
     hash_key: RefCell<BufSlice>,
     /// This mirror's share of the node's rebuild rate limit.
     share: Share,
-    swap: RefCell<Option<PendingSwap>>,
+    update: RefCell<Option<RequestedUpdate>>,
     wake: Cell<Option<TimerId>>,
     /// Blocks written by copies, over all legs.
     copied: Cell<u64>,
@@ -240,7 +240,7 @@ impl Device {
             copy_buffers: RefCell::default(),
             hash_key: RefCell::new(hash::fresh_key()),
             share: Share::new(limit),
-            swap: RefCell::new(None),
+            update: RefCell::new(None),
             wake: Cell::new(None),
             copied: Cell::new(0),
             state: Cell::new(MirrorState::Open),
@@ -375,14 +375,14 @@ impl Device {
     }
 
     /// Delivers the agent's response to a membership update. Returns false if that update is not pending.
-    pub fn swap_answer(self: &Rc<Self>, core: &Core, swap: u64, outcome: SwapOutcome) -> bool {
+    pub fn update_answer(self: &Rc<Self>, core: &Core, update: u64, outcome: UpdateOutcome) -> bool {
         let waiting = {
-            let mut slot = self.swap.borrow_mut();
-            slot.take_if(|p| p.swap.0 == swap)
+            let mut slot = self.update.borrow_mut();
+            slot.take_if(|p| p.update.0 == update)
         };
         let Some(pending) = waiting else { return false };
         core.cancel(pending.timer);
-        self.input(core, Input::SwapAnswer { swap: pending.swap, outcome });
+        self.input(core, Input::UpdateAnswer { update: pending.update, outcome });
         true
     }
 
@@ -407,7 +407,7 @@ impl Device {
         if let Some(timer) = self.wake.take() {
             core.cancel(timer);
         }
-        if let Some(pending) = self.swap.borrow_mut().take() {
+        if let Some(pending) = self.update.borrow_mut().take() {
             core.cancel(pending.timer);
         }
         self.state.set(MirrorState::Stopped);
@@ -459,7 +459,7 @@ impl Device {
             state: self.state.get(),
             config: MirrorConfig::of(&status.config, self.block_size),
             legs,
-            pending_update: self.swap.borrow().as_ref().map(|p| p.value.clone()),
+            pending_update: self.update.borrow().as_ref().map(|p| p.value.clone()),
             inflight: status.inflight,
             frozen: status.frozen,
             resyncing: status.resyncing,
@@ -577,14 +577,14 @@ impl Device {
                 drop(waiting);
                 core.complete(io, result.map_or_else(host_status, |()| Status::SUCCESS));
             }
-            Action::Swap { swap, expect, next, reason } => {
+            Action::Update { update, expect, next, reason } => {
                 let value = PendingUpdate {
-                    update: swap.0,
+                    update: update.0,
                     next: MirrorConfig::of(&next, self.block_size),
                     expect_config_number: Some(expect.config_number.0),
                     reason: (&reason).into(),
                 };
-                self.request_membership_update(core, swap, value);
+                self.request_membership_update(core, update, value);
             }
             Action::WakeAt { at } => self.wake_at(core, at),
             Action::LegDrop { leg, reason } => self.drop_leg(core, leg, reason),
@@ -693,19 +693,19 @@ impl Device {
         self.wake.set(Some(timer));
     }
 
-    fn request_membership_update(self: &Rc<Self>, core: &Core, swap: SwapId, value: PendingUpdate) {
+    fn request_membership_update(self: &Rc<Self>, core: &Core, update: UpdateId, value: PendingUpdate) {
         let device = Rc::clone(self);
         let unknown = Rc::new(move |core: &Core| {
             tracing::warn!(
                 mirror = device.name,
-                swap = swap.0,
+                update = update.0,
                 "timed out waiting for the result of a membership update"
             );
-            device.swap_answer(core, swap.0, SwapOutcome::Unknown);
+            device.update_answer(core, update.0, UpdateOutcome::Unknown);
         });
-        let timer = core.after(SWAP_DEADLINE_NS, unknown);
+        let timer = core.after(UPDATE_DEADLINE_NS, unknown);
         self.event(core, |name| RpcEvent::MembershipUpdate { name, update: Box::new(value.clone()) });
-        *self.swap.borrow_mut() = Some(PendingSwap { swap, value, timer });
+        *self.update.borrow_mut() = Some(RequestedUpdate { update, value, timer });
     }
 
     fn drop_leg(&self, core: &Core, leg: LegId, reason: DropReason) {
