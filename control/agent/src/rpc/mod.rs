@@ -15,7 +15,6 @@ mod coalesce;
 mod framing;
 mod frontends;
 mod lvol;
-mod raid;
 mod spdk;
 
 pub use addax::MirrorOptions;
@@ -26,7 +25,6 @@ pub use engine_rpc::{
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
 pub use lvol::{CopiedPart, Difference, DifferencePart, Lvol, LvolRelatives, Lvstore, NewLvstore};
-pub use raid::{RaidBdev, RaidProcess, RaidProgress};
 pub use spdk::{AnaState, AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, Subsystem};
 
 use std::collections::HashMap;

@@ -22,9 +22,6 @@ use super::{CALL_DEADLINE, Client, RpcError, code};
 /// Margin added to a timeout that the data plane enforces, so that its own response arrives first.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// Maximum number of subsystems on upstream SPDK. A node needs one per volume and one per replica.
-const SUBSYSTEMS: u32 = 1 << 14;
-
 /// DH groups for connections to replicas. Only the null group is allowed, because a DH exchange protects weak keys
 /// against guessing, and replica keys are random. An exchange would cost 0.1 s per queue while host I/O waits.
 const LEG_GROUPS: [&str; 1] = ["null"];
@@ -227,32 +224,6 @@ impl Client {
         self.call_as("rpc_get_methods", json!({"current": true}), CALL_DEADLINE).await
     }
 
-    /// Sets the options that upstream SPDK needs before it starts.
-    ///
-    /// By default, it examines every device for lvstores and arrays, including volumes to which a guest could write
-    /// such metadata. It replays the writes of a lost connection while the originals may still be in flight. It also
-    /// drops the flushes that it should send to replicas (rule 28).
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn set_upstream_options(&self) -> Result<(), RpcError> {
-        self.call("bdev_set_options", json!({"bdev_auto_examine": false}), CALL_DEADLINE).await?;
-        let initiator = json!({"bdev_retry_count": 0, "dhchap_dhgroups": LEG_GROUPS});
-        let mut flushing = initiator.clone();
-        flushing["enable_flush"] = true.into();
-        match self.call("bdev_nvme_set_options", flushing, CALL_DEADLINE).await {
-            // Versions before 25.09 reject the option, and always drop flushes.
-            Err(RpcError::Method { .. }) => self.call("bdev_nvme_set_options", initiator, CALL_DEADLINE).await?,
-            result => result?,
-        };
-        // The default limit is 1024. It can be set only once, so an error means that it was already set.
-        let limit = json!({"max_subsystems": SUBSYSTEMS});
-        match self.call("nvmf_set_max_subsystems", limit, CALL_DEADLINE).await {
-            Ok(_) | Err(RpcError::Method { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Sets the options that the bundled data plane needs before it starts.
     ///
     /// # Errors
@@ -261,20 +232,12 @@ impl Client {
         self.call("bdev_nvme_set_options", json!({"dhchap_dhgroups": LEG_GROUPS}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Returns whether the options of [`Self::set_upstream_options`] are set. Unreported options count as unset.
+    /// Resets a controller, which replaces its session with a new one.
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn has_upstream_options(&self) -> Result<bool, RpcError> {
-        let config: Value = self.call_as("framework_get_config", json!({"name": "bdev"}), CALL_DEADLINE).await?;
-        let option = |method: &str, name: &str| {
-            let entries = config.as_array().into_iter().flatten();
-            let found = entries.filter(|entry| entry["method"] == method).find_map(|entry| entry["params"].get(name));
-            found.cloned().unwrap_or_default()
-        };
-        Ok(option("bdev_set_options", "bdev_auto_examine") == json!(false)
-            && option("bdev_nvme_set_options", "bdev_retry_count") == json!(0)
-            && option("bdev_nvme_set_options", "enable_flush") == json!(true))
+    pub async fn bdev_nvme_reset_controller(&self, name: &str) -> Result<(), RpcError> {
+        self.call("bdev_nvme_reset_controller", json!({"name": name}), CALL_DEADLINE).await.map(drop)
     }
 
     /// Ends the startup phase, in which options are set, and waits for the runtime phase.
