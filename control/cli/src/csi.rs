@@ -11,12 +11,12 @@ use addax_credentials::host_keys::KeySource;
 use addax_credentials::tls::TlsFiles;
 use addax_csi::node::linux::Linux;
 use addax_csi::{Abilities, controller, node, parse_endpoint};
+use addax_standalone::layout::Layout;
 use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
 use kube::config::Kubeconfig;
 
-use crate::cluster::layout::Layout;
-use crate::{cluster, output, serve};
+use crate::{output, serve};
 
 #[derive(Debug, Subcommand)]
 pub enum CsiCommand {
@@ -87,7 +87,7 @@ pub enum FrontendChoice {
 async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<kube::Client> {
     let local = layout.map(Layout::kubeconfig).filter(|path| path.exists());
     match kubeconfig.or(local.as_deref()) {
-        Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
+        Some(path) => addax_standalone::client_from(Kubeconfig::read_from(path)?).await,
         None => kube::Client::try_default()
             .await
             .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),

@@ -18,6 +18,10 @@ use std::time::{Duration, Instant};
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR};
 use addax_api::volume::Robustness;
 use addax_api::{Replica, Volume, VolumeSpec};
+use addax_standalone::UpOptions;
+use addax_standalone::data_plane::ClusterOptions;
+use addax_standalone::layout::{Cluster, Layout};
+use addax_standalone::process::Daemon;
 use anyhow::{Context, Result, bail, ensure};
 use blobstore_format::image::{Image, Mode};
 use blobstore_format::read::ReadFn;
@@ -30,13 +34,9 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cluster::layout::{Cluster, Layout};
-use crate::cluster::process::Daemon;
-use crate::cluster::{self, UpOptions};
 use crate::commands::instructions::KeyStore;
 use crate::commands::tickets::HostArgs;
 use crate::commands::{api, api_error, volume, wait_until};
-use crate::data_plane::ClusterOptions;
 use crate::output::bytes;
 
 const VOLUME: &str = "demo";
@@ -94,14 +94,14 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     if result.is_err() {
         show_logs(&layout);
     }
-    let cleaned = cluster::down(&layout, false, true).await.and_then(|_| match args.keep {
+    let cleaned = addax_standalone::down(&layout, false, true).await.and_then(|_| match args.keep {
         true => {
             timeline.print(format!("the cluster's files are kept in {}", dir.display()));
             Ok(())
         }
         false => std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display())),
     });
-    let left = cluster::processes_using_directory(&dir.to_string_lossy());
+    let left = addax_standalone::processes_using_directory(&dir.to_string_lossy());
     result?;
     cleaned?;
     ensure!(left.is_empty(), "processes are still running: {}", crate::output::list(&left));
@@ -120,8 +120,8 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         data_planes,
         quiet: true,
     };
-    let cluster = cluster::up(layout, &options).await?;
-    let client = cluster::client(layout).await?;
+    let cluster = addax_standalone::up(layout, &options).await?;
+    let client = addax_standalone::client(layout).await?;
     timeline.print("3 nodes are ready, each with its own address, manager, agent, engine and disk");
     for node in cluster.nodes.iter().filter(|node| node.data_plane.is_spdk() || node.data_plane.is_upstream()) {
         let plane = if node.data_plane.is_spdk() { "addax-spdk" } else { "upstream SPDK" };
@@ -162,7 +162,7 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     timeline.print("detached: drained, flushed, recorded as clean");
 
     let copies = copies(&client, layout).await?;
-    cluster::down(layout, false, true).await?;
+    addax_standalone::down(layout, false, true).await?;
     check_replicas(layout, &copies, keys, &log, timeline).await
 }
 
@@ -241,7 +241,7 @@ fn ensure_running(load: &mut Child) -> Result<()> {
 
 fn kill_engine(layout: &Layout, node: &str) -> Result<()> {
     let socket = layout.engine_socket(node);
-    let pids = cluster::processes_with_argument(&socket.to_string_lossy());
+    let pids = addax_standalone::processes_with_argument(&socket.to_string_lossy());
     ensure!(pids.len() == 1, "expected one engine process, found {} on {node}", pids.len());
     kill(pids[0], Signal::SIGKILL).with_context(|| format!("cannot kill the engine of {node}"))
 }

@@ -3,11 +3,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod address;
-mod cluster;
-mod codes;
 mod commands;
 mod csi;
-mod data_plane;
 mod demo;
 mod doctor;
 mod output;
@@ -22,13 +19,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use addax_standalone::layout::Layout;
+use addax_standalone::{UpOptions, data_plane};
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::{Mode, umask};
 
-use crate::cluster::UpOptions;
-use crate::cluster::layout::Layout;
 use crate::output::Format;
 use crate::serve::NodeArgs;
 
@@ -354,9 +351,9 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Up { nodes, address, supervise, machine } => {
             let (layout, options) = (layout?, machine.into_options(nodes, address, cli.quiet));
             if supervise {
-                return cluster::supervise::run(&layout, &options).await;
+                return addax_standalone::supervise::run(&layout, &options, serve::on_signals()?).await;
             }
-            let cluster = cluster::up(&layout, &options).await?;
+            let cluster = addax_standalone::up(&layout, &options).await?;
             if !cli.quiet {
                 match cluster.nodes.len() {
                     1 => println!("1 node is ready"),
@@ -369,26 +366,34 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::JoinToken { node, lifetime } => {
-            output::print_value(cli.output, "token", &cluster::join::create_token(&layout?, &node, lifetime).await?)
-        }
+        Command::JoinToken { node, lifetime } => output::print_value(
+            cli.output,
+            "token",
+            &addax_standalone::join::create_token(&layout?, &node, lifetime).await?,
+        ),
         Command::Join { token, address, machine } => {
             let options = machine.into_options(Some(1), Some(address), cli.quiet);
-            let node = cluster::join::join(&layout?, &token, &options).await?;
+            let node = addax_standalone::join::join(&layout?, &token, &options).await?;
             if !cli.quiet {
                 println!("node {node} has joined the cluster and is ready");
             }
             Ok(())
         }
         Command::Leave { timeout } => {
-            cluster::join::leave(&layout?, Duration::from_secs(timeout), cli.output, cli.quiet).await
+            let limit = Duration::from_secs(timeout);
+            let vacate =
+                async |client: &kube::Client, node: &str| commands::node::vacate(client, node, limit, cli.quiet).await;
+            let remove = async |client: &kube::Client, node: &str| {
+                commands::node::remove_stopped(client, node, cli.output).await
+            };
+            addax_standalone::join::leave(&layout?, cli.quiet, vacate, remove).await
         }
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {
-                cluster::inventory::confirm_deletion(&layout, yes, cli.quiet)?;
+                commands::inventory::confirm_deletion(&layout, yes, cli.quiet)?;
             }
-            for path in cluster::down(&layout, delete, cli.quiet).await? {
+            for path in addax_standalone::down(&layout, delete, cli.quiet).await? {
                 println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
             }
             Ok(())
@@ -499,11 +504,11 @@ async fn run(cli: Cli) -> Result<()> {
 
 async fn client(layout: &Layout, kubeconfig: Option<&std::path::Path>) -> Result<kube::Client> {
     match kubeconfig {
-        Some(path) => cluster::client_from(kube::config::Kubeconfig::read_from(path)?).await,
+        Some(path) => addax_standalone::client_from(kube::config::Kubeconfig::read_from(path)?).await,
         None => {
             layout.require()?;
-            cluster::require_running(layout)?;
-            cluster::client(layout).await
+            addax_standalone::require_running(layout)?;
+            addax_standalone::client(layout).await
         }
     }
 }

@@ -11,16 +11,15 @@ use std::time::Duration;
 use addax_credentials::client::ControllerClient;
 use addax_credentials::tls::TlsFiles;
 use addax_manager::metrics::MetricsConfig;
+use addax_standalone::data_plane::AgentOptions;
+use addax_standalone::layout::{Layout, NodeLayout};
+use addax_standalone::pki;
 use anyhow::{Context, Result, anyhow};
 use kube::config::Kubeconfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::address;
-use crate::cluster;
-use crate::cluster::layout::{Layout, NodeLayout};
-use crate::cluster::pki;
-use crate::data_plane::AgentOptions;
 use crate::restart::Renewal;
 
 /// Address on which a manager serves metrics, or `None` if they are disabled.
@@ -147,7 +146,7 @@ impl NodeConfig {
                 renewal: Renewal::of(Some(&tls))?,
                 agent,
                 data: SocketAddr::new(args.storage_address.unwrap_or(agent.ip()), args.data_port),
-                metrics_port: cluster::layout::metrics_port(),
+                metrics_port: addax_standalone::layout::metrics_port(),
                 tls,
                 controller,
                 client,
@@ -167,7 +166,7 @@ impl NodeConfig {
             metrics_port: cluster.metrics_port,
             tls,
             controller: None,
-            client: cluster::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
+            client: addax_standalone::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
             local: cluster.nodes.iter().cloned().enumerate().find(|(_, other)| other == node),
             disk_size: Some(cluster.disk_size),
         })
@@ -177,7 +176,7 @@ impl NodeConfig {
 /// Returns a client for the kubeconfig, or for the in-cluster configuration if there is none.
 async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     match kubeconfig {
-        Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
+        Some(path) => addax_standalone::client_from(Kubeconfig::read_from(path)?).await,
         None => kube::Client::try_default()
             .await
             .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
@@ -233,12 +232,12 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         tls: Some(TlsFiles::named(&layout.pki(), "apiserver").read()?),
         crds: addax_api::crds(),
         hooks: addax_manager::webhook::hooks(),
-        store: cluster::salvage::store_options(),
+        store: addax_standalone::salvage::store_options(),
         ..addax_apiserver::ServerConfig::default()
     };
     let shutdown = on_signals()?;
     if let Some(host) = cluster.api_host {
-        cluster::join::serve(layout, host).await.context("join service")?;
+        addax_standalone::join::serve(layout, host).await.context("join service")?;
     }
     if let Err(error) = crate::ui::start_local(layout).await {
         tracing::warn!("cannot serve the web UI: {error:#}");
@@ -285,7 +284,7 @@ pub async fn manager(
     let NodeConfig { agent, metrics_port, tls, controller, client, disk_size, renewal, .. } =
         NodeConfig::of(layout, args, kubeconfig).await?;
     if let Some(cluster) = layout.load().ok().flatten().filter(|cluster| cluster.is_joined) {
-        tokio::spawn(cluster::join::keep_renewing(layout.clone(), cluster));
+        tokio::spawn(addax_standalone::join::keep_renewing(layout.clone(), cluster));
     }
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);

@@ -25,6 +25,7 @@ use std::time::Duration;
 use addax_agent::diagnose::{DataPlaneLocation, append, tail};
 use addax_api::support_bundle::{CONDITION_READY, PART_KEY};
 use addax_api::{SupportBundle, SupportBundleSpec, condition, redact};
+use addax_standalone::layout::Layout;
 use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
@@ -34,7 +35,6 @@ use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cluster::layout::Layout;
 use crate::commands::{all_kinds, api, api_error, ignore_not_found, progress, untyped, wait_until};
 use crate::doctor::{self, DoctorArgs};
 use crate::output::{self, Format};

@@ -30,6 +30,7 @@ use addax_api::volume::Endpoint;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
+use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, bail, ensure};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
@@ -39,7 +40,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::tickets::{self, HostArgs};
 use super::{api, api_error, host_secret, ignore_not_found, progress, volume, wait_until};
-use crate::cluster::layout::{Layout, write_durable};
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -172,7 +172,7 @@ impl State {
 
 async fn client(kubeconfig: &Path) -> Result<Client> {
     let config = kube::config::Kubeconfig::read_from(kubeconfig);
-    crate::cluster::client_from(config.with_context(|| format!("cannot read {}", kubeconfig.display()))?).await
+    addax_standalone::client_from(config.with_context(|| format!("cannot read {}", kubeconfig.display()))?).await
 }
 
 /// Returns the record of an attached volume, or `None` while it has no endpoint.

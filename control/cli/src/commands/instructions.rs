@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::volume::Endpoint;
+use addax_standalone::layout::Layout;
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 
 use super::{api, api_error, host_secret, tickets};
-use crate::cluster::layout::Layout;
 use crate::output::{self, Format};
 
 /// The directory of a host for keys that are not saved on this machine.

@@ -19,6 +19,7 @@ pub mod host_secret;
 mod hosts;
 pub mod hugepages;
 pub mod instructions;
+pub mod inventory;
 pub mod node;
 pub mod orphan;
 mod recovery;
@@ -39,23 +40,11 @@ mod volume_options;
 use std::io::Write;
 use std::time::Duration;
 
+pub use addax_standalone::{api, api_error};
 use anyhow::{Result, bail, ensure};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Map, Value, json};
-
-/// Converts an API error to the server's message, without the client's wrapping.
-pub fn api_error(error: kube::Error) -> anyhow::Error {
-    match error {
-        kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
-        // The messages of the layers in between repeat each other.
-        error @ kube::Error::Service(_) => anyhow::anyhow!(
-            "cannot reach the API server: {}; check that it is running, and its address in the kubeconfig",
-            anyhow::Error::new(error).root_cause()
-        ),
-        other => other.into(),
-    }
-}
 
 /// Polls an object until `done` returns a value. `what` names the awaited state in the timeout error.
 pub async fn wait_until<K, T>(
@@ -108,14 +97,6 @@ pub fn progress(quiet: bool, text: String) -> indicatif::ProgressBar {
     bar.set_message(text);
     bar.enable_steady_tick(Duration::from_millis(100));
     bar
-}
-
-/// Returns the typed API for the Addax namespace.
-pub fn api<K>(client: &Client) -> Api<K>
-where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
-{
-    Api::namespaced(client.clone(), addax_api::NAMESPACE)
 }
 
 /// Returns the untyped API of a kind in the Addax namespace.

@@ -15,13 +15,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use addax_listener::tls::acceptor_from;
+use addax_standalone::layout::Layout;
 use anyhow::{Context, Result, anyhow, ensure};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use tokio::net::TcpListener;
 
 use self::routes::Server;
 use self::sessions::{Login, Sessions};
-use crate::cluster::{self, layout::Layout};
 use crate::output::{self, Format};
 
 /// The first port that a local cluster tries.
@@ -113,7 +113,7 @@ pub async fn start_local(layout: &Layout) -> Result<()> {
     let Ok(files) = files() else { return Ok(()) };
     let addresses: Vec<_> = (PORT..PORT + 100).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))).collect();
     let listener = TcpListener::bind(addresses.as_slice()).await.context("no port is free")?;
-    let login = Login::Link { client: cluster::client(layout).await?, directory: layout.run() };
+    let login = Login::Link { client: addax_standalone::client(layout).await?, directory: layout.run() };
     fs::write(url_file(layout), format!("http://{}", listener.local_addr()?))?;
     let router = Server::new(Sessions::new(login), files, Some(layout.clone()), None).into_router();
     tokio::spawn(addax_listener::http::serve_anonymous(listener, router, || Ok(None)));
@@ -126,7 +126,7 @@ fn url_file(layout: &Layout) -> PathBuf {
 
 /// Returns the URL of the UI of a running local cluster.
 pub fn local_url(layout: &Layout) -> Result<String> {
-    cluster::require_running(layout)?;
+    addax_standalone::require_running(layout)?;
     ensure!(!layout.require()?.is_joined, "the API host serves the web UI; run this command there, or run `addax ui`");
     fs::read_to_string(url_file(layout)).or_else(|_| {
         files()?;

@@ -13,6 +13,7 @@
 //! response starts within [`REQUEST_TIMEOUT`] and ends within [`STREAM_TIME_MAX`], which also limits how long a stream
 //! outlives its session.
 
+use addax_standalone::layout::Layout;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,7 +36,6 @@ use tokio::time::{sleep, timeout};
 
 use super::access;
 use super::sessions::{Login, Session, Sessions};
-use crate::cluster::layout::Layout;
 use crate::commands::{api, top};
 
 /// Deadline of a response's header. It allows for a support bundle of a cluster whose nodes do not respond.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use addax_standalone::codes::{self, digest};
 use anyhow::Result;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -17,8 +18,6 @@ use kube::api::PostParams;
 use kube::config::AuthInfo;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
-
-use crate::codes::{self, digest};
 
 const SESSIONS_MAX: usize = 256;
 const PURPOSE: &str = "login";

@@ -16,7 +16,7 @@ use std::time::Duration;
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use anyhow::{Context, Result, ensure};
 
-use super::layout::{Layout, write_durable};
+use crate::layout::{Layout, write_durable};
 
 /// Time that a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::layout::{Cluster, NodeLayout};
+use crate::layout::{Cluster, NodeLayout};
 
 const BUILTIN_BINARY: &str = "addax-engine";
 const SPDK_BINARY: &str = "addax-spdk";
@@ -40,16 +40,16 @@ pub enum DataPlane {
 }
 
 impl FromStr for DataPlane {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self> {
         match text {
             "builtin" => Ok(Self::Builtin),
             "spdk" => Ok(Self::Spdk),
             path => match Path::new(path).canonicalize() {
                 Ok(binary) if binary.is_file() => Ok(Self::Binary(binary)),
-                Ok(_) => Err(format!("{path} is not a regular file")),
-                Err(error) => Err(format!("{path}: {error}; expected builtin, spdk or the path of an executable")),
+                Ok(_) => bail!("{path} is not a regular file"),
+                Err(error) => bail!("{path}: {error}; expected builtin, spdk or the path of an executable"),
             },
         }
     }
@@ -162,7 +162,7 @@ fn select<'a>(cluster: &'a mut Cluster, text: &'a str) -> Result<(&'a mut [NodeL
 }
 
 fn parse_list(text: &str) -> Result<Vec<DataPlane>> {
-    text.split(',').map(|word| word.parse().map_err(anyhow::Error::msg)).collect()
+    text.split(',').map(str::parse).collect()
 }
 
 fn assign(nodes: &mut [NodeLayout], planes: &[DataPlane]) {

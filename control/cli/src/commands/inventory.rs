@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use addax_standalone::layout::{Cluster, Layout};
 use anyhow::{Result, ensure};
 
-use super::layout::{Cluster, Layout};
 use crate::{commands, output};
 
 /// Lists the data of the cluster in `layout`, and fails unless `yes` is set or the user confirms its deletion.

@@ -38,11 +38,8 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-use super::layout::{ApiHost, Cluster, Layout, write_durable};
-use super::{UpOptions, directory, pki};
-use crate::codes;
-use crate::commands::{self, api, api_error};
-use crate::output::Format;
+use crate::layout::{ApiHost, Cluster, Layout, write_durable};
+use crate::{UpOptions, api, api_error, codes, directory, pki};
 
 const PURPOSE: &str = "join";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -102,8 +99,8 @@ pub async fn create_token(layout: &Layout, node: &str, lifetime_seconds: u64) ->
         "this cluster listens only on loopback; create another one with `addax up --address IP --dir DIR`, and move \
          the volumes there with backups or `addax disk import`",
     )?;
-    super::require_running(layout)?;
-    check_new(&super::client(layout).await?, &cluster, node).await?;
+    crate::require_running(layout)?;
+    check_new(&crate::client(layout).await?, &cluster, node).await?;
     let ca = codes::digest(&fs::read_to_string(layout.pki().join("ca.crt"))?);
     let code = codes::create(&layout.run(), PURPOSE, lifetime_seconds, node)?;
     let token = Token { node: node.to_owned(), api, api_port: cluster.api_port, ca, code };
@@ -121,7 +118,7 @@ pub async fn serve(layout: &Layout, api: ApiHost) -> Result<()> {
         .route("/join", post(admit))
         .route("/certificate/{node}", get(reissue))
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
-        .with_state((layout.clone(), super::client(layout).await?));
+        .with_state((layout.clone(), crate::client(layout).await?));
     tokio::spawn(addax_listener::http::serve_anonymous(listener, router, move || Ok(Some(acceptor.clone()))));
     Ok(())
 }
@@ -205,7 +202,7 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
         Ok(())
     };
     is_unused()?;
-    let mut cluster = super::plan(layout, options)?;
+    let mut cluster = crate::plan(layout, options)?;
     (cluster.nodes[0].name, cluster.api_host, cluster.api_port, cluster.is_joined) =
         (node.clone(), Some(api), api_port, true);
     layout.check_length(&cluster)?;
@@ -230,7 +227,7 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
             write_durable(path, text.as_bytes(), 0o600)?;
         }
     }
-    super::up(layout, options).await.map(|_| node)
+    crate::up(layout, options).await.map(|_| node)
 }
 
 /// On a joined node: replaces a certificate that is missing or has used up a third of its lifetime, and updates the
@@ -269,21 +266,27 @@ pub async fn keep_renewing(layout: Layout, cluster: Cluster) {
     }
 }
 
-/// On a joined node: moves its replicas to other nodes, stops it, removes it from the cluster and deletes its key.
-pub async fn leave(layout: &Layout, limit: Duration, format: Format, quiet: bool) -> Result<()> {
+/// On a joined node: moves its replicas to other nodes with `vacate`, deletes its key, stops it, and removes it from the
+/// cluster with `remove`. Both functions receive the name of the node.
+pub async fn leave(
+    layout: &Layout,
+    quiet: bool,
+    vacate: impl AsyncFnOnce(&Client, &str) -> Result<()>,
+    remove: impl AsyncFnOnce(&Client, &str) -> Result<()>,
+) -> Result<()> {
     let cluster = layout.require()?;
     ensure!(cluster.is_joined, "this machine is the API host, which cannot leave; to stop it, run `addax down`");
     let node = &cluster.nodes.first().context("cluster.json has no node")?.name;
     ensure!(layout.kubeconfig().exists(), "node {node} has already left its cluster");
-    let client = super::client(layout).await?;
+    let client = crate::client(layout).await?;
     if node_exists(&client, node).await? {
-        commands::node::vacate(&client, node, limit, quiet).await?;
+        vacate(&client, node).await?;
     }
     // Without the key, no supervisor can start the node again. The kubeconfig has the copy that completes the removal.
     delete(&TlsFiles::named(&layout.pki(), node).key)?;
-    super::down(layout, false, quiet).await?;
+    crate::down(layout, false, quiet).await?;
     if node_exists(&client, node).await? {
-        commands::node::remove_stopped(&client, node, format).await?;
+        remove(&client, node).await?;
     }
     delete(&layout.kubeconfig())
 }

@@ -8,23 +8,23 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 use anyhow::Result;
+use tokio_util::sync::CancellationToken;
 
-use super::layout::Layout;
-use super::process::{self, Daemon};
-use super::{UpOptions, directory};
+use crate::layout::Layout;
+use crate::process::{self, Daemon};
+use crate::{UpOptions, directory};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the cluster, and restarts its processes until a signal arrives. Fails only if the first start does.
-pub async fn run(layout: &Layout, options: &UpOptions) -> Result<()> {
-    let signalled = crate::serve::on_signals()?;
+/// Starts the cluster, and restarts its processes until `signalled` is cancelled. Fails only if the first start does.
+pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationToken) -> Result<()> {
     let supervise = async {
         let socket = std::env::var_os("NOTIFY_SOCKET");
         // Processes of a login session lack the limits of the service, and systemd kills them early in a shutdown.
         if socket.is_some() && process::runs_in_other_cgroup(layout) {
-            super::stop_and_delete(layout, false, true).await?;
+            crate::stop_and_delete(layout, false, true).await?;
         }
-        let cluster = super::up(layout, options).await?;
+        let cluster = crate::up(layout, options).await?;
         if let Some(socket) = socket {
             UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
         }
@@ -49,6 +49,6 @@ pub async fn run(layout: &Layout, options: &UpOptions) -> Result<()> {
     let result: Option<Result<()>> = signalled.run_until_cancelled(supervise).await;
     match result {
         Some(failed) => failed,
-        None => super::stop_and_delete(layout, false, true).await.map(drop),
+        None => crate::stop_and_delete(layout, false, true).await.map(drop),
     }
 }

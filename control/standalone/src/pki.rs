@@ -21,7 +21,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use rustls::server::WebPkiClientVerifier;
 
-use super::layout::write_durable;
+use crate::layout::write_durable;
 
 /// Common name of the CA.
 const CA_NAME: &str = "addax local authority";

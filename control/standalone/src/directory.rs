@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use regex::Regex;
 
-use super::layout::{CLUSTER_FILE, Cluster};
+use crate::layout::{CLUSTER_FILE, Cluster};
 
 /// How long a command waits for another one on the same directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,4 +1,6 @@
-//! A local cluster: several nodes on one machine, each with its own manager, agent and data-plane process.
+//! Clusters without Kubernetes: their directory, processes and certificates, and the joining of further machines.
+//!
+//! A local cluster has several nodes on one machine, each with its own manager, agent and data-plane process.
 //!
 //! *Flow of `up`.* Lock the directory ─▶ create the layout (once) ─▶ issue certificates ─▶ start the API server and
 //! wait for it ─▶ start all agents and managers ─▶ wait until every node is ready. `up` is idempotent: it starts only
@@ -12,8 +14,11 @@
 //!
 //! *Failures.* If a process fails to start, the error names it and includes the tail of its log.
 
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod codes;
+pub mod data_plane;
 mod directory;
-pub mod inventory;
 pub mod join;
 pub mod layout;
 pub mod pki;
@@ -40,9 +45,9 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
 
-use self::layout::{Cluster, Layout};
-use self::process::{Daemon, Role};
 use crate::data_plane::ClusterOptions;
+use crate::layout::{Cluster, Layout};
+use crate::process::{Daemon, Role};
 
 /// How long the API server, and then all nodes, may take to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
@@ -233,7 +238,7 @@ fn check_store(layout: &Layout, cluster: &Cluster) {
 
 /// Clears the Ready condition that a stopped manager or agent left behind. Only running ones can set it again.
 async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()> {
-    let nodes: Api<Node> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
+    let nodes = api::<Node>(client);
     let until = tokio::time::Instant::now() + READY_DEADLINE;
     loop {
         let Some(node) = nodes.get_opt(name).await? else { return Ok(()) };
@@ -257,8 +262,7 @@ async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()>
 async fn lower_free_space_threshold(client: &Client) -> Result<()> {
     let spec = SettingSpec { value: MINIMAL_AVAILABLE_PERCENTAGE.to_owned() };
     let setting = Setting::new(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE, spec);
-    let settings: Api<Setting> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
-    match settings.create(&PostParams::default(), &setting).await {
+    match api::<Setting>(client).create(&PostParams::default(), &setting).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         made => made.map(drop).context("cannot create the setting for minimum free disk space"),
     }
@@ -355,6 +359,27 @@ pub async fn client_from(config: kube::config::Kubeconfig) -> Result<Client> {
     Ok(Client::try_from(config)?)
 }
 
+/// Returns the typed API for the Addax namespace.
+pub fn api<K>(client: &Client) -> Api<K>
+where
+    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
+{
+    Api::namespaced(client.clone(), addax_api::NAMESPACE)
+}
+
+/// Converts an API error to the server's message, without the client's wrapping.
+pub fn api_error(error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
+        // The messages of the layers in between repeat each other.
+        error @ kube::Error::Service(_) => anyhow::anyhow!(
+            "cannot reach the API server: {}; check that it is running, and its address in the kubeconfig",
+            anyhow::Error::new(error).root_cause()
+        ),
+        other => other.into(),
+    }
+}
+
 fn spinner(quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
@@ -395,11 +420,9 @@ async fn api_responds(client: Client) -> bool {
 
 /// Whether the node is ready and its manager is responsive. A cordoned or unschedulable node counts as ready.
 async fn node_ready(client: Client, name: String) -> bool {
-    let leases: Api<Lease> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
-    let Ok(Lease { spec: Some(lease), .. }) = leases.get(&name).await else { return false };
+    let Ok(Lease { spec: Some(lease), .. }) = api::<Lease>(&client).get(&name).await else { return false };
     let expiry = lease.renew_time.map(|time| time.0.as_second() + i64::from(lease.lease_duration_seconds.unwrap_or(0)));
-    let nodes: Api<Node> = Api::namespaced(client, addax_api::NAMESPACE);
-    let Ok(node) = nodes.get(&name).await else { return false };
+    let Ok(node) = api::<Node>(&client).get(&name).await else { return false };
     let status = node.status.unwrap_or_default();
     // Do not wait for a disk that was permanently rejected. Its condition reports the reason.
     let decided = |disk: &String| {
