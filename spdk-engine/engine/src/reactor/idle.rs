@@ -6,7 +6,7 @@
 //! spinning would not help, so the reactor spins for only [`Policy::spin_min_ns`]. An idle reactor uses no CPU, and a
 //! lightly loaded one uses little more than its requests need.
 //!
-//! The measurements behind the default are in `docs/design/performance.md`.
+//! `docs/design/performance.md` reports the resulting latency and idle load.
 
 use super::driver::Nanos;
 
