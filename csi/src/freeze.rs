@@ -50,7 +50,7 @@ pub fn request(volume: &Volume) -> Option<(Step, &str)> {
 }
 
 /// Returns the result of the current request, or `None` while it is pending.
-pub fn outcome(volume: &Volume) -> Option<std::result::Result<(), &str>> {
+pub(crate) fn outcome(volume: &Volume) -> Option<std::result::Result<(), &str>> {
     let (step, id) = request(volume)?;
     let answer = volume.annotations().get(ANSWER)?;
     if *answer == format!("{} {id}", step.words().1) {

@@ -27,7 +27,7 @@ mod server;
 pub mod testing;
 
 pub use registration::Abilities;
-pub use server::parse_endpoint;
+pub use server::{InvalidEndpoint, parse_endpoint};
 
 use addax_proto::csi_v1 as pb;
 

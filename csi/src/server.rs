@@ -12,13 +12,18 @@ use tonic::service::Routes;
 use crate::identity::Identity;
 use crate::pb::identity_server::IdentityServer;
 
+/// An endpoint that is not of the form `unix:///PATH`.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid endpoint {0:?}: expected unix:///PATH")]
+pub struct InvalidEndpoint(String);
+
 /// Extracts the path from `unix:///PATH`.
 ///
 /// # Errors
-/// Returns a message with the expected format.
-pub fn parse_endpoint(text: &str) -> Result<PathBuf, String> {
+/// Fails if the text has another form.
+pub fn parse_endpoint(text: &str) -> Result<PathBuf, InvalidEndpoint> {
     let path = text.strip_prefix("unix://").filter(|path| path.starts_with('/'));
-    path.map(PathBuf::from).ok_or_else(|| format!("invalid endpoint {text:?}: expected unix:///PATH"))
+    path.map(PathBuf::from).ok_or_else(|| InvalidEndpoint(text.to_owned()))
 }
 
 /// Serves `services` and the identity service until the future is dropped.

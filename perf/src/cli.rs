@@ -306,7 +306,7 @@ impl LoadArgs {
     ///
     /// # Errors
     /// The region is misaligned, out of range or smaller than one I/O.
-    pub fn region(&self, bytes: u64) -> Result<(u64, u64), String> {
+    pub(crate) fn region(&self, bytes: u64) -> Result<(u64, u64), String> {
         let Self { bs, offset, .. } = *self;
         if !offset.is_multiple_of(bs) {
             return Err(format!("--offset {offset} must be a multiple of --bs {bs}"));
@@ -326,7 +326,7 @@ impl LoadArgs {
     ///
     /// # Errors
     /// The size is zero, misaligned or too large.
-    pub fn check_io_size(&self, unit: u64, most: u64) -> Result<(), String> {
+    pub(crate) fn check_io_size(&self, unit: u64, most: u64) -> Result<(), String> {
         if self.bs == 0 || !self.bs.is_multiple_of(unit) || self.bs > most {
             return Err(format!("--bs {} must be a multiple of {unit} and at most {most} for this namespace", self.bs));
         }

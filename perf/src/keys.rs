@@ -60,7 +60,7 @@ impl KeyArgs {
     ///
     /// # Errors
     /// A file cannot be read or does not contain a key.
-    pub fn load(&self, host: &str, subsystem: &str) -> Result<HostKeys, String> {
+    pub(crate) fn load(&self, host: &str, subsystem: &str) -> Result<HostKeys, String> {
         let [own, controller, psk] = self.files(host, subsystem);
         let keys = HostKeys::default();
         if let Some(file) = own {

@@ -7,9 +7,23 @@ use std::time::Duration;
 /// Port of NVMe/TCP I/O controllers.
 pub const DEFAULT_PORT: u16 = 4420;
 
+/// Text that is not a valid size, cell or filter.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("{0:?} is not a size: expected a number with K, M, G or T, such as 4k or 256M")]
+    Size(String),
+    #[error("{0:?} is not a cell: expected a name such as malloc/read/4k/qd32/c1")]
+    Cell(String),
+    #[error(
+        "{text:?}: {problem}; expected DEVICE/PATTERN/BLOCK/qdDEPTH/cCONNECTIONS, as in \
+         malloc/read/4k/qd32/c1 or null,malloc/*/4k"
+    )]
+    Filter { text: String, problem: String },
+}
+
 /// A size: digits and a suffix of K, M, G or T (powers of 1024; `KiB` and `kb` mean the same).
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let allowed = || format!("{text:?} is not a size: expected a number with K, M, G or T, such as 4k or 256M");
+pub fn parse_size(text: &str) -> Result<u64, ParseError> {
+    let allowed = || ParseError::Size(text.to_owned());
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, suffix) = text.split_at(digits);
     let number: u64 = number.parse().map_err(|_| allowed())?;
@@ -25,7 +39,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a duration: a number with ms, s (the default), m or h.
-pub fn parse_time(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_time(text: &str) -> Result<Duration, String> {
     let allowed = || format!("{text:?} is not a duration: expected a number with ms, s, m or h, such as 500ms or 10s");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
     let (number, suffix) = text.split_at(digits);
@@ -41,7 +55,7 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses `address`, `address:port` or `[v6]:port`, resolving host names. The port defaults to 4420.
-pub fn parse_target(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_target(text: &str) -> Result<SocketAddr, String> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     if let Ok(ip) = bare.parse::<std::net::IpAddr>() {
         return Ok(SocketAddr::new(ip, DEFAULT_PORT));

@@ -58,7 +58,7 @@ pub enum Next {
 }
 
 /// Decides which I/O to issue. The worker performs it.
-pub trait Workload: Send + 'static {
+pub(crate) trait Workload: Send + 'static {
     /// Initializes the content of a buffer.
     fn prepare(&mut self, buffer: &mut [u8]);
     /// The next I/O for `slot`; the data of a write goes into `buffer`. `elapsed` is the time since the start.
@@ -218,7 +218,7 @@ struct Worker<W> {
 ///
 /// # Errors
 /// The initial connection or `check` failed. The workload is returned in either case.
-pub async fn run<W: Workload>(
+pub(crate) async fn run<W: Workload>(
     core: Core,
     params: WorkerParams,
     workload: W,

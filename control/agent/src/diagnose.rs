@@ -35,7 +35,7 @@ pub const METHODS: [&str; 8] = [
 ];
 
 /// File names, each with the file's contents or the reason why it is missing.
-pub type Files = Vec<(String, Result<Vec<u8>, String>)>;
+pub type Files = Vec<(String, io::Result<Vec<u8>>)>;
 
 /// Location of a node's data planes.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ impl DataPlaneLocation {
         for (port, directory) in isolated::directories(&self.runtime_dir) {
             all.push(gather_process(format!("{}-{port}", self.node), directory, isolated::socket(&self.socket, port)));
         }
-        futures::future::join_all(all).await.concat()
+        futures::future::join_all(all).await.into_iter().flatten().collect()
     }
 }
 
@@ -64,14 +64,14 @@ async fn gather_process(name: String, directory: PathBuf, socket: PathBuf) -> Fi
     let log = tokio::task::spawn_blocking(move || tail(&directory.join(LOG_FILE)))
         .await
         .unwrap_or_else(|error| Err(error.into()));
-    let mut files = vec![(format!("logs/{name}-data-plane.log"), log.map_err(|error| error.to_string()))];
+    let mut files = vec![(format!("logs/{name}-data-plane.log"), log)];
     match Client::connect(&socket).await {
-        Err(error) => files.push((format!("data-planes/{name}"), Err(error.to_string()))),
+        Err(error) => files.push((format!("data-planes/{name}"), Err(io::Error::other(error)))),
         Ok(client) => {
             for method in METHODS {
                 let answer = client.call(method, Value::Null, DEADLINE).await;
                 let hangs = matches!(answer, Err(RpcError::Timeout { .. }));
-                let answer = answer.map(|value| format!("{value:#}").into_bytes()).map_err(|error| error.to_string());
+                let answer = answer.map(|value| format!("{value:#}").into_bytes()).map_err(io::Error::other);
                 files.push((format!("data-planes/{name}/{method}.json"), answer));
                 if hangs {
                     break;
@@ -117,7 +117,7 @@ pub(crate) fn pack(files: &Files) -> io::Result<Vec<u8>> {
                     append(&mut archive, &format!("{name}.end"), &bytes[bytes.len() - limit..])?
                 }
                 Ok(bytes) => append(&mut archive, name, bytes)?,
-                Err(why) => append(&mut archive, &format!("{name}.missing"), why.as_bytes())?,
+                Err(why) => append(&mut archive, &format!("{name}.missing"), why.to_string().as_bytes())?,
             }
         }
         let bytes = archive.into_inner()?.finish()?;

@@ -268,13 +268,12 @@ impl BackingImage {
     /// Returns the sector size of a volume that is created from the stored image, given the size that the volume requests.
     ///
     /// # Errors
-    /// Explains why the request contradicts the image.
-    pub fn sector_size_for(&self, requested: Option<u32>) -> Result<u32, String> {
+    /// Fails if the image requires another sector size.
+    pub fn sector_size_for(&self, requested: Option<u32>) -> Result<u32, SectorSizeMismatch> {
         match (valid_sector_size(self.spec.sector_size), requested) {
-            (Some(required), Some(requested)) if requested != required => Err(format!(
-                "backing image {} has {required}-byte sectors, so the volume's sector size must be {required}, not {requested}",
-                self.metadata.name.as_deref().unwrap_or_default()
-            )),
+            (Some(required), Some(requested)) if requested != required => {
+                Err(SectorSizeMismatch { image: self.metadata.name.clone().unwrap_or_default(), required, requested })
+            }
             (Some(size), _) | (None, Some(size)) => Ok(size),
             // Image files almost always have 512-byte sectors.
             (None, None) if self.import_status().is_some() => Ok(512),
@@ -292,6 +291,17 @@ impl BackingImage {
     pub fn stored(&self) -> Option<&BackingImageStatus> {
         self.status.as_ref().filter(|status| !status.uuid.is_empty())
     }
+}
+
+/// A volume requests a sector size that differs from that of its backing image.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "backing image {image} has {required}-byte sectors, so the volume's sector size must be {required}, not {requested}"
+)]
+pub struct SectorSizeMismatch {
+    image: String,
+    required: u32,
+    requested: u32,
 }
 
 /// The contents that an image copy holds.

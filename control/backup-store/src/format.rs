@@ -62,7 +62,7 @@ impl VolumeCfg {
         (!name.is_empty()).then_some(BackingImageReference { name, checksum })
     }
 
-    pub fn parse(file: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(file: &[u8]) -> Result<Self, String> {
         let cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
         if !(1..=MAX_SIZE).contains(&cfg.size) {
             return Err(format!("Size {} is not between 1 and {MAX_SIZE}", cfg.size));
@@ -178,7 +178,7 @@ pub(crate) struct BackupCfg {
 }
 
 impl BackupCfg {
-    pub fn parse(file: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(file: &[u8]) -> Result<Self, String> {
         check_density(file)?;
         let cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
         if !cfg.is_complete() {

@@ -107,7 +107,9 @@ fn faults(object: &Value, other: &Value) -> Vec<String> {
             }
         }
         "Node" => faults.extend(Node::deserialize(object).iter().flat_map(bad_disks)),
-        "RecurringJob" => faults.extend(Schedule::parse(text(&spec["schedule"]), text(&spec["timeZone"])).err()),
+        "RecurringJob" => faults.extend(
+            Schedule::parse(text(&spec["schedule"]), text(&spec["timeZone"])).err().map(|error| error.to_string()),
+        ),
         "Setting" => {
             let unknown = Some(text(&object["metadata"]["name"])).filter(|name| setting::find(name).is_none());
             faults.extend(unknown.map(|name| {

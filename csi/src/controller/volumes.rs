@@ -210,7 +210,8 @@ impl Controller {
             least = least.max(image.stored().map_or(0, |status| status.size));
             class.spec.insert("backingImage".to_owned(), image.name_any().into());
             let requested = class.spec.get(parameters::SECTOR_SIZE).and_then(|size| size.as_u64()?.try_into().ok());
-            let sector_size = image.sector_size_for(requested).map_err(Status::invalid_argument)?;
+            let sector_size =
+                image.sector_size_for(requested).map_err(|error| Status::invalid_argument(error.to_string()))?;
             class.spec.insert(parameters::SECTOR_SIZE.to_owned(), sector_size.into());
         }
         class.spec.entry(parameters::SECTOR_SIZE).or_insert(addax_api::volume::DEFAULT_SECTOR_SIZE.into());

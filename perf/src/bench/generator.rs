@@ -63,7 +63,7 @@ impl Generator {
     ///
     /// # Errors
     /// The path of this executable is unknown.
-    pub fn select(spdk: Option<&Path>) -> Result<Self, String> {
+    pub(crate) fn select(spdk: Option<&Path>) -> Result<Self, String> {
         match spdk {
             Some(tree) => Ok(Self::Spdk(tree.join("build/bin/spdk_nvme_perf"))),
             None => std::env::current_exe()
@@ -110,7 +110,7 @@ impl Generator {
     ///
     /// # Errors
     /// The process cannot be started.
-    pub fn start(&self, cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Result<Running, String> {
+    pub(crate) fn start(&self, cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Result<Running, String> {
         let (Self::Addax(program) | Self::Spdk(program)) = self;
         // The start-up time of `spdk_nvme_perf` varies. Only line-buffered output shows when it is over.
         let is_watched = matches!((self, length), (Self::Spdk(_), Length::Timed(_)));
@@ -231,7 +231,7 @@ impl Running {
     ///
     /// # Errors
     /// See [`Self::finish`].
-    pub fn stop(self) -> Result<Run, String> {
+    pub(crate) fn stop(self) -> Result<Run, String> {
         // `spdk_nvme_perf` computes its rates from the time until the signal. `addax-perf` stops by itself.
         if let (Generator::Spdk(_), Some(child)) = (&self.generator, &self.child) {
             send_signal(child.id(), Signal::SIGINT);
@@ -249,7 +249,7 @@ impl Running {
     ///
     /// # Errors
     /// The generator failed, timed out or printed invalid output.
-    pub fn finish(mut self) -> Result<Run, String> {
+    pub(crate) fn finish(mut self) -> Result<Run, String> {
         let Some(child) = self.child.take() else { return Err("the run has already finished".to_owned()) };
         let pid = child.id();
         // Read the output concurrently, because a full pipe would block the process.

@@ -9,6 +9,8 @@ use std::str::FromStr;
 
 use clap::ValueEnum;
 
+use crate::units::ParseError;
+
 /// The device that backs the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum)]
 pub enum Device {
@@ -217,15 +219,12 @@ impl fmt::Display for Cell {
 }
 
 impl FromStr for Cell {
-    type Err = String;
+    type Err = ParseError;
 
     /// Parses the full name of a cell of the matrix.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let parts: Vec<&str> = text.split('/').collect();
-        full()
-            .into_iter()
-            .find(|cell| parts == cell.parts())
-            .ok_or_else(|| format!("{text:?} is not a cell: expected a name such as malloc/read/4k/qd32/c1"))
+        full().into_iter().find(|cell| parts == cell.parts()).ok_or_else(|| ParseError::Cell(text.to_owned()))
     }
 }
 
@@ -303,15 +302,10 @@ impl Filter {
 }
 
 impl FromStr for Filter {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = |what: String| {
-            format!(
-                "{text:?}: {what}; expected DEVICE/PATTERN/BLOCK/qdDEPTH/cCONNECTIONS, as in \
-                 malloc/read/4k/qd32/c1 or null,malloc/*/4k"
-            )
-        };
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let refuse = |problem: String| ParseError::Filter { text: text.to_owned(), problem };
         let all: Vec<[String; 5]> = full().iter().map(Cell::parts).collect();
         let mut parts = Vec::new();
         for (index, part) in text.split('/').enumerate() {

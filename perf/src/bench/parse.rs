@@ -20,7 +20,7 @@ pub struct Run {
 ///
 /// # Errors
 /// Part of the output is missing.
-pub fn spdk_nvme_perf(text: &str) -> Result<Run, String> {
+pub(crate) fn spdk_nvme_perf(text: &str) -> Result<Run, String> {
     let total = text
         .lines()
         .find_map(|line| line.trim_start().strip_prefix("Total")?.trim_start().strip_prefix(':'))
@@ -54,7 +54,7 @@ fn percentile(line: &str) -> Option<(f64, f64)> {
 ///
 /// # Errors
 /// A field is missing, or the run had I/O errors.
-pub fn addax_perf(text: &str) -> Result<Run, String> {
+pub(crate) fn addax_perf(text: &str) -> Result<Run, String> {
     let report: Value = serde_json::from_str(text).map_err(|e| format!("not JSON: {e}"))?;
     if report["errors"] != 0 {
         return Err(format!("{} I/O errors: {}", report["errors"], report["error_samples"]));

@@ -79,7 +79,7 @@ impl Side {
     ///
     /// # Errors
     /// It fails to start or to respond.
-    pub fn start(&self, directory: &Path, cpu: u32, memory: Memory) -> Result<DataPlane, String> {
+    pub(crate) fn start(&self, directory: &Path, cpu: u32, memory: Memory) -> Result<DataPlane, String> {
         DataPlane::start(self.launch(directory, cpu, memory)).map_err(|e| e.to_string())
     }
 }
@@ -88,7 +88,7 @@ impl Side {
 ///
 /// # Errors
 /// The RPC failed.
-pub fn version(plane: &DataPlane) -> Result<String, String> {
+pub(crate) fn version(plane: &DataPlane) -> Result<String, String> {
     let answer = plane.call("spdk_get_version", &Value::Null).map_err(|e| e.to_string())?;
     Ok(answer["version"].as_str().unwrap_or("of unknown version").to_owned())
 }
@@ -97,7 +97,7 @@ pub fn version(plane: &DataPlane) -> Result<String, String> {
 ///
 /// # Errors
 /// Returns the first error.
-pub fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
+pub(crate) fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
     for Call { method, params } in calls {
         plane.call(method, params).map_err(|e| e.to_string())?;
     }
@@ -108,7 +108,7 @@ pub fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
 ///
 /// # Errors
 /// The RPC failed.
-pub fn abilities(plane: &DataPlane) -> Result<Capabilities, String> {
+pub(crate) fn abilities(plane: &DataPlane) -> Result<Capabilities, String> {
     let methods = plane.call("rpc_get_methods", &json!({})).map_err(|e| e.to_string())?;
     Ok(Capabilities::new(&methods))
 }
@@ -205,7 +205,13 @@ impl Subject {
     ///
     /// # Errors
     /// The run failed or the data plane exited.
-    pub fn measure(&mut self, cell: &Cell, generator: &Generator, seconds: u32, cpu: u32) -> Result<Run, String> {
+    pub(crate) fn measure(
+        &mut self,
+        cell: &Cell,
+        generator: &Generator,
+        seconds: u32,
+        cpu: u32,
+    ) -> Result<Run, String> {
         self.plane.thaw().map_err(|e| e.to_string())?;
         let run = self.run(cell, generator, seconds, cpu);
         if !self.plane.is_running() {
@@ -219,7 +225,10 @@ impl Subject {
     ///
     /// # Errors
     /// The job failed or the process has exited.
-    pub fn while_loaded<T>(&self, job: impl FnOnce(SocketAddr, &Path) -> Result<T, String>) -> Result<T, String> {
+    pub(crate) fn while_loaded<T>(
+        &self,
+        job: impl FnOnce(SocketAddr, &Path) -> Result<T, String>,
+    ) -> Result<T, String> {
         self.plane.thaw().map_err(|e| e.to_string())?;
         let result = job(self.address, self.plane.socket());
         self.plane.freeze().map_err(|e| e.to_string())?;
@@ -238,7 +247,7 @@ impl Subject {
 ///
 /// # Errors
 /// The connection or a write failed.
-pub fn fill(address: SocketAddr, bytes: u64, lba: u32) -> Result<(Host, Queue), String> {
+pub(crate) fn fill(address: SocketAddr, bytes: u64, lba: u32) -> Result<(Host, Queue), String> {
     let fail = |e: WireError| format!("cannot fill the device: {e}");
     let host = Host::connect(address, Names::new(NQN, HOST_NQN), 0).map_err(fail)?;
     let mut queue = host.io_queue(1, 32).map_err(fail)?;
@@ -255,7 +264,7 @@ pub fn fill(address: SocketAddr, bytes: u64, lba: u32) -> Result<(Host, Queue), 
 ///
 /// # Errors
 /// No port is available.
-pub fn free_port() -> Result<u16, String> {
+pub(crate) fn free_port() -> Result<u16, String> {
     let bound = std::net::TcpListener::bind(("127.0.0.1", 0)).and_then(|listener| listener.local_addr());
     bound.map(|address| address.port()).map_err(|e| format!("no free port: {e}"))
 }

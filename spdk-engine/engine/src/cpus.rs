@@ -4,20 +4,21 @@
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cpus(pub Vec<u32>);
 
+/// Text that is not a valid, non-empty set of CPUs.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid CPU set {0:?}: expected a mask like 0x3 or a list like [0,2-3], with CPU numbers below 1024")]
+pub struct InvalidCpus(String);
+
 /// Parses a mask such as 0x3 or a list such as `[0,2-3]`. CPU numbers must be below 1024.
 ///
 /// # Errors
-/// Returns a message that quotes the input and describes the accepted formats.
-pub fn parse_cpus(text: &str) -> Result<Cpus, String> {
+/// Fails if the text is malformed or names no CPU.
+pub fn parse_cpus(text: &str) -> Result<Cpus, InvalidCpus> {
     let cpus = match text.strip_prefix('[').and_then(|t| t.strip_suffix(']')) {
         Some(list) => parse_list(list),
         None => parse_mask(text.strip_prefix("0x").or(text.strip_prefix("0X")).unwrap_or(text)),
     };
-    cpus.filter(|cpus| !cpus.is_empty()).map(Cpus).ok_or_else(|| {
-        format!(
-            "invalid CPU set {text:?}: expected a mask like 0x3 or a list like [0,2-3], with CPU numbers below 1024"
-        )
-    })
+    cpus.filter(|cpus| !cpus.is_empty()).map(Cpus).ok_or_else(|| InvalidCpus(text.to_owned()))
 }
 
 fn parse_list(list: &str) -> Option<Vec<u32>> {

@@ -201,7 +201,7 @@ fn check_owners(owners: &Value, causes: &mut Vec<Cause>) {
 }
 
 /// Whether the name may be given to an object of this kind.
-pub fn check_name(kind: &Kind, name: &str) -> Result<(), String> {
+pub(crate) fn check_name(kind: &Kind, name: &str) -> Result<(), String> {
     if kind.kind == "Namespace" && kind.group.is_empty() && !is_dns_label(name) {
         return Err(
             "a lowercase RFC 1123 label must consist of at most 63 lower case alphanumeric characters or '-', \

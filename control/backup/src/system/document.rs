@@ -124,7 +124,7 @@ impl Document {
     }
 
     /// Reads and sanitizes a document. The error says why the document cannot be used.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct Header {
             format: u32,
@@ -225,7 +225,7 @@ impl Document {
 }
 
 /// Checks the size of a document and the numbers of its objects, without building the objects.
-pub fn check_limits(bytes: &[u8]) -> Result<(), String> {
+pub(crate) fn check_limits(bytes: &[u8]) -> Result<(), String> {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "camelCase", default)]
     struct Lists {

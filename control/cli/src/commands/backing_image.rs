@@ -249,7 +249,7 @@ pub async fn geometry(
     let minimum = image.stored().map_or(0, |status| status.size);
     let size = requested.unwrap_or(minimum);
     ensure!(size >= minimum, "--size must be at least {} MiB, the size of backing image {name}", minimum >> 20);
-    Ok((size, image.sector_size_for(sector_size).map_err(anyhow::Error::msg)?))
+    Ok((size, image.sector_size_for(sector_size)?))
 }
 
 async fn delete(client: &Client, name: &str, yes: bool, limit: Duration) -> Result<()> {

@@ -8,7 +8,7 @@ use addax_api::recurring_job::{
 };
 use addax_api::{RecurringJob, RecurringJobSpec, Time, Volume, condition, name};
 use addax_plan::recurring::{is_busy, is_for, run_of, schedule};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
@@ -205,7 +205,7 @@ async fn require(client: &Client, job: &str) -> Result<RecurringJob> {
 
 async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
     name::validate_label("recurring job name", &args.name, name::MAX_LABEL)?;
-    schedule::validate(&args.schedule, &args.time_zone).map_err(|why| anyhow!(why))?;
+    schedule::validate(&args.schedule, &args.time_zone)?;
     if Task::from(args.task).is_backup() {
         let target = args.target.as_deref().unwrap_or(addax_api::backup_target::DEFAULT);
         backup::target::require_writable(client, target).await?;

@@ -58,7 +58,7 @@ impl Pass<'_> {
             Ok(schedule) if !spec.suspend => schedule,
             other => {
                 let (reason, message) = match other {
-                    Err(why) => ("InvalidSchedule", why),
+                    Err(why) => ("InvalidSchedule", why.to_string()),
                     Ok(_) => ("Suspended", "spec.suspend is true: scheduled runs are suspended".to_owned()),
                 };
                 status.active_schedule = String::new();

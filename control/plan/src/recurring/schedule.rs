@@ -15,6 +15,25 @@ use jiff::{SignedDuration, Timestamp, Zoned};
 /// ignored.
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(10);
 
+/// Why a schedule is rejected. The message names the field, the value and what is allowed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScheduleError {
+    /// The time zone is unknown.
+    #[error("timeZone: unknown time zone {0:?}; use a name such as UTC or Europe/Vienna")]
+    TimeZone(String),
+    /// The cron expression is malformed or never occurs.
+    #[error(
+        "schedule: {schedule:?} is invalid ({why}); use five fields (minute, hour, day of the \
+         month, month, day of the week), such as \"0 3 * * *\", or six with the second first"
+    )]
+    Expression {
+        /// The rejected expression.
+        schedule: String,
+        /// The parser's explanation.
+        why: String,
+    },
+}
+
 /// A valid schedule.
 #[derive(Clone, Debug)]
 pub struct Schedule {
@@ -26,18 +45,12 @@ impl Schedule {
     /// Parses the schedule and time zone of a RecurringJob.
     ///
     /// # Errors
-    /// A sentence that names the field, the value and what is allowed.
-    pub fn parse(schedule: &str, time_zone: &str) -> Result<Self, String> {
-        let zone = TimeZone::get(time_zone).map_err(|_| {
-            format!("timeZone: unknown time zone {time_zone:?}; use a name such as UTC or Europe/Vienna")
-        })?;
-        let refuse = |why: CronError| {
-            let why = why.to_string();
-            let why = why.trim_end_matches('.');
-            format!(
-                "schedule: {schedule:?} is invalid ({why}); use five fields (minute, hour, day of the \
-                 month, month, day of the week), such as \"0 3 * * *\", or six with the second first"
-            )
+    /// Fails if the schedule or the time zone is invalid.
+    pub fn parse(schedule: &str, time_zone: &str) -> Result<Self, ScheduleError> {
+        let zone = TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.to_owned()))?;
+        let refuse = |why: CronError| ScheduleError::Expression {
+            schedule: schedule.to_owned(),
+            why: why.to_string().trim_end_matches('.').to_owned(),
         };
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build();
         let parsed = Self { cron: parser.parse(schedule).map_err(refuse)?, zone };
@@ -66,8 +79,8 @@ impl Schedule {
 /// Validates a schedule and a time zone.
 ///
 /// # Errors
-/// A sentence that names the field, the value and what is allowed.
-pub fn validate(schedule: &str, time_zone: &str) -> Result<(), String> {
+/// Fails if the schedule or the time zone is invalid.
+pub fn validate(schedule: &str, time_zone: &str) -> Result<(), ScheduleError> {
     Schedule::parse(schedule, time_zone).map(drop)
 }
 
@@ -100,10 +113,10 @@ pub fn due(schedule: &Schedule, processed_until: Timestamp, deadline: SignedDura
 }
 
 impl FromStr for Schedule {
-    type Err = String;
+    type Err = ScheduleError;
 
     /// Parses a schedule in UTC.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ScheduleError> {
         Self::parse(text, "UTC")
     }
 }
@@ -131,7 +144,7 @@ mod tests {
             ("soon", "UTC", "five fields"),
             ("0 3 * * *", "Europe/Atlantis", "timeZone: unknown time zone \"Europe/Atlantis\""),
         ] {
-            let error = validate(schedule, zone).unwrap_err();
+            let error = validate(schedule, zone).unwrap_err().to_string();
             assert!(error.contains(said), "{error}");
         }
         for good in ["0 3 * * *", "*/10 * * * * *", "@daily", "@hourly", "0 0 29 2 *", "0 22 * * MON-FRI"] {

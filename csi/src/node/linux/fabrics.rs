@@ -36,7 +36,7 @@ pub struct Fabrics {
 }
 
 /// Checks that NVMe/TCP is available, including authentication if `keys` is set.
-pub fn check(keys: bool) -> Result<(), String> {
+pub(crate) fn check(keys: bool) -> Result<(), String> {
     // Reading the device before writing to it returns the supported options.
     let mut known = [0; 4096];
     let length = File::open(DEVICE).and_then(|mut file| file.read(&mut known)).unwrap_or(0);

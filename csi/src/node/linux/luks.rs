@@ -8,7 +8,7 @@ const CIPHER: &str = "aes-xts-plain64";
 const KEY_BITS: [u64; 2] = [256, 512];
 
 /// Checks the output of `cryptsetup status`.
-pub fn check_status(status: &str) -> Result<(), String> {
+pub(crate) fn check_status(status: &str) -> Result<(), String> {
     let values = |name: &str| -> Vec<&str> {
         status.lines().filter_map(|line| line.trim_start().strip_prefix(name)).map(str::trim).collect()
     };
@@ -28,7 +28,7 @@ pub fn check_status(status: &str) -> Result<(), String> {
 
 /// Checks the JSON metadata of a LUKS2 header. A key slot with a null cipher accepts any passphrase and yields a volume key that
 /// the attacker chose, which the active mapping does not reveal.
-pub fn check_metadata(json: &str) -> Result<(), String> {
+pub(crate) fn check_metadata(json: &str) -> Result<(), String> {
     let header: Value = serde_json::from_str(json).map_err(|error| format!("the header is malformed: {error}"))?;
     let all = |name: &str| header[name].as_object().into_iter().flatten();
     let is_strong = |of: &Value| KEY_BITS.iter().any(|bits| of["key_size"] == bits / 8);

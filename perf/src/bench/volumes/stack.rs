@@ -104,7 +104,7 @@ pub struct Stack {
 
 impl Stack {
     /// Starts a cluster with an attached volume. Without a CPU, the cluster chooses its own.
-    pub fn addax(
+    pub(crate) fn addax(
         addax: &Path,
         plane: Plane,
         layout: Layout,
@@ -145,7 +145,7 @@ impl Stack {
     }
 
     /// Starts upstream SPDK from a built tree, and freezes it.
-    pub fn upstream(tree: &Path, layout: Layout, directory: RunDirectory, cpu: u32) -> Result<Self, String> {
+    pub(crate) fn upstream(tree: &Path, layout: Layout, directory: RunDirectory, cpu: u32) -> Result<Self, String> {
         let files: Vec<_> = (1..=layout.replicas()).map(|disk| directory.0.join(format!("disk-{disk}"))).collect();
         for path in &files {
             let created = File::create(path).and_then(|file| file.set_len(DISK_BYTES));
@@ -171,7 +171,7 @@ impl Stack {
     }
 
     /// Runs `job` while the stack is not frozen.
-    pub fn while_running<T>(&self, job: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    pub(crate) fn while_running<T>(&self, job: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
         let Server::Upstream(process, _) = &self.server else { return job() };
         process.thaw().map_err(|e| e.to_string())?;
         let result = job();
@@ -180,7 +180,7 @@ impl Stack {
     }
 
     /// Fails if the volume has lost a replica since it started, because its writes would then be too fast.
-    pub fn check_replicas(&self) -> Result<(), String> {
+    pub(crate) fn check_replicas(&self) -> Result<(), String> {
         let is_complete = self.while_running(|| match &self.server {
             Server::Addax(cluster, number) => Ok(cluster.healthy_status()?["config"]["configNumber"] == *number),
             Server::Upstream(process, replicas) => {
@@ -192,7 +192,7 @@ impl Stack {
     }
 
     /// CPU time of all processes so far.
-    pub fn cpu_time(&self) -> Result<Duration, String> {
+    pub(crate) fn cpu_time(&self) -> Result<Duration, String> {
         self.pids.iter().map(|pid| procfs::cpu_time(*pid).ok_or_else(|| format!("process {pid} has exited"))).sum()
     }
 

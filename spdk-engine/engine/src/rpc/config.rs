@@ -98,7 +98,7 @@ impl Config {
     ///
     /// # Errors
     /// A message that names the file and the problem.
-    pub fn read(path: &Path) -> Result<Self, String> {
+    pub(crate) fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path).map_err(|e| format!("config file {}: {e}", path.display()))?;
         Self::parse(&text).map_err(|e| format!("config file {}: {e}", path.display()))
     }
@@ -107,7 +107,7 @@ impl Config {
     ///
     /// # Errors
     /// A message that describes the problem.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let file: ConfigFile = serde_json::from_str(text).map_err(|e| e.to_string())?;
         let mut entries = Vec::new();
         for subsystem in file.subsystems {
@@ -127,7 +127,7 @@ impl Config {
     ///
     /// # Errors
     /// A message that names the entry and its error.
-    pub async fn replay(&self, app: &App, methods: &Rc<Methods>, ignore_errors: bool) -> Result<(), String> {
+    pub(crate) async fn replay(&self, app: &App, methods: &Rc<Methods>, ignore_errors: bool) -> Result<(), String> {
         let phase = app.phase();
         for (subsystem, name, params) in &self.entries {
             let when = methods.table.get(name.as_str()).map(|method| method.when);

@@ -70,7 +70,7 @@ impl Tls {
 }
 
 /// Parses a key file in the format of `psktool`. Errors never include its contents.
-pub fn parse_keys(text: &[u8]) -> Result<Vec<Key>, String> {
+pub(crate) fn parse_keys(text: &[u8]) -> Result<Vec<Key>, String> {
     let key = |line: &[u8]| {
         let (user, digits) = line.split_at(line.iter().rposition(|byte| *byte == b':').filter(|at| *at > 0)?);
         let (pairs, []) = digits[1..].as_chunks::<2>() else { return None };

@@ -138,7 +138,7 @@ impl Params {
     }
 
     /// Checks that a disk with the parameters `other` can back a kernel device that was started with `self`.
-    pub fn admit(&self, other: &Self) -> Result<(), String> {
+    pub(crate) fn admit(&self, other: &Self) -> Result<(), String> {
         let facts = |params: &Self| (params.shifts[0], params.attributes & READ_ONLY != 0);
         if facts(self) == facts(other) && self.sectors <= other.sectors {
             return Ok(());

@@ -161,7 +161,12 @@ impl Chain {
     /// # Errors
     /// The rule that the chain violates. The request cannot be completed then, because it has no trustworthy status
     /// byte.
-    pub fn walk(memory: &GuestMemoryMmap, table: GuestAddress, size: u16, head: u16) -> Result<Self, &'static str> {
+    pub(crate) fn walk(
+        memory: &GuestMemoryMmap,
+        table: GuestAddress,
+        size: u16,
+        head: u16,
+    ) -> Result<Self, &'static str> {
         let (mut table, mut size, mut index, mut is_indirect) = (table, u32::from(size), head, false);
         let (mut readable, mut writable, mut is_writing) = (Segments::default(), Segments::default(), false);
         for _ in 0..DESCRIPTORS_MAX {

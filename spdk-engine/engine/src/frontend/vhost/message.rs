@@ -35,7 +35,7 @@ pub struct Header {
 
 impl Header {
     /// Validates the header and returns the size of the body.
-    pub fn body_bytes(&self) -> Result<usize, String> {
+    pub(crate) fn body_bytes(&self) -> Result<usize, String> {
         if self.flags & (VERSION_MASK | IS_REPLY) != VERSION || self.size as usize > BODY_BYTES_MAX {
             return Err(format!("{self:?}: requests of version 1 with at most {BODY_BYTES_MAX} bytes are allowed"));
         }

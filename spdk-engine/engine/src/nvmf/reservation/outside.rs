@@ -43,10 +43,9 @@ impl From<&Reservations> for ReservationsJson {
     }
 }
 
-impl TryFrom<ReservationsJson> for Reservations {
-    type Error = String;
-
-    fn try_from(told: ReservationsJson) -> Result<Self, String> {
+impl Reservations {
+    /// Validates the JSON form. The error describes the invalid field.
+    pub(crate) fn from_json(told: ReservationsJson) -> Result<Self, String> {
         let registrant = |RegistrantJson { host, key }| match u64::from_str_radix(&key, 16) {
             Ok(rkey) => Ok(Registrant { rkey, host_uuid: host }),
             Err(_) => Err(format!("key {key:?}: 16 hexadecimal digits are allowed")),

@@ -38,7 +38,7 @@ pub type Notices = Vec<(Uuid, u8)>;
 
 impl Reservations {
     /// Validates and restores a stored state. `kind` is 0 if no host holds a reservation.
-    pub fn restore(registrants: Vec<Registrant>, kind: u8, holder: Option<Uuid>) -> Result<Self, String> {
+    pub(crate) fn restore(registrants: Vec<Registrant>, kind: u8, holder: Option<Uuid>) -> Result<Self, String> {
         let state = Self { registrants, ..Self::default() };
         let hosts: std::collections::BTreeSet<Uuid> = state.registrants.iter().map(|one| one.host_uuid).collect();
         if hosts.len() != state.registrants.len() || hosts.len() > REGISTRANTS_MAX {

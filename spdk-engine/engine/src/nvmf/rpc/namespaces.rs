@@ -139,7 +139,7 @@ pub fn register(methods: &mut Methods) {
 }
 
 fn reservations(told: ReservationsJson) -> Result<Reservations, RpcError> {
-    told.try_into().map_err(|why| RpcError::invalid_params(format!("reservations: {why}")))
+    Reservations::from_json(told).map_err(|why| RpcError::invalid_params(format!("reservations: {why}")))
 }
 
 /// An identifier of `N` bytes given as hexadecimal digits.
