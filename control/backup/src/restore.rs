@@ -54,7 +54,9 @@ const PERMANENT: [Code; 2] = [Code::DataLoss, Code::InvalidArgument];
 enum Obstacle {
     /// A step is under way. `status.restore.error` keeps its value.
     Busy,
-    /// The restore waits. The message may be empty.
+    /// A step is under way, and no earlier error applies. `status.restore.error` is cleared.
+    Progressing,
+    /// The restore is delayed for this reason.
     Waiting(String),
     /// The backup cannot be restored.
     Failed(String),
@@ -159,11 +161,11 @@ impl<'a> Pass<'_, 'a> {
             }
         };
         match result {
-            Ok(()) => self.status.error.clear(),
+            Ok(()) | Err(Obstacle::Progressing) => self.status.error.clear(),
             Err(Obstacle::Busy) => {}
             Err(Obstacle::Failed(why)) if spec.standby.is_none() || self.status.initialized => self.fail(why),
             Err(Obstacle::Waiting(why) | Obstacle::Failed(why)) => {
-                if !why.is_empty() && why != self.status.error {
+                if why != self.status.error {
                     self.events.push((Severity::Warning, "RestoreDelayed", why.clone()));
                 }
                 self.status.error = why;
@@ -250,7 +252,7 @@ impl<'a> Pass<'_, 'a> {
             {
                 self.status.accepted = self.bind(request).ok();
                 (self.status.id, self.status.backup) = (request.id.clone(), String::new());
-                Err(Obstacle::Waiting(String::new()))
+                Err(Obstacle::Progressing)
             }
             _ => Err(Obstacle::Failed("the restore was cancelled".to_owned())),
         };
@@ -577,11 +579,11 @@ impl<'a> Pass<'_, 'a> {
     fn take_point(&mut self, point: String, description: String, kind: &str) -> Result<(), Obstacle> {
         let Some(snapshot) = self.plan.observed.snapshots.get(&point) else {
             self.plan.create(new_snapshot(&point, name(self.old), description, (LABEL_RESTORE_POINT, kind)));
-            return Err(Obstacle::Waiting(String::new()));
+            return Err(Obstacle::Progressing);
         };
         match snapshot_obstacle(snapshot) {
             Some((true, why)) => Err(Obstacle::Failed(format!("cannot take restore point {point}: {why}"))),
-            _ if taken(snapshot).is_none() || is_deleted(snapshot) => Err(Obstacle::Waiting(String::new())),
+            _ if taken(snapshot).is_none() || is_deleted(snapshot) => Err(Obstacle::Progressing),
             _ => {
                 self.status.snapshot = point;
                 Ok(())
@@ -660,7 +662,8 @@ impl<'a> Pass<'_, 'a> {
             };
             self.start = Some((id, source.backup_target.clone(), task));
         }
-        Err(Obstacle::Waiting(job.map(|job| job.error.clone()).unwrap_or_default()))
+        let delayed = job.filter(|job| !job.error.is_empty());
+        Err(delayed.map_or(Obstacle::Progressing, |job| Obstacle::Waiting(job.error.clone())))
     }
 
     /// Waits for the volume's backing image, if it has one. A missing image is restored from the backup's target.

@@ -245,7 +245,7 @@ impl Context {
             Step::Start => tracked.server = Some(Server::start(self.clone(), name, share)?),
             Step::Stop => tracked.server.iter().for_each(Server::stop),
             Step::Forget => {
-                tracked.failed_at = (local.phase != Phase::Ended(String::new())).then(Instant::now);
+                tracked.failed_at = (local.phase != Phase::Stopped).then(Instant::now);
                 tracked.server.take_if(|server| server.has_exited());
             }
             Step::Write(status) => {

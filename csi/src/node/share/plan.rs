@@ -28,8 +28,10 @@ pub enum Phase {
     Starting,
     Running(Report),
     Stopping,
-    /// The server has ended or is stuck. The text describes the failure, and is empty after a requested stop.
-    Ended(String),
+    /// The server has ended after a requested stop.
+    Stopped,
+    /// The server has failed or is stuck. The text describes the failure.
+    Failed(String),
 }
 
 /// The part of the status that a running server determines.
@@ -78,7 +80,7 @@ pub fn decide(share: Option<&ShareManager>, local: &Local<'_>) -> Step {
     match (share, &local.phase) {
         (Some(share), _) if status.node_id == local.node => as_server(share, status, local),
         (_, Phase::Starting | Phase::Running(_)) => Step::Stop,
-        (_, Phase::Ended(_)) => Step::Forget,
+        (_, Phase::Stopped | Phase::Failed(_)) => Step::Forget,
         (Some(share), Phase::Absent) if local.is_ready && !local.is_exiting => as_standby(share, status, local),
         _ => Step::Wait,
     }
@@ -97,7 +99,8 @@ fn as_server(share: &ShareManager, old: ShareManagerStatus, local: &Local<'_>) -
             ShareManagerStatus { state: ShareState::Running, port, clients, size, message, ..kept }
         }
         Phase::Stopping => ShareManagerStatus { state: ShareState::Stopped, ..kept },
-        Phase::Ended(message) => ShareManagerStatus { message, ..ShareManagerStatus::default() },
+        Phase::Stopped => ShareManagerStatus::default(),
+        Phase::Failed(message) => ShareManagerStatus { message, ..ShareManagerStatus::default() },
     };
     if new == old && local.silence < HEARTBEAT_INTERVAL {
         return Step::Wait;
@@ -178,7 +181,7 @@ mod tests {
     fn unsuitable_nodes_claim_later_or_never() {
         let mut share = served_by_a();
         share.spec.encrypted = true;
-        assert_eq!(write(&mut share, &node("a", Phase::Ended("failed".into()), 0)).message, "failed");
+        assert_eq!(write(&mut share, &node("a", Phase::Failed("failed".into()), 0)).message, "failed");
         let best = Local { has_passphrase: true, ..node("b", Phase::Absent, 0) };
         for (local, expected) in [
             (best.clone(), Some(0)),
@@ -204,7 +207,7 @@ mod tests {
         assert_eq!(write(&mut share, &node("b", Phase::Absent, 0)).successor, "b");
         assert_eq!(decide(Some(&share), &cordoned("a", running())), Step::Stop);
         assert_eq!(write(&mut share, &cordoned("a", Phase::Stopping)).node_id, "a");
-        write(&mut share, &cordoned("a", Phase::Ended(String::new())));
+        write(&mut share, &cordoned("a", Phase::Stopped));
         assert_eq!(write(&mut share, &node("b", Phase::Absent, 0)).node_id, "b");
     }
 
@@ -214,7 +217,7 @@ mod tests {
         share.spec.clients.clear();
         assert_eq!(decide(Some(&share), &node("a", running(), 0)), Step::Stop);
         write(&mut share, &node("b", Phase::Absent, 12));
-        assert_eq!(write(&mut share, &node("b", Phase::Ended(String::new()), 0)).node_id, "");
+        assert_eq!(write(&mut share, &node("b", Phase::Stopped, 0)).node_id, "");
         assert_eq!(decide(Some(&share), &node("b", Phase::Absent, 99)), Step::Wait);
     }
 }

@@ -101,13 +101,13 @@ impl Server {
         Ok(Self { state, thread: std::thread::Builder::new().name("share".into()).spawn(move || worker.run(share))? })
     }
 
-    /// Returns the current phase. A server that has missed its deadline is stopped and reported as ended.
+    /// Returns the current phase. A server that has missed its deadline is stopped and reported as failed.
     pub fn phase(&self) -> Phase {
         let mut state = lock(&self.state);
-        if state.deadline < Instant::now() && !matches!(state.phase, Phase::Ended(_)) {
+        if state.deadline < Instant::now() && !matches!(state.phase, Phase::Stopped | Phase::Failed(_)) {
             state.stop();
             state.phase =
-                Phase::Ended("I/O to the volume did not complete in time; check the volume's conditions".into());
+                Phase::Failed("I/O to the volume did not complete in time; check the volume's conditions".into());
         }
         state.phase.clone()
     }
@@ -164,7 +164,7 @@ impl Worker {
         });
         let mut state = lock(&self.state);
         if state.phase == Phase::Stopping {
-            state.phase = Phase::Ended(message.unwrap_or_default());
+            state.phase = message.map_or(Phase::Stopped, Phase::Failed);
         }
     }
 
