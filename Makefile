@@ -157,6 +157,7 @@ lint: ## Check formatting, Clippy, licenses, dependency sources and the generate
 fmt: ## Format the sources
 	$(CARGO) fmt --all
 
-docs: ## Build the book into target/book (needs mdbook) and the Rust API documentation into target/doc
+# Rustdoc reuses the dependencies that Clippy has checked. Selecting the examples makes Cargo use the same features as `make lint`.
+docs: ## Build the book into target/book (needs mdbook) and the API documentation of the libraries into target/clippy/doc
 	$(MDBOOK) build docs -d $(TARGET)/book
-	$(CARGO) doc --workspace --no-deps
+	$(CARGO) doc --workspace --no-deps --lib --examples --target-dir $(TARGET)/clippy
