@@ -149,6 +149,7 @@ bench-backup: ## Compare backup and restore with Longhorn's library in target/be
 
 lint: ## Check formatting, Clippy, licenses, dependency sources and the generated CRDs
 	$(CARGO) fmt --all -- --check
+	tests/typed-errors.sh
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources
