@@ -82,6 +82,8 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     let observed = plan.observed;
     let mut requests: Vec<&Backup> =
         observed.backups.of(volume).filter(|backup| is_unfinished(backup) && !is_deleted(*backup)).collect();
+    // The first request for each target gets its turn. A running backup keeps it, and the others follow in the order of
+    // their snapshots, so that each can be incremental to the one before.
     requests.sort_by_cached_key(|backup| {
         let version = observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version);
         (backup.state() != BackupState::InProgress, version, backup.creation_timestamp().map(|time| time.0))
@@ -89,6 +91,8 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     let (mut turns, mut held) = (BTreeMap::new(), BTreeSet::new());
     for backup in &requests {
         let result = Source::of(plan, backup).and_then(|source| {
+            // Hold the snapshot even while the backup waits for its turn, so that a deletion cannot remove it
+            // meanwhile.
             held.insert(name(source.snapshot));
             plan.hold(source.snapshot, true);
             match *turns.entry(&backup.spec.backup_target).or_insert(name(*backup)) {
@@ -379,6 +383,7 @@ fn prune_snapshots(plan: &mut Plan, volume: &str, requests: &[&Backup]) {
                 .filter_map(|backup| backup.status.as_ref())
                 .any(|status| status.snapshot == name(snapshot))
         };
+        // The cache may not show the Backup of a new snapshot yet, because the watches lag independently.
         if !is_base && (has_backup() || !is_new(plan, snapshot)) {
             plan.delete(snapshot);
         }

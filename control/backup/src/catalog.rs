@@ -344,6 +344,7 @@ impl Catalog<'_> {
             condition::set(conditions, CONDITION_READY, false, "Deleting", &delay, plan.now);
             plan.update(backup, &new);
         }
+        // A finished job does not cover the objects that were deleted after it began, so those start another one.
         if !batch.is_empty() && (plan.is_due(&id) || job.is_some_and(|job| job.state == State::Finished)) {
             let task =
                 DeleteTask { volume: self.volume.to_owned(), backups: batch.keys().cloned().collect(), ids: batch };
@@ -365,6 +366,7 @@ impl Catalog<'_> {
         if owns_data(backup) && !backup.id().is_empty() {
             return Ok(Some(backup.id().to_owned()));
         }
+        // Wait until the upload has been cancelled, or it could still complete the backup after the listing below.
         let uploads = plan.observed.jobs.get(&Key::Backups(self.volume.to_owned()));
         if uploads.is_some_and(|jobs| jobs.contains_key(&backups::job_id(backup))) {
             plan.wake_at(after(plan.now, 1));

@@ -91,6 +91,8 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     // The volume's owner writes the first status.
     let is_active = old.status.is_some() && !old.is_being_erased() && pass.step();
     let Pass { plan, mut new, status, node, start, events, .. } = pass;
+    // The status is written before the job starts, and a failed write ends the plan. Therefore no job writes to a
+    // volume whose `incomplete` flag is not stored.
     if is_active {
         new.status.get_or_insert_default().restore = Some(status.clone().into());
         plan.update(old, &new);
@@ -112,6 +114,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     if let Some(((id, target, task), node)) = start.zip(node) {
         plan.start(&id, &target, &node, Task::Restore(task));
     }
+    // Delete earlier restore points last, when the stored status names the one to which a rollback would revert.
     if old.spec.standby.is_some() && !status.incomplete {
         superseded_points(plan.observed, volume, &status).into_iter().for_each(|point| plan.delete(point));
     }
@@ -438,6 +441,8 @@ impl<'a> Pass<'_, 'a> {
             // The name is unique to the job, so the snapshot cannot date from an earlier attempt.
             let point = hashed_name(&format!("{}-standby", name(self.old)), &[uid(self.old), &job.began.to_string()]);
             self.attach()?;
+            // `record` clears `incomplete`, so the new restore point must exist first. Otherwise a failure of the next
+            // backup would revert the volume to contents older than those that the status names.
             self.take_point(point, format!("contents of backup {}", backup.name), POINT_STANDBY)?;
             self.record(backup);
             self.status.phase = RestorePhase::Standby;
@@ -656,6 +661,7 @@ impl<'a> Pass<'_, 'a> {
                 stored_volume: source.volume.clone(),
                 backup: backup.name.clone(),
                 backup_id: backup.id.clone(),
+                // An earlier attempt may have written any block, so a later one must compare the contents.
                 contents: contents.filter(|_| is_first),
                 base_id: self.status.restored.as_ref().map(|base| base.id.clone()).unwrap_or_default(),
                 backing_image,

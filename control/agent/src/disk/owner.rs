@@ -264,6 +264,7 @@ impl Owner {
             // state directory.
             record.identity.take_if(|identity| record.desired.uuid.is_some_and(|uuid| uuid != identity.lvstore));
         }
+        // Persist first, so that a failed write leaves this task with the spec that a restart would load.
         self.records.put(&record).await?;
         self.table.set_place(self.name(), record.desired.place.clone());
         self.record = record;
@@ -294,6 +295,7 @@ impl Owner {
                  duplicate, run `addax disk release {node} {name}`, copy the disk, and import the duplicate"
             )));
         }
+        // Keep the lock until the data plane has closed the device, so that no other process opens it meanwhile.
         self.close().await?;
         self.held = None;
         self.found = None;
@@ -302,6 +304,7 @@ impl Owner {
     }
 
     async fn remove(&mut self, release: bool) -> Result<(), AgentError> {
+        // Block new replicas before the first await, or one could be created on the disk while it is being closed.
         self.table.begin_removal(self.name(), release)?;
         let result = self.forget().await;
         self.table.end_removal(self.name(), result.is_ok());
@@ -314,6 +317,7 @@ impl Owner {
     }
 
     async fn forget(&self) -> Result<(), AgentError> {
+        // Close first. Without the record, a restarted agent would not know that the data plane has the device open.
         self.close().await?;
         self.records.remove(self.name()).await
     }
@@ -373,6 +377,8 @@ impl Owner {
             DiskState::Ready(ready) => Some(ready.clone()),
             DiskState::NotReady(_) => None,
         };
+        // A `ReadyDisk` is bound to one connection to one data-plane process. After a restart or a reconnect, the disk
+        // is opened again.
         let is_same =
             |ready: &Arc<ReadyDisk>| ready.plane.instance == plane.instance && !ready.plane.client.is_closed();
         if let Some(ready) = ready.filter(is_same) {
@@ -492,6 +498,7 @@ impl Owner {
         };
         (self.fault, self.smart, self.grown_for) = (None, None, 0);
         self.read_smart(&ready.plane).await;
+        // Check the device before the state changes, because replicas export their lvols as soon as the disk is ready.
         if !self.check_device(&ready).await {
             return;
         }
@@ -599,6 +606,7 @@ impl Owner {
     /// Closes a device that no longer returns correct data. If that fails, the next check of the device tries again.
     async fn close_lost(&mut self, plane: &Plane, away: NotReady) {
         let overwritten = self.monitor.take().filter(|_| away.reason == DiskReason::DeviceOverwritten);
+        // Publish the state first, so that the replicas stop using the disk even if closing it fails.
         self.set_not_ready(away);
         if let Some(monitor) = &overwritten {
             monitor.condemn().await;
@@ -642,6 +650,7 @@ impl Owner {
             Place::File { .. } => (true, None),
             Place::Block { path } => {
                 let read = blocking(move || Ok::<_, AgentError>(probe::has_cache(&path))).await;
+                // If in doubt, assume a volatile cache. The opposite mistake would hide the loss of unflushed writes.
                 (read.and_then(|read| read).unwrap_or(true), None)
             }
             Place::Nvme { .. } | Place::Pci { .. } => (true, Some(opening.simple().to_string())),

@@ -184,6 +184,7 @@ impl Owner {
         self.load().await;
         // Set once the replica exists or a command has arrived. From then on, an owner without a record exits.
         let mut exit_without_record = self.record.is_some();
+        // Mark the state as seen before `settle` reads it, so that a change during `settle` still wakes the loop.
         self.disk_state.mark_unchanged();
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
@@ -236,6 +237,8 @@ impl Owner {
     }
 
     async fn apply(&mut self, command: Command, commands: &mut mpsc::Receiver<Command>) {
+        // The disk may have been reopened without the loop having noticed yet. A command must not act on a record that
+        // has not been compared with the disk.
         if self.is_unrestored() {
             self.settle().await;
         }
@@ -444,6 +447,7 @@ impl Owner {
             created,
             ..ReplicaRecord::default()
         };
+        // A new replica has never admitted an engine, so it has no epoch that could have rolled back.
         self.fenced = true;
         if adopt_lvol.is_empty() { Ok(record) } else { foreign::plan(&disk, record, &adopt_lvol).await }
     }
@@ -471,6 +475,8 @@ impl Owner {
     }
 
     async fn stop(&mut self) -> Result<(), AgentError> {
+        // Persist the request first. If the removal of the export fails or the agent restarts, `settle` then completes
+        // the stop instead of exporting the replica again.
         if let Some(record) = self.record.clone().filter(|record| record.running) {
             self.save(ReplicaRecord { running: false, ..record }).await?;
         }
@@ -515,6 +521,7 @@ impl Owner {
         if self.is_deleted() {
             return Ok(());
         }
+        // Check the permit before the export is removed, so that a rejected deletion does not disconnect the engine.
         if let Some(permit) = permit {
             self.check_permit(&permit).await?;
         }
@@ -533,6 +540,7 @@ impl Owner {
                 return Ok(());
             }
         }
+        // The record is removed last, so that a retry after a failure or a crash still knows which lvols to delete.
         self.forget().await;
         self.disks.look(&self.disk);
         Ok(())
@@ -559,6 +567,7 @@ impl Owner {
         disk.plane.client.bdev_lvol_delete(&data).await?;
         self.destroy_heads(disk).await?;
         self.destroy_snapshots(disk).await?;
+        // The meta lvol carries the label, without which the lvols of an interrupted deletion would be unmanaged.
         if let Some(meta) = meta {
             disk.plane.client.bdev_lvol_delete(&known(meta.lvol, &meta_lvol_name(&self.name))).await?;
         }
@@ -585,6 +594,7 @@ impl Owner {
         let plane = self.require_disk()?.plane.clone();
         plane.check_can_enforce(&promotion.keys)?;
         self.settle().await;
+        // Check again, because `settle` may have restored the record from the disk or found the replica damaged.
         let record = self.check_promotion(&promotion)?;
         let (_, instance) = self.cache_and_boot_id();
         if promotion.expected.as_ref().is_some_and(|expected| *expected != instance) {
@@ -802,6 +812,8 @@ impl Owner {
             (Some(lvol), Some(_)) => return Ok(lvol),
             (Some(lvol), None) => {
                 tracing::error!(replica = %self.name, %lvol, "the metadata area is missing; replacing it with an empty one");
+                // Forget the old UUID first. After a crash, the new lvol then counts as a leftover and is recreated,
+                // instead of being reported as the wrong lvol.
                 self.save_meta(None).await?;
             }
             // Delete the lvol left by an interrupted start.
