@@ -65,12 +65,18 @@ deb-spdk: deb spdk ## Build the Debian packages addax and, from SPDK_DIR, addax-
 generated: programs ## Regenerate deploy/manifests.yaml and docs/reference
 	ADDAX_RECORD=1 $(CARGO) test --workspace --test release generated::
 
-demo: build $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
-	$(OPTIMIZED)/addax demo $(DATA_PLANE:%=--data-plane %)
+# Only the data plane and the load generator need optimization. The control plane is the debug build, which `make test` reuses.
+# The programs find each other in the directory of their executable, so symbolic links would not do.
+demo: $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
+	$(DEBUG) --locked --bin addax --test schema
+	$(RELEASE) --bin addax-engine --bin addax-perf
+	mkdir -p $(TARGET)/demo
+	ln -f $(TARGET)/debug/addax $(addprefix $(OPTIMIZED)/addax-,engine perf $(if $^,spdk)) $(TARGET)/demo
+	$(TARGET)/demo/addax demo $(DATA_PLANE:%=--data-plane %)
 
 test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tests by parts of their names
 	@mkdir -p $(TARGET)
-	$(DEBUG) --bins --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
+	$(DEBUG) $(addprefix --bin ,addax addax-engine addax-perf test-runner) --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
 	$(if $(filter all guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
