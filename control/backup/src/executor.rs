@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::NAMESPACE;
-use addax_manager::TlsFiles;
-use addax_manager::events::EventWriter;
-use addax_manager::queue::Outcome;
+use addax_credentials::tls::AgentTls;
 use addax_proto::backup_v1::job::Task;
+use addax_reconcile::events::EventWriter;
+use addax_reconcile::queue::Outcome;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions};
@@ -47,7 +47,7 @@ pub struct Config {
     /// The API server. The client must be allowed to read Secrets.
     pub client: Client,
     /// The current certificates with which agents accept the controller as a manager. `None` uses plaintext gRPC.
-    pub tls: watch::Receiver<Option<TlsFiles>>,
+    pub tls: watch::Receiver<Option<AgentTls>>,
     /// Name of this instance in events.
     pub instance: String,
 }
@@ -105,7 +105,7 @@ pub async fn run_without_cluster_controller(config: Config) {
         match timeout(REQUEST_TIMEOUT, config_maps.get_opt(addax_api::kubernetes::CA)).await {
             Ok(Ok(Some(_))) => return,
             Ok(Ok(None)) => return run(config).await,
-            _ => tokio::time::sleep(addax_manager::queue::delay(failures)).await,
+            _ => tokio::time::sleep(addax_reconcile::queue::delay(failures)).await,
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use addax_api::backup_target::{credential_keys, suspended_message};
 use addax_api::{BackupTarget, MIB, NAMESPACE};
-use addax_manager::TlsFiles;
+use addax_credentials::tls::AgentTls;
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -147,7 +147,7 @@ pub struct Call {
     /// The API server, from which the target's Secret is read.
     pub client: Client,
     /// Certificates for the connection to the agent.
-    pub tls: Option<TlsFiles>,
+    pub tls: Option<AgentTls>,
     /// Name of the node.
     pub node: String,
     /// `ip:port` of the agent.

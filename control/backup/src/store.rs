@@ -14,7 +14,7 @@ use addax_api::{
     BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, NAMESPACE, Node,
     RecurringJob, Replica, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
 };
-use addax_manager::queue::Queue;
+use addax_reconcile::queue::Queue;
 use futures::StreamExt;
 use jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject};

@@ -185,7 +185,7 @@ async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
 
 /// Runs the cluster controller.
 pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<&Path>) -> Result<()> {
-    use addax_manager::cluster_controller::{Addresses, run};
+    use addax_cluster_controller::{Addresses, run};
     let client = client_of_pod(kubeconfig).await?;
     let addresses = Addresses { credentials: args.listen, webhook: args.webhook, webhook_names: args.webhook_name };
     let (client_tls, mut tls) = tokio::sync::watch::channel(None);
@@ -231,7 +231,7 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         data_file: Some(layout.api_file()),
         tls: Some(TlsFiles::named(&layout.pki(), "apiserver").read()?),
         crds: addax_api::crds(),
-        hooks: addax_manager::webhook::hooks(),
+        hooks: addax_cluster_controller::webhook::hooks(),
         store: addax_standalone::salvage::store_options(),
         ..addax_apiserver::ServerConfig::default()
     };
@@ -298,7 +298,7 @@ pub async fn manager(
         default_disk: disk_size.or(first_disk).map(|size| ("disk-1".to_owned(), disk(size))),
         client,
         controller,
-        tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem, server_name: tls.server_name }),
+        tls: Some(addax_manager::AgentTls { ca_pem, cert_pem, key_pem, server_name: tls.server_name }),
         namespace: addax_api::NAMESPACE.to_owned(),
         metrics,
     };

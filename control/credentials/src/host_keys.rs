@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::kubernetes::csi_object_name;
-use addax_api::{NAMESPACE, Node, ObjectMeta, Resource, ResourceExt};
+use addax_api::{Engine, NAMESPACE, Node, ObjectMeta, Resource, ResourceExt, Volume, VolumeAttachment};
 use addax_proto::credentials_v1::GetHostSecretRequest;
 use addax_proto::engine_v1::{HostSecret, Keys};
 use futures::TryStreamExt;
@@ -116,4 +116,23 @@ async fn ensure_csi_secret(client: &Client, node: &str) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// The Secrets that `node` needs for one volume, given that volume's objects.
+///
+/// A node with an attachment ticket needs them before it has the engine, so that a failover works while the cluster controller is down.
+pub fn needed_on_node<'a>(
+    node: &'a str,
+    engine: Option<&'a Engine>,
+    volume: Option<&'a Volume>,
+    attachment: Option<&'a VolumeAttachment>,
+) -> impl Iterator<Item = &'a String> {
+    let of_engine = engine
+        .filter(|engine| engine.spec.node_id == node)
+        .map(|engine| engine.spec.access_policy.host_secrets.values());
+    let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
+    let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
+        volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values()).chain([&ticket.parameters.host_secret])
+    });
+    of_engine.into_iter().flatten().chain(of_tickets).filter(|name| !name.is_empty())
 }

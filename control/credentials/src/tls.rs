@@ -86,3 +86,33 @@ impl TlsFiles {
         Ok(self.server_name.iter().fold(config, |config, name| config.domain_name(name)))
     }
 }
+
+/// The certificate, key and trusted CA with which a controller calls agents, in PEM.
+#[derive(Clone)]
+pub struct AgentTls {
+    /// The CA that must have signed the agents' certificates.
+    pub ca_pem: String,
+    /// The controller's own certificate.
+    pub cert_pem: String,
+    /// The key of the certificate.
+    pub key_pem: String,
+    /// An agent's certificate must have the DNS name `NODE.SERVER_NAME`. With `None` it must have the agent's IP address.
+    pub server_name: Option<String>,
+}
+
+impl std::fmt::Debug for AgentTls {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The key stays out of logs.
+        f.debug_struct("AgentTls").finish_non_exhaustive()
+    }
+}
+
+impl AgentTls {
+    /// The configuration for a connection to the agent of `node`.
+    pub fn client(&self, node: &str) -> ClientTlsConfig {
+        let config = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(&self.ca_pem))
+            .identity(Identity::from_pem(&self.cert_pem, &self.key_pem));
+        self.server_name.iter().fold(config, |config, name| config.domain_name(format!("{node}.{name}")))
+    }
+}

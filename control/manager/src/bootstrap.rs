@@ -11,6 +11,7 @@ use std::sync::Arc;
 use addax_api::node::DiskSpec;
 use addax_credentials::client::ControllerClient;
 use addax_credentials::host_keys::KeySource;
+use addax_credentials::tls::AgentTls;
 use addax_plan::model::observed::ThisNode;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
@@ -23,7 +24,6 @@ use crate::controllers::Controllers;
 use crate::datastore::{Datastore, kubernetes, secrets, watch};
 use crate::lease::LeaseKeeper;
 use crate::metrics::{self, MetricsConfig};
-use crate::tls::TlsFiles;
 
 /// The configuration of a manager.
 #[derive(Clone)]
@@ -37,7 +37,7 @@ pub struct ManagerConfig {
     /// The API server.
     pub client: Client,
     /// Certificates for connections to agents. `None` uses plaintext gRPC, for tests.
-    pub tls: Option<TlsFiles>,
+    pub tls: Option<AgentTls>,
     /// The namespace of all objects.
     pub namespace: String,
     /// Configuration of the metrics server.

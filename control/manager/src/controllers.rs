@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::ownership::{Verdict, verdict};
+use addax_reconcile::queue::Outcome;
 use futures::FutureExt;
 use jiff::Timestamp;
 use tokio::task::JoinSet;
@@ -21,7 +22,6 @@ use tracing::Instrument;
 use crate::act::{ActError, Actor};
 use crate::clock;
 use crate::datastore::Datastore;
-use crate::queue::Outcome;
 
 /// Maximum number of concurrent reconciles per kind. A reconcile spends most of its time waiting, longest for an agent.
 const CONCURRENT_RECONCILES: usize = 32;

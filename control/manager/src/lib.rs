@@ -25,15 +25,10 @@ mod act;
 mod agents;
 mod bootstrap;
 mod clock;
-pub mod cluster_controller;
 mod controllers;
 mod datastore;
-pub mod events;
 mod lease;
 pub mod metrics;
-pub mod queue;
-mod tls;
-pub mod webhook;
 
+pub use addax_credentials::tls::AgentTls;
 pub use bootstrap::{Manager, ManagerConfig, ManagerError};
-pub use tls::TlsFiles;

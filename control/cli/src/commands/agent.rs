@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use addax_api::Node;
+use addax_cluster_controller::admin_tls;
 use addax_credentials::tls::TlsFiles;
-use addax_manager::cluster_controller::admin_tls;
 use addax_proto::backup_v1::backups_client::BackupsClient;
 use anyhow::{Context, Result, anyhow};
 use kube::Client;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_manager::cluster_controller::Rollout;
+use addax_cluster_controller::Rollout;
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::upgrade::{self, Check};

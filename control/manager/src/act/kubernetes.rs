@@ -6,6 +6,7 @@ use addax_api::support_bundle::{PART_KEY, part_name};
 use addax_api::{GROUP, LABEL_NODE, VERSION};
 use addax_plan::model::action::{Kind, ObjectRef};
 use addax_plan::model::kubernetes::Write;
+use addax_reconcile::Untyped;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{ActError, Actor, Call, FIELD_MANAGER, code};
-use crate::datastore::kubernetes::{Foreign, OUT_OF_SERVICE};
+use crate::datastore::kubernetes::OUT_OF_SERVICE;
 
 /// Metadata for a per-node object that is garbage-collected with its owner.
 fn metadata(name: &str, node: &str, (kind, owner, uid): (Kind, &str, &str)) -> Value {
@@ -30,7 +31,7 @@ impl Actor {
         match write {
             Write::Budget { node, uid, holds } => {
                 let (call, name) = (call("write the disruption budget of", node), budget_name(node));
-                let budgets = Foreign::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
+                let budgets = Untyped::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
                 let budget = json!({
                     "apiVersion": "policy/v1", "kind": budgets.kind, "metadata": metadata(&name, node, (Kind::Node, node, uid)),
                     "spec": {
@@ -47,7 +48,7 @@ impl Actor {
             Write::DeletePod { node, uid, pod, volumes } => {
                 let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::default().grace_period(0).preconditions(only);
-                let pods = Foreign::of::<Pod>(&self.client, Some(&pod.namespace));
+                let pods = Untyped::of::<Pod>(&self.client, Some(&pod.namespace));
                 // Detach before the deletion, because no plan retries once the pod is gone. Detach again afterwards,
                 // because Kubernetes recreates attachments while the pod exists.
                 self.detach(node, volumes).await?;
@@ -63,7 +64,7 @@ impl Actor {
     /// the kubelet to unmount them.
     async fn detach(&self, node: &str, volumes: &[String]) -> Result<(), ActError> {
         let call = Call { doing: "delete an attachment of", kind: Kind::Node, name: node };
-        let attachments = Foreign::of::<VolumeAttachment>(&self.client, None);
+        let attachments = Untyped::of::<VolumeAttachment>(&self.client, None);
         for volume in volumes {
             // This is how Kubernetes names VolumeAttachments.
             let digest = Sha256::digest(format!("{volume}{CSI_DRIVER}{node}"));
@@ -74,7 +75,7 @@ impl Actor {
     }
 
     async fn taint(&self, call: Call<'_>, holds: bool) -> Result<(), ActError> {
-        let (nodes, (key, ours)) = (Foreign::of::<Node>(&self.client, None).api, OUT_OF_SERVICE);
+        let (nodes, (key, ours)) = (Untyped::of::<Node>(&self.client, None).api, OUT_OF_SERVICE);
         let node = self.ask(call, nodes.get(call.name)).await?;
         let mut taints = node.data["spec"]["taints"].as_array().cloned().unwrap_or_default();
         taints.retain(|taint| holds || taint["key"] != key || taint["value"] != ours);
@@ -89,7 +90,7 @@ impl Actor {
     pub(super) async fn collect(&self, bundle: &ObjectRef, node: &str) -> Result<(), ActError> {
         let call = Call { doing: "write a part of", kind: bundle.kind, name: &bundle.name };
         let (parts, name) =
-            (Foreign::of::<ConfigMap>(&self.client, Some(&self.namespace)), part_name(&bundle.name, node));
+            (Untyped::of::<ConfigMap>(&self.client, Some(&self.namespace)), part_name(&bundle.name, node));
         // All nodes record their parts in the same status, and a node that loses that race repeats this action.
         let found = self.ask(call, parts.api.get_metadata_opt(&name)).await?;
         if found
@@ -107,13 +108,13 @@ impl Actor {
         self.apply(call, &parts, &name, part).await
     }
 
-    async fn apply(&self, call: Call<'_>, kind: &Foreign, name: &str, object: Value) -> Result<(), ActError> {
+    async fn apply(&self, call: Call<'_>, kind: &Untyped, name: &str, object: Value) -> Result<(), ActError> {
         self.ask(call, kind.api.patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)))
             .await
             .map(drop)
     }
 
-    async fn remove(&self, call: Call<'_>, kind: &Foreign, name: &str, params: &DeleteParams) -> Result<(), ActError> {
+    async fn remove(&self, call: Call<'_>, kind: &Untyped, name: &str, params: &DeleteParams) -> Result<(), ActError> {
         self.ask(call, kind.api.delete(name, params))
             .await
             .map(drop)

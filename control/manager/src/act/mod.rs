@@ -21,6 +21,7 @@ use std::time::Duration;
 use addax_api::kubernetes::FIELD_MANAGER;
 use addax_api::{GROUP, Replica, Snapshot, VERSION, Volume};
 use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
+use addax_reconcile::events::EventWriter;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions};
@@ -30,7 +31,6 @@ use serde_json::{Value, json};
 
 use crate::agents::{Agents, CallError};
 use crate::datastore::{Datastore, Stored, with_kind};
-use crate::events::EventWriter;
 
 /// Deadline of a call to the API server.
 const API_DEADLINE: Duration = Duration::from_secs(15);

@@ -108,7 +108,7 @@ async fn a_stale_write_is_a_conflict_and_refreshes_the_cache() {
 
 #[tokio::test]
 async fn only_a_pass_that_changes_something_forgets_the_failures_before_it() {
-    use crate::queue::Outcome::{Conflict, Failed};
+    use addax_reconcile::queue::Outcome::{Conflict, Failed};
     use futures::FutureExt;
     let world = world().await;
     world.volume("v").await;
@@ -196,7 +196,7 @@ async fn events_are_emitted_and_their_failures_are_ignored() {
         object: object.clone(),
         severity: Severity::Warning,
         reason: "Degraded".to_owned(),
-        message: "ä".repeat(crate::events::NOTE_MAX),
+        message: "ä".repeat(addax_reconcile::events::NOTE_MAX),
     };
     let world = world().await;
     let object = world.volume("v").await;

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use addax_credentials::tls::AgentTls;
 use addax_plan::model::action::{AgentCall, Key, Kind};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::ownership::{self, Verdict};
@@ -25,7 +26,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::datastore::{AgentInstance, Datastore, Refusal};
-use crate::tls::TlsFiles;
 
 /// Deadline for establishing a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Agents {
     store: Arc<Datastore>,
-    tls: Option<TlsFiles>,
+    tls: Option<AgentTls>,
     open: Mutex<HashMap<String, Open>>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) enum CallError {
 
 impl Agents {
     /// Validates the certificates without connecting to any agent.
-    pub(crate) fn new(store: Arc<Datastore>, tls: Option<TlsFiles>) -> Result<Self, tonic::transport::Error> {
+    pub(crate) fn new(store: Arc<Datastore>, tls: Option<AgentTls>) -> Result<Self, tonic::transport::Error> {
         let agents = Self { store, tls, open: Mutex::default() };
         agents.endpoint("node", "127.0.0.1:1")?;
         Ok(agents)

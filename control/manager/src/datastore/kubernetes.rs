@@ -14,12 +14,13 @@ use addax_plan::model::action::{Key, Kind};
 use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::related;
+use addax_reconcile::{Untyped, named};
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::api::{ApiResource, DynamicObject};
+use kube::api::DynamicObject;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event, watcher};
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -29,68 +30,41 @@ use super::{Datastore, watch};
 /// by a manager.
 pub(crate) const OUT_OF_SERVICE: (&str, &str) = ("node.kubernetes.io/out-of-service", "addax");
 
-/// An untyped built-in kind. Few of its fields matter, and a newer API server may add any.
-#[derive(Clone)]
-pub(crate) struct Foreign {
-    pub(crate) kind: &'static str,
-    pub(crate) api: Api<DynamicObject>,
-}
-
-impl Foreign {
-    /// The API of kind `K` in one namespace, or in all.
-    pub(crate) fn of<K: k8s_openapi::Resource + kube::Resource<DynamicType = ()>>(
-        client: &Client,
-        namespace: Option<&str>,
-    ) -> Self {
-        let resource = ApiResource::erase::<K>(&());
-        let api = match namespace {
-            Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
-            None => Api::all_with(client.clone(), &resource),
-        };
-        Self { kind: K::KIND, api }
-    }
-
-    /// Keeps the results of `extract` for the selected objects by uid, and passes all of them to `tell` after each list
-    /// and each change. Returns only if the API server does not have the kind.
-    pub(crate) async fn follow<T: PartialEq>(
-        self,
-        store: &Datastore,
-        fields: String,
-        extract: fn(&DynamicObject) -> Option<T>,
-        tell: impl Fn(&BTreeMap<String, T>),
-    ) {
-        let (mut known, config) = (BTreeMap::new(), watcher::Config::default().fields(&fields));
-        loop {
-            let mut events = pin!(watcher(self.api.clone(), config.clone()).default_backoff());
-            while let Some(event) = watch::next(store, &mut events).await {
-                let (object, is_there, is_listing) = match event {
-                    Ok(Event::InitApply(object)) => (object, true, true),
-                    Ok(Event::Apply(object)) => (object, true, false),
-                    Ok(Event::Delete(object)) => (object, false, false),
-                    Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return,
-                    other => {
-                        match other {
-                            Ok(Event::Init) => known.clear(),
-                            Ok(_) => tell(&known),
-                            Err(error) => watch::report(store, self.kind, &error),
-                        }
-                        continue;
+/// Keeps the results of `extract` for the selected objects by uid, and passes all of them to `tell` after each list
+/// and each change. Returns only if the API server does not have the kind.
+async fn follow<T: PartialEq>(
+    kind: Untyped,
+    store: &Datastore,
+    fields: String,
+    extract: fn(&DynamicObject) -> Option<T>,
+    tell: impl Fn(&BTreeMap<String, T>),
+) {
+    let (mut known, config) = (BTreeMap::new(), watcher::Config::default().fields(&fields));
+    loop {
+        let mut events = pin!(watcher(kind.api.clone(), config.clone()).default_backoff());
+        while let Some(event) = watch::next(store, &mut events).await {
+            let (object, is_there, is_listing) = match event {
+                Ok(Event::InitApply(object)) => (object, true, true),
+                Ok(Event::Apply(object)) => (object, true, false),
+                Ok(Event::Delete(object)) => (object, false, false),
+                Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return,
+                other => {
+                    match other {
+                        Ok(Event::Init) => known.clear(),
+                        Ok(_) => tell(&known),
+                        Err(error) => watch::report(store, &kind.kind, &error),
                     }
-                };
-                let (uid, new) = (object.uid().unwrap_or_default(), extract(&object).filter(|_| is_there));
-                let differs = known.remove(&uid) != new;
-                known.extend(new.map(|new| (uid, new)));
-                if differs && !is_listing {
-                    tell(&known);
+                    continue;
                 }
+            };
+            let (uid, new) = (object.uid().unwrap_or_default(), extract(&object).filter(|_| is_there));
+            let differs = known.remove(&uid) != new;
+            known.extend(new.map(|new| (uid, new)));
+            if differs && !is_listing {
+                tell(&known);
             }
         }
     }
-}
-
-/// The field selector of one object.
-pub(crate) fn named(name: &str) -> String {
-    format!("metadata.name={name}")
 }
 
 impl Datastore {
@@ -111,7 +85,8 @@ impl Datastore {
 pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
     let entries =
         |object: &DynamicObject| serde_json::from_value::<BTreeMap<String, String>>(object.data["data"].clone()).ok();
-    let settings = Foreign::of::<core::ConfigMap>(&client, Some(NAMESPACE)).follow(
+    let settings = follow(
+        Untyped::of::<core::ConfigMap>(&client, Some(NAMESPACE)),
         &store,
         named(SETTINGS_CONFIG_MAP),
         entries,
@@ -123,7 +98,7 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
         },
     );
     let volumes =
-        Foreign::of::<core::PersistentVolume>(&client, None).follow(&store, String::new(), persistent_volume, |all| {
+        follow(Untyped::of::<core::PersistentVolume>(&client, None), &store, String::new(), persistent_volume, |all| {
             let new: BTreeMap<String, PersistentVolume> = all.values().cloned().collect();
             store.change_kubernetes(|observed| {
                 let old = observed.kubernetes.volumes.take();
@@ -166,13 +141,14 @@ async fn follow_owned(store: &Arc<Datastore>, client: &Client) {
 }
 
 async fn follow_node(store: Arc<Datastore>, client: Client, name: String) {
-    let itself = Foreign::of::<core::Node>(&client, None).follow(&store, named(&name), node, |all| {
+    let itself = follow(Untyped::of::<core::Node>(&client, None), &store, named(&name), node, |all| {
         store.change_node_view(&name, |view| view.node = Some(all.values().next().cloned()));
     });
-    let pods = Foreign::of::<core::Pod>(&client, None).follow(&store, format!("spec.nodeName={name}"), pod, |all| {
+    let pods = follow(Untyped::of::<core::Pod>(&client, None), &store, format!("spec.nodeName={name}"), pod, |all| {
         store.change_node_view(&name, |view| view.pods = Some(all.clone()));
     });
-    let budget = Foreign::of::<PodDisruptionBudget>(&client, Some(NAMESPACE)).follow(
+    let budget = follow(
+        Untyped::of::<PodDisruptionBudget>(&client, Some(NAMESPACE)),
         &store,
         named(&budget_name(&name)),
         |_| Some(()),

@@ -32,6 +32,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, ThisNode};
 use addax_plan::related;
+use addax_reconcile::queue::Queue;
 use jiff::Timestamp;
 use tokio::sync::Notify;
 
@@ -41,7 +42,6 @@ pub use kinds::Stored;
 pub(crate) use leases::renew_interval;
 
 use crate::metrics::Counters;
-use crate::queue::Queue;
 
 /// The cache, the work queues and the change notifications.
 #[derive(Debug)]

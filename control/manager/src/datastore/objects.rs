@@ -336,7 +336,7 @@ mod tests {
             let mut woken = Vec::new();
             for kind in Kind::ALL {
                 while let Some(key) = store.queue(kind).next().now_or_never() {
-                    store.queue(kind).done(&key, crate::queue::Outcome::Done(None));
+                    store.queue(kind).done(&key, addax_reconcile::queue::Outcome::Done(None));
                     woken.push(key);
                 }
             }

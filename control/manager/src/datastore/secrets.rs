@@ -8,16 +8,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use addax_api::VolumeAttachment;
 use addax_api::kubernetes::csi_object_name;
-use addax_api::{Engine, Volume, VolumeAttachment};
-use addax_credentials::host_keys::KeySource;
+use addax_credentials::host_keys::{KeySource, needed_on_node};
 use addax_plan::model::observed::Observed;
 use addax_plan::related;
 use addax_proto::engine_v1 as pb;
+use addax_reconcile::queue::delay;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Datastore;
-use crate::queue::delay;
 
 /// Number of failures at which the backoff stops growing, so that attachments continue soon after the source is back.
 const BACKOFF_STEPS: u32 = 10;
@@ -39,25 +39,6 @@ impl Datastore {
         };
         self.wake(engines);
     }
-}
-
-/// The Secrets that `node` needs for one volume, given that volume's objects.
-///
-/// A node with an attachment ticket needs them before it has the engine, so that a failover works while the cluster controller is down.
-pub(crate) fn needed_on_node<'a>(
-    node: &'a str,
-    engine: Option<&'a Engine>,
-    volume: Option<&'a Volume>,
-    attachment: Option<&'a VolumeAttachment>,
-) -> impl Iterator<Item = &'a String> {
-    let of_engine = engine
-        .filter(|engine| engine.spec.node_id == node)
-        .map(|engine| engine.spec.access_policy.host_secrets.values());
-    let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
-    let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
-        volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values()).chain([&ticket.parameters.host_secret])
-    });
-    of_engine.into_iter().flatten().chain(of_tickets).filter(|name| !name.is_empty())
 }
 
 /// The names of the needed Secrets, each with one volume that uses it.

@@ -10,6 +10,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use addax_api::{LABEL_NODE, Resource, ResourceExt};
+use addax_plan::model::action::Kind;
+use addax_reconcile::queue::delay;
 use futures::{Stream, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -22,8 +24,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{Datastore, Stored, with_kind};
-use crate::queue::delay;
-use addax_plan::model::action::Kind;
 
 /// Starts every watch. Each sends one message on the channel when its first list is complete.
 pub(crate) fn start(
@@ -163,7 +163,7 @@ pub(super) async fn next<E>(store: &Datastore, events: &mut (impl Stream<Item = 
     }
 }
 
-pub(super) fn report(store: &Datastore, kind: &'static str, error: &Error) {
+pub(super) fn report(store: &Datastore, kind: &str, error: &Error) {
     store.counters.interrupted(kind);
     match error {
         // The server routinely expires watches.

@@ -13,6 +13,7 @@ mod serve;
 use std::time::Duration;
 
 use addax_plan::model::action::Kind;
+use addax_reconcile::queue::Outcome;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -20,8 +21,6 @@ use prometheus_client::registry::Registry;
 
 pub use serve::MetricsConfig;
 pub(crate) use serve::serve;
-
-use crate::queue::Outcome;
 
 /// The prefix of all metric names.
 const PREFIX: &str = "addax";
@@ -168,7 +167,7 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 pub(crate) struct Counters {
     seconds: Family<Labels<1>, Histogram>,
     passes: Family<Labels<2>, Counter>,
-    interruptions: Family<Labels<1>, Counter>,
+    interruptions: Family<[(&'static str, String); 1], Counter>,
 }
 
 impl Default for Counters {
@@ -196,8 +195,8 @@ impl Counters {
     }
 
     /// A watch was interrupted.
-    pub(crate) fn interrupted(&self, kind: &'static str) {
-        self.interruptions.get_or_create(&[("kind", kind)]).inc();
+    pub(crate) fn interrupted(&self, kind: &str) {
+        self.interruptions.get_or_create(&[("kind", kind.to_owned())]).inc();
     }
 
     fn register(&self, registry: &mut Registry) {

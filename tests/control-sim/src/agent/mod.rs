@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use addax_api::{NAMESPACE, Volume};
-use addax_manager::TlsFiles;
+use addax_manager::AgentTls;
 use addax_proto::engine_v1 as pb;
 use kube::{Api, Client};
 use tokio::net::TcpListener;
@@ -79,7 +79,7 @@ impl Fleet {
     }
 
     /// Starts a node's agent and returns its listen address. The agent runs until the runtime shuts down.
-    pub async fn add(&self, node: &str, tls: &TlsFiles) -> anyhow::Result<SocketAddr> {
+    pub async fn add(&self, node: &str, tls: &AgentTls) -> anyhow::Result<SocketAddr> {
         self.change(node, |machine| {
             machine.info = pb::Info {
                 node: node.to_owned(),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use addax_manager::TlsFiles;
+use addax_manager::AgentTls;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 use tokio::net::TcpListener;
@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{Agent, Machine, RpcResult};
 
-pub(super) fn serve(agent: Agent, listener: TcpListener, tls: &TlsFiles) -> anyhow::Result<()> {
+pub(super) fn serve(agent: Agent, listener: TcpListener, tls: &AgentTls) -> anyhow::Result<()> {
     let server = tonic::transport::Server::builder()
         .tls_config(crate::pki::server(tls))?
         .add_service(pb::disks_server::DisksServer::new(agent.clone()))

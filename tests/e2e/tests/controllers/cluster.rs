@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use addax_api::node::DiskSpec;
 use addax_apiserver::{Server, ServerConfig};
-use addax_manager::{ManagerConfig, TlsFiles};
+use addax_manager::{AgentTls, ManagerConfig};
 pub use addax_proto::engine_v1 as pb;
 use control_sim::agent::{Fleet, Machine};
 use control_sim::link::{FaultMode, Link};
@@ -34,7 +34,7 @@ pub struct Cluster {
     pub fleet: Fleet,
     pub link: Link,
     agents: BTreeMap<&'static str, String>,
-    tls: TlsFiles,
+    tls: AgentTls,
     objects: Objects,
     real: Option<RealApi>,
 }

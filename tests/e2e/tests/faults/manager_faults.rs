@@ -7,7 +7,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use addax_manager::{ManagerConfig, TlsFiles};
+use addax_manager::{AgentTls, ManagerConfig};
 use control_sim::link::{FaultMode, Link};
 use control_sim::manager::RunningManager;
 use e2e::cluster::{LocalCluster, arguments};
@@ -25,7 +25,7 @@ fn end_manager(cluster: &LocalCluster, node: &str, signal: Signal) {
 
 fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: &str) -> RunningManager {
     let read = |name: &str| std::fs::read_to_string(cluster.dir().join("pki").join(name)).unwrap();
-    let tls = TlsFiles {
+    let tls = AgentTls {
         ca_pem: read("ca.crt"),
         cert_pem: read(&format!("{node}.crt")),
         key_pem: read(&format!("{node}.key")),

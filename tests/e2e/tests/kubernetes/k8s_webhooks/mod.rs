@@ -189,8 +189,11 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
     let mut site = Site::install();
     site.start_webhooks();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let config =
-        ServerConfig { crds: addax_api::crds(), hooks: addax_manager::webhook::hooks(), ..ServerConfig::default() };
+    let config = ServerConfig {
+        crds: addax_api::crds(),
+        hooks: addax_cluster_controller::webhook::hooks(),
+        ..ServerConfig::default()
+    };
     let server = runtime.block_on(Server::start(config)).unwrap();
     let embedded =
         Objects::new(runtime, kube::Config::new(format!("http://{}", server.address()).parse().unwrap())).unwrap();

@@ -9,9 +9,12 @@
 //!
 //! *Failures.* Attached volumes do not depend on it. Failed reconciles are retried with backoff, and two instances can run concurrently.
 
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
 mod certificate;
 mod credentials;
 mod rollout;
+pub mod webhook;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -21,6 +24,9 @@ use addax_api::conversion::DEFINITION;
 use addax_api::kubernetes::{GUARD, LABEL_AGENT_OF, WEBHOOK};
 use addax_api::{LABEL_NODE, NAMESPACE};
 use addax_credentials::Error;
+use addax_credentials::tls::AgentTls;
+use addax_reconcile::queue::delay;
+use addax_reconcile::{Untyped, named};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
@@ -35,9 +41,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::datastore::kubernetes::{Foreign, named};
-use crate::queue::delay;
-use crate::tls::TlsFiles;
 pub use credentials::admin_tls;
 pub use rollout::Rollout;
 
@@ -66,15 +69,15 @@ pub struct Addresses {
 pub async fn run(
     client: &Client,
     addresses: &Addresses,
-    client_tls: &watch::Sender<Option<TlsFiles>>,
+    client_tls: &watch::Sender<Option<AgentTls>>,
 ) -> Result<(), Error> {
     let bind = async |address| {
         TcpListener::bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))
     };
     let (credentials_listener, webhook_listener) = (bind(addresses.credentials).await?, bind(addresses.webhook).await?);
-    let by_name = |kind: Foreign, name| changes(kind, Config::default().fields(&named(name)));
-    let by_label = |kind: Foreign, label| changes(kind, Config::default().labels(label));
-    let secrets = Foreign::of::<Secret>(client, Some(NAMESPACE));
+    let by_name = |kind: Untyped, name| changes(kind, Config::default().fields(&named(name)));
+    let by_label = |kind: Untyped, label| changes(kind, Config::default().labels(label));
+    let secrets = Untyped::of::<Secret>(client, Some(NAMESPACE));
 
     let credentials = credentials::Service::new(client.clone());
     let ca = reconcile_loop("CA", by_name(secrets.clone(), credentials::CA_SECRET), async || {
@@ -84,9 +87,9 @@ pub async fn run(
     let webhook_tls = watch::Sender::new(None);
     let names = [&addresses.webhook_names[..], &[format!("{WEBHOOK}.{NAMESPACE}.svc")]].concat();
     let callers = [
-        (Foreign::of::<MutatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Foreign::of::<ValidatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Foreign::of::<CustomResourceDefinition>(client, None), DEFINITION),
+        (Untyped::of::<MutatingWebhookConfiguration>(client, None), WEBHOOK),
+        (Untyped::of::<ValidatingWebhookConfiguration>(client, None), WEBHOOK),
+        (Untyped::of::<CustomResourceDefinition>(client, None), DEFINITION),
     ];
     let watched = callers.iter().cloned().chain([(secrets, WEBHOOK)]).map(|(kind, name)| by_name(kind, name));
     let webhooks = reconcile_loop("webhook certificate", stream::select_all(watched), async || {
@@ -94,18 +97,18 @@ pub async fn run(
     });
 
     let watched = [
-        by_label(Foreign::of::<PodDisruptionBudget>(client, Some(NAMESPACE)), LABEL_NODE),
-        by_label(Foreign::of::<Pod>(client, Some(NAMESPACE)), LABEL_AGENT_OF),
-        by_name(Foreign::of::<PodTemplate>(client, Some(NAMESPACE)), GUARD),
+        by_label(Untyped::of::<PodDisruptionBudget>(client, Some(NAMESPACE)), LABEL_NODE),
+        by_label(Untyped::of::<Pod>(client, Some(NAMESPACE)), LABEL_AGENT_OF),
+        by_name(Untyped::of::<PodTemplate>(client, Some(NAMESPACE)), GUARD),
     ];
     let guards = reconcile_loop("guard pods", stream::select_all(watched), async || guard(client).await);
 
-    let webhook_server = crate::webhook::serve(webhook_listener, client.clone(), &webhook_tls);
+    let webhook_server = webhook::serve(webhook_listener, client.clone(), &webhook_tls);
     tokio::join!(ca, webhooks, guards, rollout::run(client), credentials.serve(credentials_listener), webhook_server);
     Ok(())
 }
 
-fn changes(Foreign { kind, api }: Foreign, config: Config) -> BoxStream<'static, ()> {
+fn changes(Untyped { kind, api }: Untyped, config: Config) -> BoxStream<'static, ()> {
     let events = watcher(api, config).default_backoff();
     events.map(move |event| event.map_or_else(|error| tracing::warn!(kind, %error, "watch interrupted"), drop)).boxed()
 }

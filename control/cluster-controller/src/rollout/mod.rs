@@ -19,6 +19,7 @@ use addax_api::{InstanceManager, NAMESPACE, Node, Volume, condition};
 use addax_credentials::Error;
 use addax_plan::model::action::Severity;
 use addax_plan::model::observed::Tabled;
+use addax_reconcile::events::EventWriter;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
@@ -28,7 +29,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::RECONCILE_TIMEOUT;
-use crate::events::EventWriter;
 use decision::{Agent, Observed, Pull, Step, decide};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 /// Maximum length of an event's message in bytes, as limited by the API.
-pub(crate) const NOTE_MAX: usize = 1024;
+pub const NOTE_MAX: usize = 1024;
 /// Deadline of one write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 

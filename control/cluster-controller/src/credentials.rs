@@ -13,7 +13,8 @@ use addax_api::kubernetes::{CA, csi_object_name};
 use addax_api::name::{engine_name, validate_volume_name};
 use addax_api::{Engine, NAMESPACE, Volume, VolumeAttachment};
 use addax_credentials::client::{ENTRY_ADDRESS, ENTRY_CA, TOKEN_AUDIENCE};
-use addax_credentials::host_keys::{KeySource, REQUEST_TIMEOUT};
+use addax_credentials::host_keys::{KeySource, REQUEST_TIMEOUT, needed_on_node};
+use addax_credentials::tls::AgentTls;
 use addax_credentials::validity::{LIFETIME, cluster_time};
 use addax_credentials::{AGENT_DNS_NAME, CONTROLLER_DNS_NAME, Error, Identity};
 use addax_listener::Handshake;
@@ -40,8 +41,6 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::certificate::{BACKDATE, Entries, renew};
-use crate::datastore::secrets::needed_on_node;
-use crate::tls::TlsFiles;
 
 /// The Secret that holds the CA of the nodes. The ConfigMap [`CA`] publishes its certificates.
 pub(super) const CA_SECRET: &str = "addax-node";
@@ -83,11 +82,11 @@ fn sign(
 ///
 /// # Errors
 /// When the client may not read the Secret of the CA, or the Secret is invalid.
-pub async fn admin_tls(client: &Client) -> Result<Option<TlsFiles>, Error> {
+pub async fn admin_tls(client: &Client) -> Result<Option<AgentTls>, Error> {
     let secret = Api::<Secret>::namespaced(client.clone(), NAMESPACE).get_opt(CA_SECRET).await?;
     let Some(ca) = secret.and_then(|secret| secret.data).map(Entries) else { return Ok(None) };
     let (now, key) = (cluster_time(client).await?, KeyPair::generate()?);
-    Ok(Some(TlsFiles {
+    Ok(Some(AgentTls {
         ca_pem: ca.trusted(),
         cert_pem: sign(&ca, Identity::Admin.certificate_params()?, &key, now)?,
         key_pem: key.serialize_pem(),
@@ -108,7 +107,7 @@ impl Service {
     pub(super) async fn reconcile(
         &self,
         address: SocketAddr,
-        client_tls: &watch::Sender<Option<TlsFiles>>,
+        client_tls: &watch::Sender<Option<AgentTls>>,
     ) -> Result<(), Error> {
         let (ca, key) = (renew(&self.client, CA_SECRET, &[]).await?, KeyPair::generate()?);
         let mut params = CertificateParams::new([CONTROLLER_DNS_NAME.to_owned()])?;
@@ -117,7 +116,7 @@ impl Service {
         let certificate = sign(&ca, params, &key, now)?;
         // No node has this name, so agents grant only what they grant to the manager of another node.
         let as_manager = Identity::Manager(CONTROLLER_DNS_NAME.to_owned()).certificate_params()?;
-        client_tls.send_replace(Some(TlsFiles {
+        client_tls.send_replace(Some(AgentTls {
             ca_pem: ca.trusted(),
             cert_pem: sign(&ca, as_manager, &key, now)?,
             key_pem: key.serialize_pem(),

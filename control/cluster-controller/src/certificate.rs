@@ -16,6 +16,7 @@ use addax_api::kubernetes::WEBHOOK;
 use addax_credentials::Error;
 use addax_credentials::validity::{cluster_time, is_valid_at};
 use addax_listener::tls::TlsConfig;
+use addax_reconcile::Untyped;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -25,8 +26,6 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
-
-use crate::datastore::kubernetes::Foreign;
 
 /// Interval between rotations. A certificate is valid for four periods: one as next, current and previous, plus one as
 /// a margin.
@@ -134,7 +133,7 @@ pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Resu
 pub(super) async fn reconcile_webhooks(
     client: &Client,
     names: &[String],
-    trusting: &[(Foreign, &str)],
+    trusting: &[(Untyped, &str)],
     tls: &watch::Sender<Option<TlsAcceptor>>,
 ) -> Result<(), Error> {
     let (entries, params) = (renew(client, WEBHOOK, names).await?, PostParams::default());
