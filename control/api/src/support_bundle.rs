@@ -12,6 +12,8 @@ use crate::condition::Condition;
 
 /// Condition: whether collection has finished.
 pub const CONDITION_READY: &str = "Ready";
+/// Reason of [`CONDITION_READY`]: some nodes have not added their parts.
+pub const REASON_PARTIAL: &str = "Partial";
 /// Key in the ConfigMap's `binaryData` that holds a node's files as a gzip-compressed tar archive.
 pub const PART_KEY: &str = "part.tar.gz";
 

@@ -13,6 +13,8 @@ use crate::types::is_default;
 
 /// Condition: whether the system backup can be restored. If it cannot, the message explains why.
 pub const CONDITION_READY: &str = "Ready";
+/// Reason of [`CONDITION_READY`]: the system backup is complete, but some volumes have no backup.
+pub const REASON_VOLUMES_NOT_BACKED_UP: &str = "VolumesNotBackedUp";
 
 /// Destination and scope of the system backup.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]

@@ -14,7 +14,6 @@ use addax_csi::{Abilities, controller, node, parse_endpoint};
 use addax_standalone::layout::Layout;
 use anyhow::{Context, Result};
 use clap::{Subcommand, ValueEnum};
-use kube::config::Kubeconfig;
 
 use crate::{output, serve};
 
@@ -82,20 +81,11 @@ pub enum FrontendChoice {
     Nbd,
 }
 
-/// Returns a client for the given kubeconfig. Falls back to the local cluster, and then to the in-cluster
-/// configuration.
-async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<kube::Client> {
-    let local = layout.map(Layout::kubeconfig).filter(|path| path.exists());
-    match kubeconfig.or(local.as_deref()) {
-        Some(path) => addax_standalone::client_from(Kubeconfig::read_from(path)?).await,
-        None => kube::Client::try_default()
-            .await
-            .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
-    }
-}
-
+/// Runs a plugin. Without a kubeconfig, it uses the local cluster, or else the in-cluster configuration.
 pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
-    let (client, shutdown) = (client(layout.as_ref(), kubeconfig).await?, serve::on_signals()?);
+    let local = layout.as_ref().map(Layout::kubeconfig).filter(|path| path.exists());
+    let client = serve::client_of_pod(kubeconfig.or(local.as_deref())).await?;
+    let shutdown = serve::on_signals()?;
     let (ended, endpoint) = match command {
         CsiCommand::Controller { endpoint, tls_dir, token } => {
             let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| TlsFiles::named(&layout.pki(), "admin"));

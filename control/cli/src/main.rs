@@ -4,6 +4,7 @@
 
 mod address;
 mod commands;
+mod context;
 mod csi;
 mod demo;
 mod doctor;
@@ -19,35 +20,21 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use addax_standalone::layout::Layout;
 use addax_standalone::{UpOptions, data_plane};
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::{Mode, umask};
 
-use crate::output::Format;
+use crate::context::GlobalOptions;
 use crate::serve::NodeArgs;
-
-/// The heading in `--help` of the options that every command accepts.
-const GLOBAL: &str = "Global options";
 
 /// Replicated block storage for Kubernetes and plain Linux hosts.
 #[derive(Debug, Parser)]
 #[command(name = "addax", version, after_help = "Example: addax up && addax volume create data --size 1GiB")]
 struct Cli {
-    /// Directory of the local cluster.
-    #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_DIR")]
-    dir: Option<PathBuf>,
-    /// Path of a kubeconfig file to use instead of the local cluster.
-    #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_KUBECONFIG")]
-    kubeconfig: Option<PathBuf>,
-    /// Output format.
-    #[arg(short = 'o', long = "output", global = true, help_heading = GLOBAL, value_enum, default_value_t)]
-    output: Format,
-    /// Suppress progress output.
-    #[arg(short = 'q', long, global = true, help_heading = GLOBAL)]
-    quiet: bool,
+    #[command(flatten)]
+    options: GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
@@ -346,15 +333,20 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> Result<()> {
-    let layout = Layout::new(cli.dir.clone());
+    let options = &cli.options;
+    let layout = options.layout();
+    let kubeconfig = options.kubeconfig.as_deref();
+    // Only the commands that await the context need a cluster.
+    let cx = options.connect();
     match cli.command {
         Command::Up { nodes, address, supervise, machine } => {
-            let (layout, options) = (layout?, machine.into_options(nodes, address, cli.quiet));
+            let layout = layout?;
+            let up = machine.into_options(nodes, address, options.quiet);
             if supervise {
-                return addax_standalone::supervise::run(&layout, &options, serve::on_signals()?).await;
+                return addax_standalone::supervise::run(&layout, &up, serve::on_signals()?).await;
             }
-            let cluster = addax_standalone::up(&layout, &options).await?;
-            if !cli.quiet {
+            let cluster = addax_standalone::up(&layout, &up).await?;
+            if !options.quiet {
                 match cluster.nodes.len() {
                     1 => println!("1 node is ready"),
                     count => println!("{count} nodes are ready"),
@@ -367,14 +359,14 @@ async fn run(cli: Cli) -> Result<()> {
             Ok(())
         }
         Command::JoinToken { node, lifetime } => output::print_value(
-            cli.output,
+            options.output,
             "token",
             &addax_standalone::join::create_token(&layout?, &node, lifetime).await?,
         ),
         Command::Join { token, address, machine } => {
-            let options = machine.into_options(Some(1), Some(address), cli.quiet);
-            let node = addax_standalone::join::join(&layout?, &token, &options).await?;
-            if !cli.quiet {
+            let up = machine.into_options(Some(1), Some(address), options.quiet);
+            let node = addax_standalone::join::join(&layout?, &token, &up).await?;
+            if !options.quiet {
                 println!("node {node} has joined the cluster and is ready");
             }
             Ok(())
@@ -382,133 +374,59 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Leave { timeout } => {
             let limit = Duration::from_secs(timeout);
             let vacate =
-                async |client: &kube::Client, node: &str| commands::node::vacate(client, node, limit, cli.quiet).await;
-            let remove = async |client: &kube::Client, node: &str| {
-                commands::node::remove_stopped(client, node, cli.output).await
-            };
-            addax_standalone::join::leave(&layout?, cli.quiet, vacate, remove).await
+                async |client, node: &str| commands::node::vacate(&options.context(client)?, node, limit).await;
+            let remove =
+                async |client, node: &str| commands::node::remove_stopped(&options.context(client)?, node).await;
+            addax_standalone::join::leave(&layout?, options.quiet, vacate, remove).await
         }
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {
-                commands::inventory::confirm_deletion(&layout, yes, cli.quiet)?;
+                commands::inventory::confirm_deletion(&layout, yes, options.quiet)?;
             }
-            for path in addax_standalone::down(&layout, delete, cli.quiet).await? {
+            for path in addax_standalone::down(&layout, delete, options.quiet).await? {
                 println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
             }
             Ok(())
         }
-        Command::Connect(args) => commands::connect::connect(args, layout, cli.kubeconfig, cli.output, cli.quiet).await,
-        Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, cli.quiet).await,
-        Command::Ui(args) => ui::run(args, layout, cli.kubeconfig.as_deref(), cli.output).await,
-        Command::Volume { command } => {
-            let layout = layout?;
-            let client = client(&layout, cli.kubeconfig.as_deref()).await?;
-            commands::volume::run(&client, &layout.pki(), *command, cli.output, cli.quiet).await
+        Command::Connect(args) => {
+            commands::connect::connect(args, layout, options.kubeconfig.clone(), options.output, options.quiet).await
         }
-        Command::BackingImage { command } => {
-            let layout = layout?;
-            let client = client(&layout, cli.kubeconfig.as_deref()).await?;
-            commands::backing_image::run(&client, &layout.pki(), command, cli.output, cli.quiet).await
-        }
-        Command::Snapshot { command } => {
-            commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
-                .await
-        }
-        Command::Backup { command } => {
-            let client = async { client(&layout?, cli.kubeconfig.as_deref()).await };
-            commands::backup::run(client, command, cli.output, cli.quiet).await
-        }
-        Command::BackupTarget { command } => {
-            let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
-            commands::backup::target::run(&client, command, cli.output, cli.quiet).await
-        }
-        Command::SystemBackup { command } => {
-            let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
-            commands::backup::system::run(&client, command, cli.output, cli.quiet).await
-        }
-        Command::RecurringJob { command } => {
-            let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
-            commands::recurring_job::run(&client, command, cli.output, cli.quiet).await
-        }
-        Command::HostSecret { command } => {
-            commands::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
-        }
-        Command::Setting { command } => {
-            commands::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
-        }
-        Command::Events(args) => {
-            commands::events::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, None, &args, cli.output).await
-        }
-        Command::Disk { command } => {
-            commands::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
-                .await
-        }
-        Command::Node { command } => {
-            commands::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
-                .await
-        }
-        Command::EngineImage { command } => {
-            commands::engine_image::run(
-                &client(&layout?, cli.kubeconfig.as_deref()).await?,
-                command,
-                cli.output,
-                cli.quiet,
-            )
-            .await
-        }
-        Command::Orphan { command } => {
-            commands::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
-        }
-        Command::Top(args) => {
-            commands::top::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output).await
-        }
-        Command::PreUpgrade => {
-            commands::upgrade::before(&client(&layout?, cli.kubeconfig.as_deref()).await?, cli.output).await
-        }
-        Command::PostUpgrade { timeout } => {
-            commands::upgrade::after(
-                &client(&layout?, cli.kubeconfig.as_deref()).await?,
-                timeout,
-                cli.output,
-                cli.quiet,
-            )
-            .await
-        }
-        Command::Uninstall(args) => {
-            commands::uninstall::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output, cli.quiet)
-                .await
-        }
-        Command::Hugepages { command } => commands::hugepages::run(command, cli.output),
-        Command::Doctor(args) => doctor::run(&args, cli.output),
-        Command::SupportBundle { file } => {
-            let layout = layout?;
-            let client = client(&layout, cli.kubeconfig.as_deref()).await;
-            support_bundle::run(client, cli.kubeconfig.is_none().then_some(&layout), file, cli.output, cli.quiet).await
-        }
+        Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, options.quiet).await,
+        Command::Ui(args) => ui::run(options, args).await,
+        Command::Volume { command } => commands::volume::run(&cx.await?, *command).await,
+        Command::BackingImage { command } => commands::backing_image::run(&cx.await?, command).await,
+        Command::Snapshot { command } => commands::snapshot::run(&cx.await?, command).await,
+        Command::Backup { command } => commands::backup::run(options, command).await,
+        Command::BackupTarget { command } => commands::backup::target::run(&cx.await?, command).await,
+        Command::SystemBackup { command } => commands::backup::system::run(&cx.await?, command).await,
+        Command::RecurringJob { command } => commands::recurring_job::run(&cx.await?, command).await,
+        Command::HostSecret { command } => commands::host_secret::run(&cx.await?, command).await,
+        Command::Setting { command } => commands::setting::run(&cx.await?, command).await,
+        Command::Events(args) => commands::events::run(&cx.await?, None, &args).await,
+        Command::Disk { command } => commands::disk::run(&cx.await?, command).await,
+        Command::Node { command } => commands::node::run(&cx.await?, command).await,
+        Command::EngineImage { command } => commands::engine_image::run(&cx.await?, command).await,
+        Command::Orphan { command } => commands::orphan::run(&cx.await?, command).await,
+        Command::Top(args) => commands::top::run(&cx.await?, &args).await,
+        Command::PreUpgrade => commands::upgrade::before(&cx.await?).await,
+        Command::PostUpgrade { timeout } => commands::upgrade::after(&cx.await?, timeout).await,
+        Command::Uninstall(args) => commands::uninstall::run(&cx.await?, &args).await,
+        Command::Hugepages { command } => commands::hugepages::run(command, options.output),
+        Command::Doctor(args) => doctor::run(&args, options.output),
+        Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "addax", &mut std::io::stdout());
             Ok(())
         }
-        Command::Csi { command } => csi::run(command, layout.ok(), cli.kubeconfig.as_deref()).await,
+        Command::Csi { command } => csi::run(command, layout.ok(), kubeconfig).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
-        Command::ClusterController(args) => serve::cluster_controller(args, cli.kubeconfig.as_deref()).await,
-        Command::Agent(AgentArgs { supervise: true, .. }) => restart::keep().await,
-        Command::Agent(args) => serve::agent(&layout?, &args.node, cli.kubeconfig.as_deref(), args.data_plane).await,
+        Command::ClusterController(args) => serve::cluster_controller(args, kubeconfig).await,
+        Command::Agent(AgentArgs { supervise: true, .. }) => restart::supervise_agent().await,
+        Command::Agent(args) => serve::agent(&layout?, &args.node, kubeconfig, args.data_plane).await,
         Command::Manager { node, metrics, disk_size } => {
-            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, disk_size).await
-        }
-    }
-}
-
-async fn client(layout: &Layout, kubeconfig: Option<&std::path::Path>) -> Result<kube::Client> {
-    match kubeconfig {
-        Some(path) => addax_standalone::client_from(kube::config::Kubeconfig::read_from(path)?).await,
-        None => {
-            layout.require()?;
-            addax_standalone::require_running(layout)?;
-            addax_standalone::client(layout).await
+            serve::manager(&layout?, &node, kubeconfig, metrics, disk_size).await
         }
     }
 }

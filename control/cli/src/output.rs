@@ -1,6 +1,7 @@
 //! Command output: tables for people, JSON or YAML for scripts.
 
 pub use addax_api::quantity::format_rounded as bytes;
+use addax_api::{Condition, Time};
 use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -23,10 +24,20 @@ pub fn print<T: Serialize>(
     objects: &[T],
     row: impl Fn(&T) -> Vec<String>,
 ) -> Result<()> {
+    print_dyn(format, header, &mut objects.iter().map(row), &|| serde_json::to_value(objects))
+}
+
+/// The body of [`print`]. It is not generic, so that the JSON and YAML writers are compiled only once.
+fn print_dyn(
+    format: Format,
+    header: &[&str],
+    rows: &mut dyn Iterator<Item = Vec<String>>,
+    value: &dyn Fn() -> serde_json::Result<serde_json::Value>,
+) -> Result<()> {
     match format {
-        Format::Json => println!("{}", serde_json::to_string_pretty(objects)?),
-        Format::Yaml => print!("{}", serde_saphyr::to_string(&objects)?),
-        Format::Table => println!("{}", table(header, objects.iter().map(row)).trim_fmt()),
+        Format::Json => println!("{:#}", value()?),
+        Format::Yaml => print!("{}", serde_saphyr::to_string(&value()?)?),
+        Format::Table => println!("{}", table(header, rows).trim_fmt()),
     }
     Ok(())
 }
@@ -38,6 +49,24 @@ pub fn print_value(format: Format, field: &str, value: &str) -> Result<()> {
         return Ok(());
     }
     print(format, &[], &[serde_json::json!({ field: value })], |_| Vec::new())
+}
+
+/// Prints one line for each condition.
+pub fn print_conditions(conditions: &[Condition]) {
+    for Condition { type_, status, reason, message, .. } in conditions {
+        let line = format!("{type_}: {} ({reason}) {message}", word(status));
+        println!("{}", printable(line.trim_end()));
+    }
+}
+
+/// Formats an optional time in whole seconds.
+pub fn time(time: Option<&Time>) -> String {
+    time.map(|time| format!("{:.0}", time.0)).unwrap_or_default()
+}
+
+/// As [`bytes`], for an unsigned count.
+pub fn size(count: u64) -> String {
+    bytes(count.try_into().unwrap_or(i64::MAX))
 }
 
 /// Builds a table with aligned columns and no borders.

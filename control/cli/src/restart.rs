@@ -92,8 +92,8 @@ impl Renewal {
     }
 }
 
-/// Runs this command line without `--keep` as a child process, and restarts it until a signal arrives.
-pub async fn keep() -> Result<()> {
+/// Runs this command line without `--supervise` as a child process, and restarts it until a signal arrives.
+pub async fn supervise_agent() -> Result<()> {
     let (signalled, program) = (on_signals()?, std::env::current_exe()?);
     loop {
         let next = Instant::now() + MIN_RESTART_INTERVAL;

@@ -174,9 +174,9 @@ impl NodeConfig {
 }
 
 /// Returns a client for the kubeconfig, or for the in-cluster configuration if there is none.
-async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
+pub async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     match kubeconfig {
-        Some(path) => addax_standalone::client_from(Kubeconfig::read_from(path)?).await,
+        Some(path) => addax_standalone::client_from_file(path).await,
         None => kube::Client::try_default()
             .await
             .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),

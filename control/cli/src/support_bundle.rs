@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_agent::diagnose::{DataPlaneLocation, append, tail};
-use addax_api::support_bundle::{CONDITION_READY, PART_KEY};
+use addax_api::support_bundle::{CONDITION_READY, PART_KEY, REASON_PARTIAL};
 use addax_api::{SupportBundle, SupportBundleSpec, condition, redact};
 use addax_standalone::layout::Layout;
 use anyhow::{Context, Result};
@@ -36,8 +36,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::{all_kinds, api, api_error, ignore_not_found, progress, untyped, wait_until};
+use crate::context::GlobalOptions;
 use crate::doctor::{self, DoctorArgs};
-use crate::output::{self, Format};
+use crate::output;
 
 /// Timeout of each request.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -62,16 +63,13 @@ struct Bundle {
 }
 
 /// Writes the archive and prints its summary.
-pub async fn run(
-    client: Result<Client>,
-    local: Option<&Layout>,
-    file: Option<PathBuf>,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
+pub async fn run(options: &GlobalOptions, file: Option<PathBuf>) -> Result<()> {
+    let layout = options.layout()?;
     let now = Timestamp::now();
     let file = file.unwrap_or_else(|| format!("addax-support-{}.tar.gz", now.strftime("%Y%m%d-%H%M%S")).into());
-    output::print(format, &["file", "entries", "missing"], &[write(client, local, file, quiet).await?], |made| {
+    let local = options.kubeconfig.is_none().then_some(&layout);
+    let summary = write(options.client().await, local, file, options.quiet).await?;
+    output::print(options.output, &["file", "entries", "missing"], &[summary], |made| {
         let missing: Vec<&str> = made.missing.keys().map(String::as_str).collect();
         vec![made.file.display().to_string(), made.entries.to_string(), missing.join(", ")]
     })
@@ -201,7 +199,8 @@ impl Bundle {
             let added = self.part(client, part).await;
             self.ok_or_record(&format!("data-planes/{node}"), added);
         }
-        let missing = condition::get(&status.conditions, CONDITION_READY).filter(|ready| !ready.message.is_empty());
+        let missing =
+            condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == REASON_PARTIAL);
         missing.map_or(Ok(()), |ready| Err(anyhow::anyhow!("{}", ready.message)))
     }
 

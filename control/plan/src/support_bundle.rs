@@ -3,7 +3,7 @@
 //! *Failures.* Bundles are requested when the cluster has problems, so nodes that are down are only listed, and the
 //! others are awaited for at most [`WAIT_SECONDS`].
 
-use addax_api::support_bundle::{CONDITION_READY, part_name};
+use addax_api::support_bundle::{CONDITION_READY, REASON_PARTIAL, part_name};
 use addax_api::{ConditionStatus, condition};
 use jiff::Timestamp;
 
@@ -49,7 +49,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     let (reason, message) = match some(missing().map(str::to_owned)) {
         None => ("Complete", String::new()),
         Some(_) if waits => ("Collecting", "collecting data from the nodes".to_owned()),
-        Some(nodes) => ("Partial", format!("no data was received from {nodes}")),
+        Some(nodes) => (REASON_PARTIAL, format!("no data was received from {nodes}")),
     };
     condition::set(&mut status.conditions, CONDITION_READY, !waits, reason, &message, now);
     patch::patches(old, &new).into_iter().chain(waits.then_some(Action::RequeueAt(due))).collect()

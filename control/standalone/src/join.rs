@@ -271,8 +271,8 @@ pub async fn keep_renewing(layout: Layout, cluster: Cluster) {
 pub async fn leave(
     layout: &Layout,
     quiet: bool,
-    vacate: impl AsyncFnOnce(&Client, &str) -> Result<()>,
-    remove: impl AsyncFnOnce(&Client, &str) -> Result<()>,
+    vacate: impl AsyncFnOnce(Client, &str) -> Result<()>,
+    remove: impl AsyncFnOnce(Client, &str) -> Result<()>,
 ) -> Result<()> {
     let cluster = layout.require()?;
     ensure!(cluster.is_joined, "this machine is the API host, which cannot leave; to stop it, run `addax down`");
@@ -280,13 +280,13 @@ pub async fn leave(
     ensure!(layout.kubeconfig().exists(), "node {node} has already left its cluster");
     let client = crate::client(layout).await?;
     if node_exists(&client, node).await? {
-        vacate(&client, node).await?;
+        vacate(client.clone(), node).await?;
     }
     // Without the key, no supervisor can start the node again. The kubeconfig has the copy that completes the removal.
     delete(&TlsFiles::named(&layout.pki(), node).key)?;
     crate::down(layout, false, quiet).await?;
     if node_exists(&client, node).await? {
-        remove(&client, node).await?;
+        remove(client, node).await?;
     }
     delete(&layout.kubeconfig())
 }

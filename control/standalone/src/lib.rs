@@ -28,7 +28,7 @@ pub mod supervise;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_agent::Machine;
@@ -42,6 +42,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Patch, PatchParams, PostParams};
+use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
 
@@ -152,8 +153,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     if api.as_ref().is_some_and(|api| api.find().is_none()) {
         check_store(layout, &cluster);
     }
-    let progress = spinner(options.quiet);
-    progress.set_message("API server");
+    let progress = progress(options.quiet, "starting the API server".to_owned());
     if let Some(api) = &api {
         api.start().await?;
     }
@@ -162,7 +162,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     lower_free_space_threshold(&client).await?;
     let daemons = |node: &str| Daemon::of(layout, node);
     for node in &cluster.nodes {
-        progress.set_message(format!("node {}", node.name));
+        progress.set_message(format!("starting node {}", node.name));
         let [agent, manager] = daemons(&node.name);
         if manager.find().is_none() {
             mark_not_ready(&client, &node.name, "ManagerDown").await?;
@@ -176,7 +176,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         manager.start().await?;
     }
     for node in &cluster.nodes {
-        progress.set_message(format!("node {} (waiting until it is ready)", node.name));
+        progress.set_message(format!("waiting until node {} is ready", node.name));
         wait_for(&progress, &daemons(&node.name), &node.name, || node_ready(client.clone(), node.name.clone())).await?;
     }
     progress.finish_and_clear();
@@ -191,7 +191,8 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         "the cluster in {dir} is running, but its cluster.json is missing; run `addax down --dir {dir}` first"
     );
     // The files of an earlier cluster whose cluster.json was lost can be used again.
-    let is_ours = fs::read_to_string(layout.kubeconfig()).is_ok_and(|text| text.contains("current-context: addax\n"));
+    let is_ours =
+        Kubeconfig::read_from(layout.kubeconfig()).is_ok_and(|found| found.current_context.as_deref() == Some("addax"));
     let has_foreign_kubeconfig = layout.kubeconfig().exists() && !is_ours;
     let has_foreign_ca = layout.pki().join("ca.crt").exists() && !pki::is_local(&layout.pki());
     ensure!(
@@ -346,14 +347,16 @@ pub fn require_running(layout: &Layout) -> Result<()> {
 
 /// Returns an API client with the administrator's credentials.
 pub async fn client(layout: &Layout) -> Result<Client> {
-    let path = layout.kubeconfig();
-    let config =
-        kube::config::Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    client_from(config).await
+    client_from_file(&layout.kubeconfig()).await
+}
+
+/// Returns an API client for a kubeconfig file.
+pub async fn client_from_file(path: &Path) -> Result<Client> {
+    client_from(Kubeconfig::read_from(path).with_context(|| format!("cannot read {}", path.display()))?).await
 }
 
 /// Returns an API client for a kubeconfig.
-pub async fn client_from(config: kube::config::Kubeconfig) -> Result<Client> {
+pub async fn client_from(config: Kubeconfig) -> Result<Client> {
     let options = kube::config::KubeConfigOptions::default();
     let config = kube::Config::from_custom_kubeconfig(config, &options).await?;
     Ok(Client::try_from(config)?)
@@ -380,14 +383,13 @@ pub fn api_error(error: kube::Error) -> anyhow::Error {
     }
 }
 
-fn spinner(quiet: bool) -> ProgressBar {
-    if quiet {
-        return ProgressBar::hidden();
-    }
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} starting {msg}") {
+/// Returns a spinner that shows the current operation. It is hidden if there is no terminal.
+pub fn progress(quiet: bool, text: String) -> ProgressBar {
+    let bar = if quiet { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
+    if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
         bar.set_style(style);
     }
+    bar.set_message(text);
     bar.enable_steady_tick(Duration::from_millis(100));
     bar
 }

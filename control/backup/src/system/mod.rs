@@ -16,7 +16,7 @@ use addax_api::backing_image::ImageState;
 use addax_api::backup::{BackupState, DeletionPolicy};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::restore::BackupReference;
-use addax_api::system_backup::{CONDITION_READY, SystemBackupStatus, VolumeBackups};
+use addax_api::system_backup::{CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP, SystemBackupStatus, VolumeBackups};
 use addax_api::{
     Backup, BackupBackingImage, BackupBackingImageSpec, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition,
 };
@@ -281,7 +281,7 @@ fn advance(
         job.update.system_backups.iter().for_each(|stored| describe(status, stored));
         return match gaps(observed, system, incomplete) {
             gaps if gaps.is_empty() => (BackupState::Completed, "Completed", gaps),
-            gaps => (BackupState::Completed, "VolumesNotBackedUp", gaps),
+            gaps => (BackupState::Completed, REASON_VOLUMES_NOT_BACKED_UP, gaps),
         };
     }
     if let Some(job) = job.filter(|job| job.failed_with(&[Code::InvalidArgument]) || job.failures >= FAILURES_MAX) {

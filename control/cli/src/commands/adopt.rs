@@ -15,17 +15,18 @@ use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, LvolReference, VolumeState};
 use addax_api::{InstanceManager, Node, Orphan, Replica, Volume, VolumeSpec, condition, name};
 use addax_plan::adoption::FoundVolume;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt;
-use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::recovery::{self, RecoveryParams};
-use super::{api, api_error, progress, reason_and_message};
-use crate::output::{self, Format};
+use super::{api, api_error, list, reason_and_message};
+use crate::context::Context;
+use crate::output;
 
 /// Number of volumes that are adopted concurrently.
 const CONCURRENCY: usize = 4;
@@ -126,16 +127,17 @@ impl Listed {
     }
 }
 
-pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
+    let client = &cx.client;
     let timeout = Duration::from_secs(args.timeout);
     args.name.as_deref().map(name::validate_volume_name).transpose()?;
     if let Some((name, lvol)) = args.name.as_deref().zip(args.lvol.clone()) {
-        let bar = progress(quiet, format!("{name}: adopting lvol {}", lvol.name));
+        let bar = cx.progress(format!("{name}: adopting lvol {}", lvol.name));
         adopt_lvol(client, name, lvol, args.replicas.unwrap_or(1), args.sector_size, timeout).await?;
         bar.finish_and_clear();
-        return super::volume::print_some(client, &[name], format).await;
+        return super::volume::print_some(cx, &[name]).await;
     }
-    let bar = progress(quiet, "searching the disks".to_owned());
+    let bar = cx.progress("searching the disks".to_owned());
     let orphans = search(client).await?;
     bar.finish_and_clear();
     let volumes: Vec<Volume> = list(client).await?;
@@ -147,7 +149,7 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
     found.retain(|found| args.uuid.as_ref().is_none_or(|uuid| uuid == found.uuid));
     let listed: Vec<Listed> = found.iter().map(Listed::of).collect();
     match &args.name {
-        None if !args.all => return output::print(format, &HEADER, &listed, Listed::row),
+        None if !args.all => return cx.print(&HEADER, &listed, Listed::row),
         Some(name) if found.is_empty() && existing(name).is_some_and(|volume| !volume.is_adopting()) => {
             bail!("volume {name} exists already, and no other volume of that name was found")
         }
@@ -156,7 +158,7 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
                 "no replica of volume {name} was found; import its disks with `addax disk import`, and see `addax orphan ls`"
             )
         }
-        _ if quiet => {}
+        _ if cx.quiet => {}
         _ => eprintln!("{}\n", output::table(&HEADER, listed.iter().map(Listed::row))),
     }
     if let Some(name) = args.name.as_ref().filter(|_| !args.lost.is_empty()) {
@@ -165,7 +167,7 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
         recovery::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
     }
     adopt_images(client, &orphans, &found, args.name.is_none()).await?;
-    let bar = progress(quiet, format!("adopting {} volumes", found.len()));
+    let bar = cx.progress(format!("adopting {} volumes", found.len()));
     let (found, lost, sector_size) = (&found, &args.lost, args.sector_size);
     let adoptions = futures::stream::iter(found).map(|one| async move {
         let adopted = async {
@@ -182,7 +184,7 @@ pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) 
     let outcomes: Vec<(&str, Result<()>)> = adoptions.buffered(CONCURRENCY).collect().await;
     bar.finish_and_clear();
     let adopted: Vec<&str> = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(name, _)| *name).collect();
-    super::volume::print_some(client, &adopted, format).await?;
+    super::volume::print_some(cx, &adopted).await?;
     let failure = |(name, outcome): &(&str, Result<()>)| {
         Some(format!("volume {name} was not adopted: {:#}", outcome.as_ref().err()?))
     };
@@ -301,14 +303,6 @@ async fn cancel(client: &Client, name: &str, limit: Duration) -> Result<()> {
         }
     }
     Ok(())
-}
-
-async fn list<K>(client: &Client) -> Result<Vec<K>>
-where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
 }
 
 /// The orphans, once those of disks that were just imported have appeared.

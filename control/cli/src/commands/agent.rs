@@ -3,31 +3,31 @@
 //! An agent accepts these calls only from an administrator. On Kubernetes, the command issues itself a certificate with
 //! the CA in the cluster controller's Secret, and keeps it only in memory. A local cluster has one in its directory.
 
-use std::path::Path;
 use std::time::Duration;
 
 use addax_api::Node;
 use addax_cluster_controller::admin_tls;
 use addax_credentials::tls::TlsFiles;
 use addax_proto::backup_v1::backups_client::BackupsClient;
-use anyhow::{Context, Result, anyhow};
-use kube::Client;
+use anyhow::{Context as _, Result, anyhow};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{api, api_error};
+use crate::context::Context;
 use crate::output;
 
 /// Deadline of connecting, and interval of the pings that detect a lost agent.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connects to the agent of a node. `pki` is the certificate directory of the local cluster.
-pub async fn connect(client: &Client, pki: &Path, node: &str) -> Result<BackupsClient<Channel>> {
-    let issued = admin_tls(client).await.map_err(|error| anyhow!("cannot obtain a certificate for agents: {error}"))?;
+/// Connects to the agent of a node.
+pub async fn connect(cx: &Context, node: &str) -> Result<BackupsClient<Channel>> {
+    let issued =
+        admin_tls(&cx.client).await.map_err(|error| anyhow!("cannot obtain a certificate for agents: {error}"))?;
     let tls = match issued {
         Some(tls) => tls.client(node),
-        None => TlsFiles::named(pki, "admin").client().context("pass the cluster's directory with --dir")?,
+        None => TlsFiles::named(&cx.pki, "admin").client().context("pass the cluster's directory with --dir")?,
     };
-    let address = api::<Node>(client).get(node).await.map_err(api_error)?.status.unwrap_or_default().agent_address;
+    let address = api::<Node>(&cx.client).get(node).await.map_err(api_error)?.status.unwrap_or_default().agent_address;
     let connected = async {
         let endpoint = Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?;
         anyhow::Ok(tokio::time::timeout(TIMEOUT, endpoint.http2_keep_alive_interval(TIMEOUT).connect()).await??)

@@ -1,14 +1,14 @@
 //! `addax backing-image create|set|ls|delete`, and the checks of `addax volume create --backing-image`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_api::backing_image::{ImageBackupReference, ImageSource, ImageState, MAX_NAME};
-use addax_api::{BackingImage, BackingImageSpec, name};
+use addax_api::{BackingImage, BackingImageSpec, Volume, name};
 use addax_proto::backup_v1::ImageChunk;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -16,8 +16,9 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 
 use super::backup::wait::{STALL_SECONDS, Step, WaitArgs, bar, follow};
-use super::{agent, api, api_error, given, patch_spec, prompt, tags, wait_until, with_reason};
-use crate::output::{self, Format};
+use super::{agent, api, api_error, existing, given, list, patch_spec, prompt, tags, wait_until, with_reason};
+use crate::context::Context;
+use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub enum BackingImageCommand {
@@ -115,25 +116,23 @@ pub struct CopyOptions {
     disk_selector: Option<Value>,
 }
 
-pub async fn run(client: &Client, pki: &Path, command: BackingImageCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: BackingImageCommand) -> Result<()> {
     let images = match command {
-        BackingImageCommand::Create(args) => vec![create(client, pki, *args, quiet).await?],
-        BackingImageCommand::Set { name, copies } => vec![patch_spec(client, &name, given(&copies)?).await?],
-        BackingImageCommand::Ls => {
-            api::<BackingImage>(client).list(&ListParams::default()).await.map_err(api_error)?.items
-        }
+        BackingImageCommand::Create(args) => vec![create(cx, *args).await?],
+        BackingImageCommand::Set { name, copies } => vec![patch_spec(&cx.client, &name, given(&copies)?).await?],
+        BackingImageCommand::Ls => list::<BackingImage>(&cx.client).await?,
         BackingImageCommand::Delete { name, yes, timeout } => {
-            return delete(client, &name, yes, Duration::from_secs(timeout.into())).await;
+            return delete(&cx.client, &name, yes, Duration::from_secs(timeout.into())).await;
         }
     };
-    output::print(format, &["name", "state", "size", "used", "copies", "message"], &images, |image| {
+    cx.print(&["name", "state", "size", "used", "copies", "message"], &images, |image| {
         let status = image.status.clone().unwrap_or_default();
         let [size, used] = [status.size, status.allocated_bytes].map(output::bytes);
         vec![image.name_any(), output::word(&status.state), size, used, status.ready_copies.to_string(), status.message]
     })
 }
 
-async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> Result<BackingImage> {
+async fn create(cx: &Context, args: CreateArgs) -> Result<BackingImage> {
     let CreateArgs { name, source, checksum, sector_size, target, allow_local_addresses, copies, wait } = args;
     name::validate_label("backing image name", &name, MAX_NAME)?;
     let file = match &source.file {
@@ -144,10 +143,10 @@ async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> R
         None => None,
     };
     if let Some(volume) = &source.from_volume {
-        super::snapshot::require_volume(client, volume).await?;
+        existing::<Volume>(&cx.client, volume).await?;
     }
     if let Some(snapshot) = &source.from_snapshot {
-        super::clone::size(client, Some(snapshot.as_str()), None).await?;
+        super::clone::size(&cx.client, Some(snapshot.as_str()), None).await?;
     }
     let backup_target = target.unwrap_or_else(|| addax_api::backup_target::DEFAULT.to_owned());
     let source = ImageSource {
@@ -163,19 +162,20 @@ async fn create(client: &Client, pki: &Path, args: CreateArgs, quiet: bool) -> R
     let spec =
         BackingImageSpec { checksum, sector_size, allow_local_addresses, ..BackingImageSpec::with_source(source) };
     let fields: Map<String, Value> = given(&spec)?.into_iter().chain(given(&copies)?).collect();
-    let (images, new) = (api::<BackingImage>(client), BackingImage::new(&name, serde_json::from_value(fields.into())?));
+    let (images, new) =
+        (api::<BackingImage>(&cx.client), BackingImage::new(&name, serde_json::from_value(fields.into())?));
     let image = match images.get_opt(&name).await.map_err(api_error)? {
         None => images.create(&PostParams::default(), &new).await.map_err(api_error)?,
         Some(found) if file.is_some() && is_same_request(&found.spec, &new.spec) && found.is_importing() => found,
         Some(_) => bail!("backing image {name} already exists; delete it first, or choose another name"),
     };
     if let Some(file) = file {
-        let uploaded = upload(client, pki, &image, file, (Duration::from_secs(wait.timeout), quiet)).await;
+        let uploaded = upload(cx, &image, file, Duration::from_secs(wait.timeout)).await;
         uploaded
             .with_context(|| format!("cannot upload backing image {name} (repeat the command, or delete the image)"))?;
     }
     match wait.limit() {
-        Some(limit) => wait_ready(client, &name, limit, quiet).await,
+        Some(limit) => wait_ready(cx, &name, limit).await,
         None => Ok(image),
     }
 }
@@ -185,26 +185,20 @@ fn is_same_request(found: &BackingImageSpec, requested: &BackingImageSpec) -> bo
     found == requested || BackingImageSpec { sector_size: 0, ..found.clone() } == *requested
 }
 
-async fn upload(
-    client: &Client,
-    pki: &Path,
-    image: &BackingImage,
-    mut file: File,
-    wait: (Duration, bool),
-) -> Result<()> {
+async fn upload(cx: &Context, image: &BackingImage, mut file: File, limit: Duration) -> Result<()> {
     let (name, size_bytes) = (image.name_any(), file.metadata().await?.len());
-    let node = follow(&api::<BackingImage>(client), &name, &format!("{name}: choosing a node"), wait, |found| {
+    let node = follow::<BackingImage, _>(cx, &name, &format!("{name}: choosing a node"), limit, |found| {
         let import = found.context("the image was deleted")?.import_status().cloned().unwrap_or_default();
         Ok(if import.node_id.is_empty() { Step::waiting(import.error) } else { Step::Done(import.node_id) })
     })
     .await?;
-    let mut connection = agent::connect(client, pki, &node).await?;
-    let bar = bar(wait.1, format!("{name}: uploading"), size_bytes);
+    let mut connection = agent::connect(cx, &node).await?;
+    let bar = bar(cx.quiet, format!("{name}: uploading"), size_bytes);
     let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
     let mut chunk = ImageChunk { image: name, uid: image.uid().unwrap_or_default(), size_bytes, data: Vec::new() };
     let send = async move {
         // If the stream is closed, the agent's response has the reason.
-        while tokio::time::timeout(wait.0, sender.send(chunk)).await.context("the upload has stalled")?.is_ok() {
+        while tokio::time::timeout(limit, sender.send(chunk)).await.context("the upload has stalled")?.is_ok() {
             let mut data = Vec::with_capacity(1 << 20);
             if file.read_buf(&mut data).await.context("cannot read the file")? == 0 {
                 break;
@@ -219,8 +213,8 @@ async fn upload(
 }
 
 /// Waits until volumes can be created from the image. Fails if it makes no progress for `limit`.
-pub async fn wait_ready(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<BackingImage> {
-    follow(&api::<BackingImage>(client), name, &format!("{name}: importing"), (limit, quiet), |found| {
+pub async fn wait_ready(cx: &Context, name: &str, limit: Duration) -> Result<BackingImage> {
+    follow::<BackingImage, _>(cx, name, &format!("{name}: importing"), limit, |found| {
         let image = found.filter(|image| image.metadata.deletion_timestamp.is_none());
         let image = image.with_context(|| format!("backing image {name:?} does not exist, or is being deleted"))?;
         let status = image.status.clone().unwrap_or_default();
@@ -239,13 +233,12 @@ pub async fn wait_ready(client: &Client, name: &str, limit: Duration, quiet: boo
 
 /// Waits for the image, and returns the size and the sector size of a new volume that is backed by it.
 pub async fn geometry(
-    client: &Client,
+    cx: &Context,
     name: &str,
     requested: Option<i64>,
     sector_size: Option<u32>,
-    quiet: bool,
 ) -> Result<(i64, u32)> {
-    let image = wait_ready(client, name, Duration::from_secs(STALL_SECONDS), quiet).await?;
+    let image = wait_ready(cx, name, Duration::from_secs(STALL_SECONDS)).await?;
     let minimum = image.stored().map_or(0, |status| status.size);
     let size = requested.unwrap_or(minimum);
     ensure!(size >= minimum, "--size must be at least {} MiB, the size of backing image {name}", minimum >> 20);
@@ -256,7 +249,7 @@ async fn delete(client: &Client, name: &str, yes: bool, limit: Duration) -> Resu
     let images = api::<BackingImage>(client);
     images.get_opt(name).await.map_err(api_error)?.with_context(|| format!("backing image {name:?} does not exist"))?;
     // A deletion cannot be withdrawn, so it is not requested while it would be blocked.
-    let volumes = api::<addax_api::Volume>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
+    let volumes = list::<Volume>(client).await?;
     let users = volumes.iter().filter(|volume| volume.spec.backing_image == name);
     let users: Vec<String> = users.map(ResourceExt::name_any).collect();
     ensure!(users.is_empty(), "backing image {name} is in use; remove these volumes first: {}", output::list(&users));

@@ -11,9 +11,8 @@ use addax_plan::scheduler::{Request, Scheduler};
 use anyhow::{Result, anyhow, bail};
 use jiff::Timestamp;
 use kube::Client;
-use kube::api::ListParams;
 
-use super::{api, api_error};
+use super::list;
 
 /// Rejects a volume whose replicas cannot be scheduled.
 ///
@@ -42,11 +41,10 @@ pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<
 
 /// Reads the objects that the scheduler needs.
 pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
-    let everything = ListParams::default();
-    let nodes = api::<Node>(client).list(&everything).await.map_err(api_error)?.items;
-    let replicas = api::<Replica>(client).list(&everything).await.map_err(api_error)?.items;
-    let snapshots = api::<Snapshot>(client).list(&everything).await.map_err(api_error)?.items;
-    let settings = api::<Setting>(client).list(&everything).await.map_err(api_error)?.items;
+    let nodes = list::<Node>(client).await?;
+    let replicas = list::<Replica>(client).await?;
+    let snapshots = list::<Snapshot>(client).await?;
+    let settings = list::<Setting>(client).await?;
     let now = Timestamp::now();
     Ok((Observed::for_estimate(nodes, replicas, snapshots, settings, now), now))
 }

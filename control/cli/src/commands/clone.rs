@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use addax_api::volume::VolumeSource;
-use addax_api::{Snapshot, VolumeSpec, name};
+use addax_api::{Snapshot, Volume, VolumeSpec, name};
 use anyhow::{Context, Result, bail};
 use kube::Client;
 
-use super::{api, api_error, capacity, snapshot, volume};
+use super::{api, api_error, capacity, existing, snapshot, volume};
 use crate::output;
 
 /// Returns the size of a new volume, which defaults to the size of its source snapshot.
@@ -42,7 +42,7 @@ pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -
 pub async fn sector_size(client: &Client, from: Option<&str>, given: Option<u32>) -> Result<u32> {
     let Some(from) = from else { return Ok(given.unwrap_or(addax_api::volume::DEFAULT_SECTOR_SIZE)) };
     let source = api::<Snapshot>(client).get(from).await.map_err(api_error)?.spec.volume;
-    let original = snapshot::require_volume(client, &source).await?.spec.sector_size;
+    let original = existing::<Volume>(client, &source).await?.spec.sector_size;
     if let Some(given) = given.filter(|given| *given != original) {
         bail!("--sector-size {given}: must be {original}, the sector size of volume {source}");
     }
@@ -63,7 +63,7 @@ pub async fn run(
 ) -> Result<()> {
     name::validate_volume_name(new)?;
     volume::require_absent(client, new).await?;
-    let found = snapshot::require_volume(client, source).await?;
+    let found = existing::<Volume>(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
     let taken = snapshot::generate_name(source);
     snapshot::create(client, source, &taken, format!("for volume {new}")).await?;

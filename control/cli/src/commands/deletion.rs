@@ -11,19 +11,15 @@ use std::time::Duration;
 use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, CONDITION_DELETION_BLOCKED};
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume, VolumeAttachment, condition};
-use anyhow::{Context, Result, bail, ensure};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use anyhow::{Context as _, Result, bail, ensure};
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::adopt::{self, AdoptArgs};
-use super::{api, api_error, ignore_not_found, progress, prompt, wait_until, with_reason};
-use crate::output::{self, Format};
-
-async fn get(client: &Client, name: &str) -> Result<Volume> {
-    let found = api::<Volume>(client).get_opt(name).await.map_err(api_error)?;
-    found.with_context(|| format!("volume {name:?} does not exist"))
-}
+use super::{api, api_error, existing, ignore_not_found, list, prompt, wait_until, with_reason};
+use crate::context::Context;
+use crate::output;
 
 fn only(volume: &Volume) -> Preconditions {
     Preconditions { uid: volume.uid(), resource_version: None }
@@ -66,10 +62,11 @@ async fn wait_gone(client: &Client, volume: &Volume, limit: Duration) -> Result<
 }
 
 /// Asks for confirmation unless `yes` is set, erases a detached volume, and waits until it is gone.
-pub(super) async fn remove(client: &Client, name: &str, yes: bool, limit: Duration, quiet: bool) -> Result<()> {
-    let volume = get(client, name).await?;
+pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Duration) -> Result<()> {
+    let client = &cx.client;
+    let volume = existing::<Volume>(client, name).await?;
     if !yes {
-        let snapshots = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?;
+        let snapshots = list::<Snapshot>(client).await?;
         let own: Vec<String> =
             snapshots.iter().filter(|one| one.spec.volume == name).map(ResourceExt::name_any).collect();
         let with = if own.is_empty() { String::new() } else { format!(", including the snapshots {}", own.join(", ")) };
@@ -82,7 +79,7 @@ pub(super) async fn remove(client: &Client, name: &str, yes: bool, limit: Durati
         ticket.type_ == TicketType::SnapshotRevert || (ticket.type_.is_for_hosts() && !volume.is_restoring())
     };
     require_detached(client, name, holds).await?;
-    let bar = progress(quiet, format!("{name}: removing the volume and its data"));
+    let bar = cx.progress(format!("{name}: removing the volume and its data"));
     erase(client, &volume).await?;
     wait_gone(client, &volume, limit).await?;
     bar.finish_and_clear();
@@ -90,9 +87,10 @@ pub(super) async fn remove(client: &Client, name: &str, yes: bool, limit: Durati
 }
 
 /// Replaces a volume whose deletion is pending with one that adopts its data. `timeout` is in seconds.
-pub(super) async fn keep(client: &Client, name: &str, timeout: u64, format: Format, quiet: bool) -> Result<()> {
+pub(super) async fn keep(cx: &Context, name: &str, timeout: u64) -> Result<()> {
+    let client = &cx.client;
     let volumes = api::<Volume>(client);
-    let volume = get(client, name).await?;
+    let volume = existing::<Volume>(client, name).await?;
     ensure!(!volume.is_being_erased(), "volume {name} cannot be kept, because it is already being erased");
     ensure!(volume.is_deletion_pending(), "volume {name} has no pending deletion");
     ensure!(
@@ -110,13 +108,13 @@ pub(super) async fn keep(client: &Client, name: &str, timeout: u64, format: Form
             "volume {name} was not changed, because its replica {replica} is not running; see `addax volume show {name}`"
         );
     }
-    let bar = progress(quiet, format!("{name}: removing the objects and keeping the data"));
+    let bar = cx.progress(format!("{name}: removing the objects and keeping the data"));
     volumes.delete(name, &DeleteParams::orphan().preconditions(only(&volume))).await.map_err(api_error)?;
     let resume =
         || format!("the data of volume {name} is kept; to recreate the volume, run `addax volume adopt {name}`");
     wait_gone(client, &volume, Duration::from_secs(timeout)).await.with_context(resume)?;
     bar.finish_and_clear();
-    adopt::run(client, AdoptArgs::of(&volume, timeout), format, quiet).await.with_context(resume)?;
+    adopt::run(cx, AdoptArgs::of(&volume, timeout)).await.with_context(resume)?;
     // The disks do not store these fields. The annotations of other tools could have the volume pruned again.
     let mut annotations = volume.annotations().clone();
     annotations.retain(|key, _| key.starts_with(GROUP) && key != ANNOTATION_CONFIRM_DELETION);

@@ -8,15 +8,15 @@ use addax_api::instance_manager::CONDITION_CURRENT;
 use addax_api::reason::{DeploymentReason, RolloutReason};
 use addax_api::setting::DEFAULT_ENGINE_IMAGE;
 use addax_api::{EngineImage, EngineImageSpec, InstanceManager, InstanceState, Setting};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
+use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
-use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{api, api_error, given, patch_spec, progress, reason_and_message, wait_until};
-use crate::output::{self, Format};
+use super::{api, api_error, list, merge_spec, reason_and_message, wait_until};
+use crate::context::Context;
 
 /// Maximum time for the nodes to deploy or delete an image.
 const DEPLOY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -58,8 +58,8 @@ pub enum EngineImageCommand {
     },
 }
 
-pub async fn run(client: &Client, command: EngineImageCommand, format: Format, quiet: bool) -> Result<()> {
-    let images = api::<EngineImage>(client);
+pub async fn run(cx: &Context, command: EngineImageCommand) -> Result<()> {
+    let images = api::<EngineImage>(&cx.client);
     match command {
         EngineImageCommand::Ls => {}
         EngineImageCommand::Add { name, binary, sha256 } => {
@@ -78,7 +78,7 @@ pub async fn run(client: &Client, command: EngineImageCommand, format: Format, q
                 EngineImageSpec { binary: std::path::absolute(&binary)?.display().to_string(), sha256 },
             );
             images.patch(&name, &PatchParams::apply("addax").force(), &Patch::Apply(image)).await.map_err(api_error)?;
-            let _bar = progress(quiet, format!("{name}: deploying to the nodes"));
+            let _bar = cx.progress(format!("{name}: deploying to the nodes"));
             let (reason, message) = wait_until(&images, &name, DEPLOY_TIMEOUT, "deployed on all nodes", |image| {
                 let told = reason_and_message(&image?.status.as_ref()?.conditions, CONDITION_DEPLOYED);
                 (told.0 == DeploymentReason::Deployed || told.0 == DeploymentReason::Rejected).then_some(told)
@@ -93,8 +93,8 @@ pub async fn run(client: &Client, command: EngineImageCommand, format: Format, q
             if !name.is_empty() {
                 images.get(&name).await.map_err(api_error)?;
             }
-            patch_spec::<Setting>(client, DEFAULT_ENGINE_IMAGE, given(&json!({ "value": name }))?).await?;
-            wait_for_rollout(client, &name, timeout, quiet).await?;
+            merge_spec::<Setting>(&cx.client, DEFAULT_ENGINE_IMAGE, json!({ "value": name })).await?;
+            wait_for_rollout(cx, &name, timeout).await?;
         }
         EngineImageCommand::Remove { name } => {
             images.delete(&name, &DeleteParams::default()).await.map_err(api_error)?;
@@ -102,7 +102,7 @@ pub async fn run(client: &Client, command: EngineImageCommand, format: Format, q
         }
     }
     let all = images.list(&ListParams::default()).await.map_err(api_error)?.items;
-    output::print(format, &["name", "version", "state", "used by", "message"], &all, |image| {
+    cx.print(&["name", "version", "state", "used by", "message"], &all, |image| {
         let status = image.status.clone().unwrap_or_default();
         let (state, message) = reason_and_message(&status.conditions, CONDITION_DEPLOYED);
         vec![
@@ -116,10 +116,10 @@ pub async fn run(client: &Client, command: EngineImageCommand, format: Format, q
 }
 
 /// Waits until all nodes run the image.
-async fn wait_for_rollout(client: &Client, image: &str, seconds: u32, quiet: bool) -> Result<()> {
-    let (bar, until) = (progress(quiet, String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+async fn wait_for_rollout(cx: &Context, image: &str, seconds: u32) -> Result<()> {
+    let (bar, until) = (cx.progress(String::new()), Instant::now() + Duration::from_secs(seconds.into()));
     loop {
-        let agents = api::<InstanceManager>(client).list(&ListParams::default()).await.map_err(api_error)?;
+        let agents = list::<InstanceManager>(&cx.client).await?;
         let next = agents.iter().find_map(|agent| {
             let status = agent.status.as_ref().filter(|status| status.current_state == InstanceState::Running)?;
             let (reason, message) = reason_and_message(&status.conditions, CONDITION_CURRENT);

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use addax_api::{Snapshot, name};
+use addax_api::{Snapshot, Volume, name};
 use anyhow::Result;
 use clap::Args;
 use jiff::Timestamp;
 use k8s_openapi::api::events::v1::Event;
-use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 
-use super::{api, api_error, snapshot};
-use crate::output::{self, Format};
+use super::{existing, list};
+use crate::context::Context;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
@@ -21,16 +20,15 @@ pub struct EventsArgs {
 }
 
 /// Prints events, oldest first. With `volume`, prints only those of that volume and its engine, replicas and snapshots.
-pub async fn run(client: &Client, volume: Option<&str>, args: &EventsArgs, format: Format) -> Result<()> {
-    let events: Api<Event> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
-    let mut found = events.list(&ListParams::default()).await.map_err(api_error)?.items;
+pub async fn run(cx: &Context, volume: Option<&str>, args: &EventsArgs) -> Result<()> {
+    let mut found = list::<Event>(&cx.client).await?;
     found.retain(|event| !args.warnings || event.type_.as_deref() == Some("Warning"));
     if let Some(volume) = volume {
-        let about = VolumeEventFilter::new(client, volume).await?;
+        let about = VolumeEventFilter::new(&cx.client, volume).await?;
         found.retain(|event| about.is_about(event));
     }
     found.sort_by_key(last_seen);
-    output::print(format, &["last seen", "type", "reason", "object", "count", "message"], &found, row)
+    cx.print(&["last seen", "type", "reason", "object", "count", "message"], &found, row)
 }
 
 /// Selects the events of the objects that belong to a volume.
@@ -41,9 +39,9 @@ struct VolumeEventFilter {
 
 impl VolumeEventFilter {
     async fn new(client: &Client, volume: &str) -> Result<Self> {
-        snapshot::require_volume(client, volume).await?;
-        let all = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?;
-        let own = all.items.iter().filter(|snapshot| snapshot.spec.volume == volume);
+        existing::<Volume>(client, volume).await?;
+        let all = list::<Snapshot>(client).await?;
+        let own = all.iter().filter(|snapshot| snapshot.spec.volume == volume);
         Ok(Self { volume: volume.to_owned(), snapshots: own.map(ResourceExt::name_any).collect() })
     }
 

@@ -6,25 +6,22 @@ use std::time::Duration;
 
 use addax_api::volume::CONDITION_EXPANDED;
 use addax_api::{Volume, condition};
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use indicatif::ProgressBar;
 use kube::Client;
-use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, api_error, capacity, wait_until, with_reason};
+use super::{api, capacity, existing, merge_spec, wait_until, with_reason};
 use crate::output::bytes;
 
 /// Requests the size and waits until the volume has it.
 pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar: &ProgressBar) -> Result<()> {
     let volumes = api::<Volume>(client);
-    let found = volumes.get_opt(volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
+    let found = existing::<Volume>(client, volume).await?;
     check(volume, &found, size)?;
     capacity::require_growth(client, volume, size).await?;
     if found.spec.size != size {
-        let patch = Patch::Merge(json!({ "spec": { "size": size } }));
-        volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+        merge_spec::<Volume>(client, volume, json!({ "size": size })).await?;
     }
     let mut last = String::new();
     let what = format!("{} large", bytes(size));

@@ -7,20 +7,20 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_api::{Replica, Snapshot};
 use addax_proto::backup_v1::ReadSnapshotRequest;
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use indicatif::ProgressBar;
-use kube::Client;
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::backup::wait::bar;
 use super::{agent, api, api_error, snapshot};
+use crate::context::Context;
 
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
@@ -43,7 +43,7 @@ pub struct ExportArgs {
     timeout: u64,
 }
 
-pub async fn run(client: &Client, pki: &Path, args: &ExportArgs, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, args: &ExportArgs) -> Result<()> {
     let to = std::path::absolute(&args.to)?;
     if let Ok(existing) = to.symlink_metadata() {
         ensure!(existing.is_file(), "--to {}: must be a regular file", to.display());
@@ -57,10 +57,10 @@ pub async fn run(client: &Client, pki: &Path, args: &ExportArgs, quiet: bool) ->
     let temporary = || NamedTempFile::new_in(directory).with_context(|| format!("cannot create {}", to.display()));
     let (raw, taken) = (temporary()?, args.snapshot.clone().unwrap_or_else(|| snapshot::generate_name(&args.name)));
     if args.snapshot.is_none() {
-        snapshot::create(client, &args.name, &taken, "temporary snapshot for an export".to_owned()).await?;
+        snapshot::create(&cx.client, &args.name, &taken, "temporary snapshot for an export".to_owned()).await?;
     }
     let export = async {
-        read(client, pki, args, &taken, raw.as_file(), quiet).await?;
+        read(cx, args, &taken, raw.as_file()).await?;
         let file = if is_qcow2 {
             let (converted, mut command) = (temporary()?, Command::new("qemu-img"));
             qemu_img(command.args(["convert", "-f", "raw", "-O", "qcow2"]).args([raw.path(), converted.path()]))
@@ -79,7 +79,7 @@ pub async fn run(client: &Client, pki: &Path, args: &ExportArgs, quiet: bool) ->
         _ = tokio::signal::ctrl_c() => Err(anyhow!("the command was interrupted")),
     };
     if args.snapshot.is_none()
-        && let Err(error) = snapshot::delete(client, &taken, None).await
+        && let Err(error) = snapshot::delete(&cx.client, &taken, None).await
     {
         eprintln!("warning: cannot delete the temporary snapshot {taken}: {error:#}");
     }
@@ -94,19 +94,19 @@ async fn qemu_img(command: &mut Command) -> Result<()> {
 }
 
 /// Writes the snapshot to a sparse file, from the first of its replicas that can be read.
-async fn read(client: &Client, pki: &Path, args: &ExportArgs, name: &str, file: &File, quiet: bool) -> Result<()> {
-    let (snapshots, limit) = (api::<Snapshot>(client), Duration::from_secs(args.timeout));
+async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Result<()> {
+    let (snapshots, limit) = (api::<Snapshot>(&cx.client), Duration::from_secs(args.timeout));
     let owner = snapshots.get(name).await.map_err(api_error)?.spec.volume;
     ensure!(owner == args.name, "snapshot {name} belongs to volume {owner}");
-    snapshot::wait_taken(client, name, limit).await?;
+    snapshot::wait_taken(&cx.client, name, limit).await?;
     let status = snapshots.get(name).await.map_err(api_error)?.status.unwrap_or_default();
     let size_bytes = u64::try_from(status.size)?;
-    let bar = bar(quiet, format!("{owner}: exporting"), size_bytes);
+    let bar = bar(cx.quiet, format!("{owner}: exporting"), size_bytes);
     let mut failure = anyhow!("no replica holds snapshot {name}");
     file.set_len(size_bytes)?;
     for replica in status.replicas.into_keys() {
         let request = ReadSnapshotRequest { replica, snapshot: status.uuid.clone(), size_bytes };
-        match read_replica(client, pki, request, file, limit, &bar).await {
+        match read_replica(cx, request, file, limit, &bar).await {
             Ok(()) => return Ok(()),
             Err(error) => failure = error,
         }
@@ -115,15 +115,14 @@ async fn read(client: &Client, pki: &Path, args: &ExportArgs, name: &str, file: 
 }
 
 async fn read_replica(
-    client: &Client,
-    pki: &Path,
+    cx: &Context,
     request: ReadSnapshotRequest,
     file: &File,
     limit: Duration,
     bar: &ProgressBar,
 ) -> Result<()> {
-    let node = api::<Replica>(client).get(&request.replica).await.map_err(api_error)?.spec.node_id;
-    let (mut connection, size) = (agent::connect(client, pki, &node).await?, request.size_bytes);
+    let node = api::<Replica>(&cx.client).get(&request.replica).await.map_err(api_error)?.spec.node_id;
+    let (mut connection, size) = (agent::connect(cx, &node).await?, request.size_bytes);
     let stopped = || format!("the agent of node {node} stopped sending data");
     let response = timeout(limit, connection.read_snapshot(request)).await.with_context(stopped)?;
     let mut chunks = response.map_err(agent::error)?.into_inner();

@@ -5,10 +5,10 @@ use std::time::Duration;
 use addax_api::volume::CONDITION_FLATTENED;
 use addax_api::{Volume, condition};
 use anyhow::{Result, ensure};
-use kube::Client;
 use serde_json::json;
 
-use super::{api, given, patch_spec, progress, snapshot, wait_until, with_reason};
+use super::{api, existing, merge_spec, wait_until, with_reason};
+use crate::context::Context;
 
 /// Returns whether flattening was requested and has completed.
 pub fn is_complete(volume: &Volume) -> bool {
@@ -16,16 +16,16 @@ pub fn is_complete(volume: &Volume) -> bool {
 }
 
 /// Requests flattening and waits for it, or cancels it.
-pub async fn run(client: &Client, name: &str, cancel: bool, limit: Duration, quiet: bool) -> Result<()> {
-    let volume = snapshot::require_volume(client, name).await?;
+pub async fn run(cx: &Context, name: &str, cancel: bool, limit: Duration) -> Result<()> {
+    let volume = existing::<Volume>(&cx.client, name).await?;
     ensure!(!cancel || !is_complete(&volume), "cannot cancel flattening volume {name}: it has already completed");
-    patch_spec::<Volume>(client, name, given(&json!({ "flatten": !cancel }))?).await?;
+    merge_spec::<Volume>(&cx.client, name, json!({ "flatten": !cancel })).await?;
     if cancel {
         return Ok(());
     }
-    let bar = progress(quiet, format!("{name}: flattening"));
+    let bar = cx.progress(format!("{name}: flattening"));
     let mut last = String::new();
-    let waited = wait_until(&api::<Volume>(client), name, limit, "flattened", |found| {
+    let waited = wait_until(&api::<Volume>(&cx.client), name, limit, "flattened", |found| {
         let Some(found) = found.filter(|found| found.spec.flatten) else { return Some(false) };
         last.clone_from(&condition::get(&found.status.as_ref()?.conditions, CONDITION_FLATTENED)?.message);
         bar.set_message(format!("{name}: {last}"));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use addax_agent::keys::Key;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::{Engine, ObjectMeta, Volume};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -21,8 +21,8 @@ use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 
 use super::instructions::KeyStore;
-use super::{api, api_error};
-use crate::output::{self, Format};
+use super::{api, api_error, list};
+use crate::context::Context;
 
 /// Secret entries that hold host keys.
 pub(super) const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
@@ -78,7 +78,8 @@ struct Summary {
     volumes: Vec<String>,
 }
 
-pub async fn run(client: &Client, command: HostSecretCommand, format: Format) -> Result<()> {
+pub async fn run(cx: &Context, command: HostSecretCommand) -> Result<()> {
+    let client = &cx.client;
     let secrets = api::<Secret>(client);
     let shown = match command {
         HostSecretCommand::Create { name, tls, one_way } => {
@@ -104,7 +105,7 @@ pub async fn run(client: &Client, command: HostSecretCommand, format: Format) ->
         }
         HostSecretCommand::Export { name, to } => {
             let files: Vec<PathBuf> = export(&find(client, &name).await?, &to, &name)?.into_values().collect();
-            return output::print(format, &["file"], &files, |file| vec![file.display().to_string()]);
+            return cx.print(&["file"], &files, |file| vec![file.display().to_string()]);
         }
         HostSecretCommand::Ls => secrets.list(&ListParams::default()).await.map_err(api_error)?.items,
         HostSecretCommand::Rm { name } => {
@@ -120,7 +121,7 @@ pub async fn run(client: &Client, command: HostSecretCommand, format: Format) ->
         Summary { entries: entries(secret), volumes: users.remove(&name).unwrap_or_default(), name }
     };
     let all: Vec<Summary> = shown.iter().map(summary).filter(|found| !found.entries.is_empty()).collect();
-    output::print(format, &["name", "entries", "volumes"], &all, |found| {
+    cx.print(&["name", "entries", "volumes"], &all, |found| {
         vec![found.name.clone(), found.entries.join(", "), found.volumes.join(", ")]
     })
 }
@@ -186,8 +187,8 @@ pub(super) fn export(secret: &Secret, dir: &Path, stem: &str) -> Result<BTreeMap
 
 /// Maps each Secret to the volumes that reference it or are attached with it.
 async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
-    let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
-    let engines = api::<Engine>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let volumes = list::<Volume>(client).await?;
+    let engines = list::<Engine>(client).await?;
     let named = volumes.iter().map(|volume| (volume.name_any(), &volume.spec.host_secrets));
     let attached =
         engines.iter().map(|engine| (engine.spec.volume_name.clone(), &engine.spec.access_policy.host_secrets));

@@ -16,12 +16,13 @@ use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::volume::Endpoint;
 use addax_standalone::layout::Layout;
-use anyhow::{Context, Result};
+use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 
 use super::{api, api_error, host_secret, tickets};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 /// The directory of a host for keys that are not saved on this machine.
@@ -126,17 +127,17 @@ fn save(dir: &Path, secrets: &BTreeMap<&str, Secret>) -> Result<BTreeMap<String,
 }
 
 /// Prints the endpoint and its hosts. The table format prints them as commands.
-pub async fn print(client: &Client, volume: &str, endpoint: Endpoint, hosts: Vec<Host>, format: Format) -> Result<()> {
+pub async fn print(cx: &Context, volume: &str, endpoint: Endpoint, hosts: Vec<Host>) -> Result<()> {
     #[derive(Serialize)]
     struct Attached {
         #[serde(flatten)]
         endpoint: Endpoint,
         hosts: Vec<Host>,
     }
-    if format != Format::Table {
-        return output::print(format, &[], &[Attached { endpoint, hosts }], |_| Vec::new());
+    if cx.format != Format::Table {
+        return cx.print(&[], &[Attached { endpoint, hosts }], |_| Vec::new());
     }
-    let frontend = api::<Volume>(client).get(volume).await.map_err(api_error)?.spec.frontend;
+    let frontend = api::<Volume>(&cx.client).get(volume).await.map_err(api_error)?.spec.frontend;
     print!("{}", commands(frontend, &endpoint, &hosts)?);
     Ok(())
 }

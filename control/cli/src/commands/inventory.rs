@@ -47,7 +47,7 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
             } else {
                 " Its volumes cannot be listed, because the agent's state is missing."
             };
-            let used = bytes(found.blocks().saturating_mul(512));
+            let used = output::size(found.blocks().saturating_mul(512));
             notes.push(format!("The disk file {} ({used} allocated) will be deleted.{unlisted}", file.display()));
         }
     }
@@ -64,12 +64,8 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
     if volumes.is_empty() {
         return format!("No replicas are recorded on this machine.\n{notes}");
     }
-    let rows = volumes.into_iter().map(|(volume, (size, disks))| vec![volume, bytes(size), disks.join(", ")]);
+    let rows = volumes.into_iter().map(|(volume, (size, disks))| vec![volume, output::size(size), disks.join(", ")]);
     format!("{}\n{notes}", output::table(&["volume", "size", "replicas on this machine"], rows))
-}
-
-fn bytes(count: u64) -> String {
-    output::bytes(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

@@ -37,26 +37,50 @@ mod verify;
 pub mod volume;
 mod volume_options;
 
+use std::fmt::Debug;
 use std::io::Write;
 use std::time::Duration;
 
-pub use addax_standalone::{api, api_error};
-use anyhow::{Result, bail, ensure};
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
-use kube::{Api, Client};
+pub use addax_standalone::{api, api_error, progress};
+use anyhow::{Context as _, Result, bail, ensure};
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+/// A kind of API object in the Addax namespace.
+pub trait Object:
+    Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
+{
+}
+
+impl<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned> Object for K {}
+
+/// Returns an object, or an error that names it if it does not exist.
+async fn existing<K: Object>(client: &Client, name: &str) -> Result<K> {
+    let found = api::<K>(client).get_opt(name).await.map_err(api_error)?;
+    found.with_context(|| format!("{} {name:?} does not exist", K::kind(&()).to_lowercase()))
+}
+
+/// Returns all objects of a kind.
+async fn list<K: Object>(client: &Client) -> Result<Vec<K>> {
+    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
+}
+
+/// Returns a new ID for a request in an object's spec.
+fn request_id() -> String {
+    format!("cli-{}", uuid::Uuid::new_v4().simple())
+}
+
 /// Polls an object until `done` returns a value. `what` names the awaited state in the timeout error.
-pub async fn wait_until<K, T>(
+pub async fn wait_until<K: Object, T>(
     api: &Api<K>,
     name: &str,
     limit: Duration,
     what: &str,
     mut done: impl FnMut(Option<&K>) -> Option<T>,
-) -> Result<T>
-where
-    K: kube::Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
+) -> Result<T> {
     let until = tokio::time::Instant::now() + limit;
     loop {
         let object = api.get_opt(name).await.map_err(api_error)?;
@@ -86,17 +110,6 @@ pub(crate) fn prompt(question: &str) -> Result<String> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     Ok(line.trim().to_owned())
-}
-
-/// Returns a spinner that shows the current operation. It is hidden if there is no terminal.
-pub fn progress(quiet: bool, text: String) -> indicatif::ProgressBar {
-    let bar = if quiet { indicatif::ProgressBar::hidden() } else { indicatif::ProgressBar::new_spinner() };
-    if let Ok(style) = indicatif::ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
-        bar.set_style(style);
-    }
-    bar.set_message(text);
-    bar.enable_steady_tick(Duration::from_millis(100));
-    bar
 }
 
 /// Returns the untyped API of a kind in the Addax namespace.
@@ -139,13 +152,14 @@ fn tags(text: &str) -> Result<Value, std::convert::Infallible> {
     Ok(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect())
 }
 
-/// Applies `fields` to an object's spec as a merge patch.
-async fn patch_spec<K>(client: &Client, name: &str, fields: Map<String, Value>) -> Result<K>
-where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
+/// Applies the `fields` that the user has given to an object's spec, and fails if there are none.
+async fn patch_spec<K: Object>(client: &Client, name: &str, fields: Map<String, Value>) -> Result<K> {
     ensure!(!fields.is_empty(), "{name}: nothing to change; see --help for the available options");
-    let patch = Patch::Merge(json!({ "spec": fields }));
+    merge_spec(client, name, fields.into()).await
+}
+
+/// Applies a merge patch to an object's spec. A null removes its field.
+async fn merge_spec<K: Object>(client: &Client, name: &str, spec: Value) -> Result<K> {
+    let patch = Patch::Merge(json!({ "spec": spec }));
     api::<K>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Subcommand;
-use kube::{Client, ResourceExt, api::ListParams};
+use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::{api, api_error, disk, given, patch_spec, progress, removal, tags, wait_until};
+use super::{api, api_error, disk, existing, given, list, patch_spec, removal, tags, wait_until};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 const HEADER: [&str; 9] =
@@ -78,53 +79,49 @@ pub enum NodeCommand {
     },
 }
 
-pub async fn run(client: &Client, command: NodeCommand, format: Format, quiet: bool) -> Result<()> {
-    let nodes = api::<Node>(client);
+pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
+    let nodes = api::<Node>(&cx.client);
     match command {
-        NodeCommand::Ls => {
-            let list = nodes.list(&ListParams::default()).await.map_err(api_error)?;
-            output::print(format, &HEADER, &list.items, row)
-        }
+        NodeCommand::Ls => cx.print(&HEADER, &list::<Node>(&cx.client).await?, row),
         NodeCommand::Show { name } => {
-            let node = nodes.get_opt(&name).await.map_err(api_error)?;
-            let node = node.with_context(|| format!("node {name:?} does not exist"))?;
-            show(&node, format)
+            let node = existing::<Node>(&cx.client, &name).await?;
+            show(&node, cx.format)
         }
         NodeCommand::Set { name, zone, tags, allow_scheduling } => {
             let evicts = (allow_scheduling == Some(true)).then_some(false);
             let fields =
                 json!({ "zone": zone, "tags": tags, "allowScheduling": allow_scheduling, "evictionRequested": evicts });
-            patch_spec::<Node>(client, &name, given(&fields)?).await?;
-            disk::wait_status_updated(client, &name, None).await;
-            output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
+            patch_spec::<Node>(&cx.client, &name, given(&fields)?).await?;
+            disk::wait_status_updated(&cx.client, &name, None).await;
+            cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
         NodeCommand::Rm { name, confirmation, timeout } => {
-            removal::node(client, &name, confirmation, Duration::from_secs(timeout), format).await
+            removal::node(cx, &name, confirmation, Duration::from_secs(timeout)).await
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
-            evict(client, &name, (!no_wait).then(|| Duration::from_secs(timeout)), quiet).await?;
-            output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
+            evict(cx, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
+            cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
     }
 }
 
 /// Requests the eviction of a node. With a `limit`, waits until the node has no replicas.
-async fn evict(client: &Client, name: &str, limit: Option<Duration>, quiet: bool) -> Result<()> {
+async fn evict(cx: &Context, name: &str, limit: Option<Duration>) -> Result<()> {
     let fields = json!({ "allowScheduling": false, "evictionRequested": true });
-    patch_spec::<Node>(client, name, given(&fields)?).await?;
-    disk::wait_status_updated(client, name, None).await;
+    patch_spec::<Node>(&cx.client, name, given(&fields)?).await?;
+    disk::wait_status_updated(&cx.client, name, None).await;
     if let Some(limit) = limit {
-        let bar = progress(quiet, format!("{name}: its replicas are being moved"));
-        disk::wait_empty(client, name, None, limit).await?;
+        let bar = cx.progress(format!("{name}: its replicas are being moved"));
+        disk::wait_empty(&cx.client, name, None, limit).await?;
         bar.finish_and_clear();
     }
     Ok(())
 }
 
 /// Evicts a node that is about to be stopped. Fails if the node serves a volume to hosts, before or after the eviction.
-pub async fn vacate(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
+pub async fn vacate(cx: &Context, name: &str, limit: Duration) -> Result<()> {
     let check = async || {
-        let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
+        let volumes = list::<Volume>(&cx.client).await?;
         let is_served = |volume: &&Volume| {
             volume.status.as_ref().is_some_and(|status| status.current_node_id == name && !status.maintenance)
         };
@@ -132,19 +129,19 @@ pub async fn vacate(client: &Client, name: &str, limit: Duration, quiet: bool) -
         bail!("volume {volume} is attached to node {name}; run `addax volume move {volume} --node NODE` or detach it")
     };
     check().await?;
-    evict(client, name, Some(limit), quiet).await?;
+    evict(cx, name, Some(limit)).await?;
     check().await
 }
 
 /// Removes a node that was just stopped, unless that would lose data.
-pub async fn remove_stopped(client: &Client, name: &str, format: Format) -> Result<()> {
+pub async fn remove_stopped(cx: &Context, name: &str) -> Result<()> {
     const LIMIT: Duration = Duration::from_secs(120);
-    wait_until(&api::<Node>(client), name, LIMIT, "reported as down", |node| {
+    wait_until(&api::<Node>(&cx.client), name, LIMIT, "reported as down", |node| {
         let ready = addax_api::condition::get(&node?.status.as_ref()?.conditions, CONDITION_READY)?;
         (ready.reason == NodeReason::ManagerDown).then_some(())
     })
     .await?;
-    removal::node(client, name, removal::Confirmation::IF_SAFE, LIMIT, format).await
+    removal::node(cx, name, removal::Confirmation::IF_SAFE, LIMIT).await
 }
 
 fn condition(node: &Node, type_: &str) -> String {

@@ -6,11 +6,12 @@ use addax_api::Orphan;
 use addax_api::orphan::CONDITION_RETAINED;
 use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
-use kube::{Client, ResourceExt, api::ListParams};
+use kube::{ResourceExt, api::ListParams};
 use serde_json::json;
 
-use super::{api, api_error, given, patch_spec, prompt, reason_and_message, wait_until, with_reason};
-use crate::output::{self, Format};
+use super::{api, api_error, merge_spec, prompt, reason_and_message, wait_until, with_reason};
+use crate::context::Context;
+use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub enum OrphanCommand {
@@ -28,8 +29,8 @@ pub enum OrphanCommand {
     },
 }
 
-pub async fn run(client: &Client, command: OrphanCommand, format: Format) -> Result<()> {
-    let orphans = api::<Orphan>(client);
+pub async fn run(cx: &Context, command: OrphanCommand) -> Result<()> {
+    let orphans = api::<Orphan>(&cx.client);
     let kept =
         |orphan: &Orphan| reason_and_message(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
     if let OrphanCommand::Delete { name, yes } = command {
@@ -40,7 +41,7 @@ pub async fn run(client: &Client, command: OrphanCommand, format: Format) -> Res
             let question = format!("Orphan {name} ({what}): {}. Delete its data? Type its name: ", kept(&orphan).1);
             ensure!(prompt(&output::printable(&question))? == name, "{name}: not deleted");
         }
-        patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
+        merge_spec::<Orphan>(&cx.client, &name, json!({"deleteData": true})).await?;
         let mut last = None;
         let answer = |orphan: Option<&Orphan>| {
             last = orphan.map(|orphan| kept(orphan).1);
@@ -53,7 +54,7 @@ pub async fn run(client: &Client, command: OrphanCommand, format: Format) -> Res
         }
     }
     let all = orphans.list(&ListParams::default()).await.map_err(api_error)?.items;
-    output::print(format, &["name", "node", "disk", "size", "kept"], &all, |orphan| {
+    cx.print(&["name", "node", "disk", "size", "kept"], &all, |orphan| {
         let size = output::bytes(orphan.status.as_ref().map_or(0, |status| status.size));
         vec![orphan.name_any(), orphan.spec.node_id.clone(), orphan.spec.disk_id.clone(), size, kept(orphan).1]
     })

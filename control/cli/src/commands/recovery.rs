@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, find};
 use addax_api::{Time, Volume, name};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
+use kube::Api;
 use kube::api::{Patch, PatchParams};
-use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use super::{api, api_error, progress};
-use crate::output::{self, Format};
+use super::{api, api_error, existing};
+use crate::context::Context;
+use crate::output::Format;
 
 /// Interval between polls of the volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,21 +41,14 @@ pub struct RecoveryParams {
 
 /// Submits the request, waits for the result and prints it. `given` is the confirmation that was passed as a flag, if
 /// any.
-pub async fn run(
-    client: &Client,
-    ask: RecoveryParams,
-    given: Option<String>,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
+pub async fn run(cx: &Context, ask: RecoveryParams, given: Option<String>) -> Result<()> {
     name::validate_volume_name(&ask.volume)?;
-    let volumes = api::<Volume>(client);
-    let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {:?} does not exist", ask.volume))?;
+    let volumes = api::<Volume>(&cx.client);
+    let found = existing::<Volume>(&cx.client, &ask.volume).await?;
     if let Some(warning) = warning(&ask, &found) {
         confirm(&ask.volume, &warning, given)?;
     }
-    let bar = progress(quiet, format!("{}: running {}", ask.volume, subcommand(ask.action)));
+    let bar = cx.progress(format!("{}: running {}", ask.volume, subcommand(ask.action)));
     let request = request(&ask);
     put(&volumes, &ask.volume, &json!(request)).await?;
     let account = outcome(&volumes, &ask, &request.id).await?;
@@ -62,12 +56,12 @@ pub async fn run(
     if account.outcome == RecoveryOutcome::Rejected {
         bail!("{} of volume {} was rejected: {}", subcommand(ask.action), ask.volume, account.message);
     }
-    match format {
+    match cx.format {
         Format::Table => {
             println!("{}", account.message);
             Ok(())
         }
-        _ => output::print(format, &[], &[account], |_| Vec::new()),
+        _ => cx.print(&[], &[account], |_| Vec::new()),
     }
 }
 

@@ -6,17 +6,18 @@ use std::time::Duration;
 use addax_api::recurring_job::{
     CONDITION_SCHEDULED, DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, Task,
 };
-use addax_api::{RecurringJob, RecurringJobSpec, Time, Volume, condition, name};
+use addax_api::{RecurringJob, RecurringJobSpec, Volume, condition, name};
 use addax_plan::recurring::{is_busy, is_for, run_of, schedule};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, backup, progress, snapshot, wait_until};
+use super::{api, api_error, backup, existing, list, merge_spec, request_id, wait_until};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -158,28 +159,26 @@ impl From<TaskChoice> for Task {
     }
 }
 
-pub async fn run(client: &Client, command: RecurringJobCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: RecurringJobCommand) -> Result<()> {
+    let client = &cx.client;
     let jobs = api::<RecurringJob>(client);
     match command {
         RecurringJobCommand::Create(args) => {
             let made = create(client, args).await?;
-            output::print(format, &HEADER, &[made], row)
+            cx.print(&HEADER, &[made], row)
         }
-        RecurringJobCommand::List => {
-            let list = jobs.list(&ListParams::default()).await.map_err(api_error)?;
-            output::print(format, &HEADER, &list.items, row)
-        }
+        RecurringJobCommand::List => cx.print(&HEADER, &list::<RecurringJob>(client).await?, row),
         RecurringJobCommand::Show { name } => {
             let job = require(client, &name).await?;
-            show(&job, &runs(client, &job).await?, format)
+            show(&job, &runs(client, &job).await?, cx.format)
         }
         RecurringJobCommand::RunNow { name, no_wait, timeout } => {
             require(client, &name).await?;
-            let bar = progress(quiet, format!("{name}: running"));
+            let bar = cx.progress(format!("{name}: running"));
             let job = run_now(client, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
             bar.finish_and_clear();
             let runs = runs(client, &job).await?;
-            show(&job, &runs, format)?;
+            show(&job, &runs, cx.format)?;
             let failed: Vec<&str> = runs.iter().filter(|run| run.is_failed()).map(|run| run.volume.as_str()).collect();
             if !no_wait && !failed.is_empty() {
                 bail!("{name}: failed on {}", failed.join(", "));
@@ -227,13 +226,11 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
 
 async fn change(client: &Client, job: &str, spec: serde_json::Value) -> Result<()> {
     require(client, job).await?;
-    let patch = Patch::Merge(json!({ "spec": spec }));
-    api::<RecurringJob>(client).patch(job, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    Ok(())
+    merge_spec::<RecurringJob>(client, job, spec).await.map(drop)
 }
 
 async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<RecurringJob> {
-    let request = format!("cli-{}", uuid::Uuid::new_v4().simple());
+    let request = request_id();
     change(client, job, json!({ "runNow": request })).await?;
     let jobs = api::<RecurringJob>(client);
     let Some(limit) = limit else { return require(client, job).await };
@@ -243,8 +240,8 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
     });
     let begun = begun.await?;
     loop {
-        let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
-        let mut busy = volumes.items.iter().filter(|volume| is_busy(&begun, volume, Timestamp::now()));
+        let volumes = list::<Volume>(client).await?;
+        let mut busy = volumes.iter().filter(|volume| is_busy(&begun, volume, Timestamp::now()));
         let Some(first) = busy.next() else { return Ok(begun) };
         if tokio::time::Instant::now() > until {
             bail!(
@@ -258,7 +255,7 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
 }
 
 async fn label(client: &Client, args: AssignArgs, value: Option<&str>) -> Result<()> {
-    snapshot::require_volume(client, &args.volume).await?;
+    existing::<Volume>(client, &args.volume).await?;
     for job in args.jobs.iter().filter(|_| value.is_some()) {
         require(client, job).await?;
     }
@@ -279,7 +276,6 @@ fn row(job: &RecurringJob) -> Vec<String> {
     let status = job.status.clone().unwrap_or_default();
     let scheduled = condition::get(&status.conditions, CONDITION_SCHEDULED);
     let state = scheduled.map_or_else(|| "Pending".to_owned(), |scheduled| scheduled.reason.clone());
-    let time = |time: Option<Time>| time.map(|time| format!("{:.0}", time.0)).unwrap_or_default();
     vec![
         job.name_any(),
         job.spec.task.as_str().to_owned(),
@@ -287,8 +283,8 @@ fn row(job: &RecurringJob) -> Vec<String> {
         job.spec.time_zone.clone(),
         job.spec.groups.join(","),
         state,
-        time(status.last_schedule_time),
-        time(status.next_schedule_time),
+        output::time(status.last_schedule_time.as_ref()),
+        output::time(status.next_schedule_time.as_ref()),
     ]
 }
 
@@ -309,8 +305,7 @@ impl VolumeRun {
 }
 
 async fn runs(client: &Client, job: &RecurringJob) -> Result<Vec<VolumeRun>> {
-    let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
-    let mut of = volumes.items;
+    let mut of = list::<Volume>(client).await?;
     of.retain(|volume| is_for(job, volume));
     Ok(of.iter().map(|volume| VolumeRun { volume: volume.name_any(), run: run_of(job, volume).cloned() }).collect())
 }
@@ -346,7 +341,7 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
             Some(run) => (run.run.to_string(), run.phase.as_str()),
             None => (String::new(), "waiting"),
         };
-        let since = run.since.map(|time| format!("{:.0}", time.0)).unwrap_or_default();
+        let since = output::time(run.since.as_ref());
         vec![
             of.volume.clone(),
             number,

@@ -19,10 +19,11 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::Client;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, api_error, capacity, ignore_not_found, reason_and_message, wait_until, with_reason};
+use super::{api, capacity, ignore_not_found, list, reason_and_message, wait_until, with_reason};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 #[derive(Debug, Args)]
@@ -50,7 +51,7 @@ impl Removal {
     /// Examines the removal of a node, or of one of its disks.
     pub(super) async fn of(client: &Client, node: &str, disk: Option<&str>) -> Result<Self> {
         let (mut observed, now) = capacity::observe(client).await?;
-        for volume in api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)? {
+        for volume in list::<Volume>(client).await? {
             observed.volumes.put(Arc::new(volume));
         }
         let losses = loss::of_removal(&observed, node, disk, now);
@@ -141,13 +142,8 @@ impl Removal {
 }
 
 /// Removes a node that is permanently lost.
-pub(super) async fn node(
-    client: &Client,
-    name: &str,
-    given: Confirmation,
-    limit: Duration,
-    format: Format,
-) -> Result<()> {
+pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: Duration) -> Result<()> {
+    let client = &cx.client;
     let removal = Removal::of(client, name, None).await?;
     match removal.observed.nodes.get(name) {
         None => ensure!(!removal.losses.is_empty(), "node {name:?} does not exist"),
@@ -160,7 +156,7 @@ pub(super) async fn node(
             );
         }
     }
-    removal.print(format)?;
+    removal.print(cx.format)?;
     removal.confirm("node", name, given)?;
     let awaited = removal.delete_replicas(client).await?;
     ignore_not_found(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;

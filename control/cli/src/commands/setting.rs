@@ -6,12 +6,13 @@ use addax_api::setting::{self, SETTINGS, Settings};
 use addax_api::{Setting, SettingSpec};
 use anyhow::{Result, anyhow};
 use clap::Subcommand;
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
-use super::{api, api_error, wait_until};
-use crate::output::{self, Format};
+use super::{api, api_error, list, wait_until};
+use crate::context::Context;
+use crate::output::Format;
 
 #[derive(Debug, Subcommand)]
 pub enum SettingCommand {
@@ -47,18 +48,15 @@ pub enum SettingCommand {
     },
 }
 
-pub async fn run(client: &Client, command: SettingCommand, format: Format) -> Result<()> {
-    let settings = api::<Setting>(client);
+pub async fn run(cx: &Context, command: SettingCommand) -> Result<()> {
+    let settings = api::<Setting>(&cx.client);
     match command {
-        SettingCommand::List => {
-            let list = settings.list(&ListParams::default()).await.map_err(api_error)?;
-            output::print(format, &HEADER, &list.items, row)
-        }
+        SettingCommand::List => cx.print(&HEADER, &list::<Setting>(&cx.client).await?, row),
         SettingCommand::Get { name } => {
             setting::validate(&name, "")?;
             let found = settings.get(&name).await.map_err(api_error)?;
-            output::print(format, &HEADER, std::slice::from_ref(&found), row)?;
-            if let Some(info) = setting::find(&name).filter(|_| format == Format::Table) {
+            cx.print(&HEADER, std::slice::from_ref(&found), row)?;
+            if let Some(info) = setting::find(&name).filter(|_| cx.format == Format::Table) {
                 println!("\n{}\nAllowed: {}. Default: {}.", info.doc, info.type_.allowed(), info.default);
             }
             Ok(())
@@ -70,12 +68,12 @@ pub async fn run(client: &Client, command: SettingCommand, format: Format) -> Re
                      default"
                 ));
             }
-            let chosen = write_value(client, &name, &value).await?;
+            let chosen = write_value(&cx.client, &name, &value).await?;
             let found =
-                if no_wait { chosen } else { wait_applied(client, chosen, Duration::from_secs(timeout)).await? };
-            output::print(format, &HEADER, &[found], row)
+                if no_wait { chosen } else { wait_applied(&cx.client, chosen, Duration::from_secs(timeout)).await? };
+            cx.print(&HEADER, &[found], row)
         }
-        SettingCommand::Unset { name } => write_value(client, &name, "").await.map(drop),
+        SettingCommand::Unset { name } => write_value(&cx.client, &name, "").await.map(drop),
     }
 }
 
@@ -106,8 +104,8 @@ async fn wait_applied(client: &Client, chosen: Setting, limit: Duration) -> Resu
 
 /// Returns the effective settings.
 pub(super) async fn in_force(client: &Client) -> Result<Settings> {
-    let list = api::<Setting>(client).list(&ListParams::default()).await.map_err(api_error)?;
-    let values: Vec<(String, String)> = list.items.into_iter().map(|s| (s.name_any(), s.spec.value)).collect();
+    let settings = list::<Setting>(client).await?;
+    let values: Vec<(String, String)> = settings.into_iter().map(|s| (s.name_any(), s.spec.value)).collect();
     Ok(Settings::from_values(values.iter().map(|(name, value)| (name.as_str(), value.as_str()))))
 }
 

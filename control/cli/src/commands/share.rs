@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use addax_api::share_manager::{NFS_PORT, ShareClient, is_client_address};
 use addax_api::{Resource, ShareManager, ShareManagerSpec, Volume};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kube::Client;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::json;
 
-use super::{api, api_error, given, ignore_not_found, patch_spec, progress, wait_until, with_reason};
-use crate::output::{self, Format};
+use super::{api, api_error, given, ignore_not_found, patch_spec, wait_until, with_reason};
+use crate::context::Context;
+use crate::output;
 
 /// Prefix of the names of these commands' clients. No node name contains a colon.
 const PREFIX: &str = "cli:";
@@ -62,10 +63,10 @@ impl ShareArgs {
     }
 }
 
-pub async fn share(client: &Client, args: ShareArgs, format: Format, quiet: bool) -> Result<()> {
-    let (shares, name) = (api::<ShareManager>(client), args.name.as_str());
+pub async fn share(cx: &Context, args: ShareArgs) -> Result<()> {
+    let (shares, name) = (api::<ShareManager>(&cx.client), args.name.as_str());
     match shares.get_opt(name).await.map_err(api_error)? {
-        None => create(client, &args).await?,
+        None => create(&cx.client, &args).await?,
         Some(found) => {
             let is_same = args.address.is_none_or(|address| address.to_string() == found.spec.address)
                 && args.fs_type.as_ref().is_none_or(|fs_type| *fs_type == found.spec.fs_type)
@@ -75,11 +76,11 @@ pub async fn share(client: &Client, args: ShareArgs, format: Format, quiet: bool
                 "volume {name} is already shared with other options; run `addax volume unshare {name}` first"
             );
             if !args.clients().is_empty() {
-                replace_clients(client, name, &found, args.clients()).await?;
+                replace_clients(&cx.client, name, &found, args.clients()).await?;
             }
         }
     }
-    let bar = progress(quiet, format!("{name}: waiting for the NFS server"));
+    let bar = cx.progress(format!("{name}: waiting for the NFS server"));
     let mut why = "check that a node runs `addax csi node --share-dir`".to_owned();
     let served = wait_until(&shares, name, Duration::from_secs(args.timeout.into()), "shared", |found| {
         let (found, status) = found.zip(found?.status.as_ref())?;
@@ -88,7 +89,7 @@ pub async fn share(client: &Client, args: ShareArgs, format: Format, quiet: bool
     });
     let served = served.await.map_err(|error| with_reason(error, Some(&why)))?;
     bar.finish_and_clear();
-    output::print(format, &["volume", "node", "mount command"], &[served], |share| {
+    cx.print(&["volume", "node", "mount command"], &[served], |share| {
         let command = format!("mount -t nfs -o {} {} /mnt", share.mount_options(), share.source());
         vec![name.to_owned(), share.status.clone().unwrap_or_default().node_id, command]
     })

@@ -8,15 +8,18 @@ use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
 use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use jiff::{SignedDuration, Timestamp};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, progress, reason_and_message, wait_until, with_reason};
+use super::{
+    api, api_error, existing, list, merge_spec, prompt, reason_and_message, request_id, wait_until, with_reason,
+};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 /// Maximum length of a description, in characters.
@@ -91,57 +94,58 @@ pub enum SnapshotCommand {
     },
 }
 
-pub async fn run(client: &Client, command: SnapshotCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
+    let client = &cx.client;
     match command {
         SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| generate_name(&volume));
             create(client, &volume, &name, description).await?;
             if !no_wait {
-                let bar = progress(quiet, format!("{name}: taking the snapshot"));
+                let bar = cx.progress(format!("{name}: taking the snapshot"));
                 wait_taken(client, &name, Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
             let found = api::<Snapshot>(client).get(&name).await.map_err(api_error)?;
-            output::print(format, &HEADER, &[found], row)
+            cx.print(&HEADER, &[found], row)
         }
         SnapshotCommand::List { volume } => {
             if let Some(volume) = &volume {
-                require_volume(client, volume).await?;
+                existing::<Volume>(client, volume).await?;
             }
             let found = of(client, volume.as_deref()).await?;
-            output::print(format, &HEADER, &found, row)
+            cx.print(&HEADER, &found, row)
         }
         SnapshotCommand::Tree { volume } => {
-            let found = require_volume(client, &volume).await?;
+            let found = existing::<Volume>(client, &volume).await?;
             let record = found.status.and_then(|status| status.config).unwrap_or_default().snapshots;
-            let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
+            let volumes = list::<Volume>(client).await?;
             let mut tree = tree(&of(client, Some(&volume)).await?, &record);
             add_clones(&mut tree, &volumes);
-            match format {
+            match cx.format {
                 Format::Table => print!("{}", draw(&volume, &tree)),
-                _ => output::print(format, &[], &tree, |_| Vec::new())?,
+                _ => cx.print(&[], &tree, |_| Vec::new())?,
             }
             Ok(())
         }
         SnapshotCommand::Revert { volume, snapshot, yes, timeout } => {
-            require_volume(client, &volume).await?;
+            existing::<Volume>(client, &volume).await?;
             let question = format!(
                 "Revert volume {volume} to snapshot {snapshot}? Writes made since the snapshot will be \
                  lost. Type the name of the volume to continue: "
             );
-            if !yes && !confirm(&question, &volume)? {
+            if !yes && prompt(&question)? != volume {
                 bail!("{volume}: not reverted");
             }
-            let bar = progress(quiet, format!("{volume}: reverting to {snapshot}"));
+            let bar = cx.progress(format!("{volume}: reverting to {snapshot}"));
             let found = revert(client, &volume, &snapshot, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            output::print(format, &REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
+            cx.print(&REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
         }
         SnapshotCommand::Delete { name, yes, no_wait, timeout } => {
-            if !yes && !confirm(&format!("Delete snapshot {name} from all replicas? Type its name: "), &name)? {
+            if !yes && prompt(&format!("Delete snapshot {name} from all replicas? Type its name: "))? != name {
                 bail!("{name}: not deleted");
             }
-            let bar = progress(quiet, format!("{name}: deleting from all replicas"));
+            let bar = cx.progress(format!("{name}: deleting from all replicas"));
             let limit = (!no_wait).then(|| Duration::from_secs(timeout));
             delete(client, &name, limit).await?;
             bar.finish_and_clear();
@@ -156,18 +160,13 @@ pub(super) fn generate_name(volume: &str) -> String {
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
 }
 
-pub(super) async fn require_volume(client: &Client, volume: &str) -> Result<Volume> {
-    let found = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
-    found.with_context(|| format!("volume {volume:?} does not exist"))
-}
-
 pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<()> {
     name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
     let length = description.chars().count();
     if length > DESCRIPTION_MAX {
         bail!("--description: {length} characters; at most {DESCRIPTION_MAX} are allowed");
     }
-    let found = require_volume(client, volume).await?;
+    let found = existing::<Volume>(client, volume).await?;
     if found.is_being_erased() {
         bail!("volume {volume} is being removed");
     }
@@ -223,16 +222,15 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
 /// Requests a revert and waits for the status with the same ID.
 async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) -> Result<RevertStatus> {
     let volumes = api::<Volume>(client);
-    let found = require_volume(client, volume).await?;
+    let found = existing::<Volume>(client, volume).await?;
     if let Some(other) = found.status.as_ref().and_then(|status| status.reverting()) {
         bail!("volume {volume} is already being reverted to snapshot {}: {}", other.snapshot, other.message);
     }
-    let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
+    let id = request_id();
     let until = SignedDuration::try_from(limit).unwrap_or(SignedDuration::MAX);
     let not_after = Some(Time(Timestamp::now().checked_add(until).unwrap_or(Timestamp::MAX)));
     let request = RevertRequest { id: id.clone(), snapshot: snapshot.to_owned(), not_after };
-    let patch = Patch::Merge(json!({ "spec": { "revert": request } }));
-    volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    merge_spec::<Volume>(client, volume, json!({ "revert": request })).await?;
     let mut last = String::from("the request has not been processed yet");
     let waited = wait_until(&volumes, volume, limit, "reverted", |found| {
         let revert = found?.status.as_ref()?.revert.clone().filter(|revert| revert.id == id)?;
@@ -256,15 +254,10 @@ fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
     vec![volume.to_owned(), revert.snapshot.clone(), phase, attempts]
 }
 
-/// Asks the user to confirm by typing `name`.
-fn confirm(question: &str, name: &str) -> Result<bool> {
-    Ok(crate::commands::prompt(question)? == name)
-}
-
 /// Returns the snapshots of one volume or of all volumes, in the order in which they were taken. Pending snapshots come
 /// last.
 async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
-    let mut all = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
+    let mut all = list::<Snapshot>(client).await?;
     all.retain(|snapshot| volume.is_none_or(|volume| snapshot.spec.volume == volume));
     all.sort_by_cached_key(|snapshot| {
         let version = snapshot.status.as_ref().filter(|status| status.is_taken()).map(|status| status.tree_version);
@@ -282,7 +275,7 @@ fn row(snapshot: &Snapshot) -> Vec<String> {
         snapshot.name_any(),
         snapshot.spec.volume.clone(),
         state(snapshot),
-        status.created_at.map(|time| format!("{:.0}", time.0)).unwrap_or_default(),
+        output::time(status.created_at.as_ref()),
         status.parent,
         output::bytes(status.allocated_bytes),
         copies,

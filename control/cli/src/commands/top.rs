@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use addax_api::Node;
 use addax_proto::engine_v1 as pb;
-use anyhow::{Context, Result};
-use kube::{Client, ResourceExt, api::ListParams};
+use anyhow::{Context as _, Result};
+use kube::{Client, ResourceExt};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{api, api_error};
+use super::{api_error, list};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -124,7 +125,7 @@ pub async fn sample(node: &Node, metrics_ca: Option<&Path>) -> Result<Sample> {
 }
 
 async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, Result<Sample>>> {
-    let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let nodes = list::<Node>(client).await?;
     Ok(nodes
         .iter()
         .map(ResourceExt::name_any)
@@ -150,12 +151,12 @@ pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample
         .collect()
 }
 
-pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> {
-    let mut old = sample_all(client, args).await?;
+pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
+    let mut old = sample_all(&cx.client, args).await?;
     for _ in 0..args.count.unwrap_or(u64::MAX) {
         tokio::time::sleep(Duration::from_secs(args.interval)).await;
-        let new = sample_all(client, args).await?;
-        if format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
+        let new = sample_all(&cx.client, args).await?;
+        if cx.format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
             print!("\x1b[H\x1b[2J");
         }
         let both = new.iter().filter_map(|(node, new)| {
@@ -164,8 +165,8 @@ pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> 
         let mut all: Vec<Row> = both.flatten().collect();
         let load = |row: &Row| row.read.per_second + row.write.per_second;
         all.sort_by(|a, b| load(b).total_cmp(&load(a)).then_with(|| a.name.cmp(&b.name)));
-        all.truncate(if format == Format::Table { args.lines } else { usize::MAX });
-        output::print(format, &HEADER, &all, |row| {
+        all.truncate(if cx.format == Format::Table { args.lines } else { usize::MAX });
+        cx.print(&HEADER, &all, |row| {
             let rest = vec![format!("{:.1}", row.read.queue_depth + row.write.queue_depth), row.errors.to_string()];
             [vec![row.name.clone(), row.node.clone()], row.read.cells(), row.write.cells(), rest].concat()
         })?;

@@ -20,8 +20,9 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{all_kinds, ignore_not_found, progress, untyped};
-use crate::output::{self, Format};
+use super::{all_kinds, ignore_not_found, untyped};
+use crate::context::Context;
+use crate::output;
 
 /// Maximum time for the API server to delete the CRDs and their remaining objects.
 const CRD_DELETION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -63,7 +64,8 @@ async fn delete(client: &Client, path: String) -> Result<bool> {
     }
 }
 
-pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, args: &UninstallArgs) -> Result<()> {
+    let client = &cx.client;
     let volumes = objects(client, &["volumes"]).await?;
     ensure!(
         args.delete_all_data,
@@ -84,7 +86,7 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     for kind in ["validating", "mutating"] {
         delete(client, format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/{WEBHOOK}")).await?;
     }
-    let bar = progress(quiet, "deleting volumes".to_owned());
+    let bar = cx.progress("deleting volumes".to_owned());
     for (api, object) in
         objects(client, &["backingimages", "recurringjobs", "supportbundles", "systemrestores"]).await?
     {
@@ -135,10 +137,10 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
         budgets.delete_collection(&DeleteParams::default(), &ListParams::default().labels(LABEL_NODE)).await,
     )?;
     bar.finish_and_clear();
-    if !quiet {
+    if !cx.quiet {
         eprintln!("to finish uninstalling, remove the managers, the agents and the namespace {NAMESPACE}");
     }
-    output::print(format, &["data that stays", "node", "disk"], &left, |copy| {
+    cx.print(&["data that stays", "node", "disk"], &left, |copy| {
         let field = |name: &str| copy.data["spec"][name].as_str().unwrap_or_default().to_owned();
         vec![copy.name_any(), field("nodeID"), field("diskID")]
     })

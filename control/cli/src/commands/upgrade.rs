@@ -8,13 +8,14 @@ use addax_cluster_controller::Rollout;
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::upgrade::{self, Check};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{all_kinds, api_error, ignore_not_found, progress};
+use super::{all_kinds, api_error, ignore_not_found};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -54,28 +55,28 @@ async fn agent_pods(rollout: &mut Rollout) -> Result<Check> {
     Ok(Check { check: "no agent pod rollout is in progress", failed: failed.flatten() })
 }
 
-pub async fn before(client: &Client, format: Format) -> Result<()> {
-    report(&upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE), format)
+pub async fn before(cx: &Context) -> Result<()> {
+    report(&upgrade::before(&observe(&cx.client, &Kind::ALL).await?, RELEASE), cx.format)
 }
 
-pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -> Result<()> {
-    let (bar, until) = (progress(quiet, String::new()), Instant::now() + Duration::from_secs(seconds.into()));
-    let mut rollout = Rollout::new(client.clone());
+pub async fn after(cx: &Context, seconds: u32) -> Result<()> {
+    let (bar, until) = (cx.progress(String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+    let mut rollout = Rollout::new(cx.client.clone());
     let checks = loop {
         let mut checks = vec![agent_pods(&mut rollout).await?];
         // A check of a pending rollout can list all volumes.
         let interval = Duration::from_secs(if checks[0].failed.is_some() { 5 } else { 1 });
-        checks.extend(upgrade::after(&observe(client, &[Kind::Node, Kind::InstanceManager]).await?, RELEASE));
+        checks.extend(upgrade::after(&observe(&cx.client, &[Kind::Node, Kind::InstanceManager]).await?, RELEASE));
         match checks.iter().find_map(|check| Some((check.check, check.failed.as_ref()?))) {
             None => break checks,
-            Some(_) if Instant::now() >= until => return report(&checks, format),
+            Some(_) if Instant::now() >= until => return report(&checks, cx.format),
             Some((check, failed)) => bar.set_message(format!("waiting until {check}: {failed}")),
         }
         tokio::time::sleep(interval).await;
     };
     // An empty patch makes the API server store the object with the current schema and defaults. Unchanged objects are
     // not written.
-    for (plural, objects) in all_kinds(client) {
+    for (plural, objects) in all_kinds(&cx.client) {
         bar.set_message(format!("migrating {plural}"));
         let all = objects.list_metadata(&ListParams::default()).await.map_err(api_error);
         for object in
@@ -87,5 +88,5 @@ pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -
         }
     }
     bar.finish_and_clear();
-    report(&checks, format)
+    report(&checks, cx.format)
 }

@@ -7,15 +7,14 @@ use std::time::Duration;
 use addax_api::Volume;
 use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyPhase, VerifyRequest, VerifyStatus};
 use addax_api::volume::VolumeState;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use indicatif::ProgressBar;
-use kube::Client;
-use kube::api::{Patch, PatchParams};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, wait_until};
-use crate::output::{self, Format, bytes};
+use super::{api, existing, merge_spec, request_id, wait_until};
+use crate::context::Context;
+use crate::output::{Format, bytes};
 
 /// Result of a verification, for JSON and YAML output.
 #[derive(Debug, Serialize)]
@@ -32,17 +31,9 @@ struct Outcome {
 }
 
 /// Requests a verification, waits for it and prints the result.
-pub async fn run(
-    client: &Client,
-    volume: &str,
-    mib_per_second: u32,
-    limit: Duration,
-    format: Format,
-    bar: &ProgressBar,
-) -> Result<()> {
-    let volumes = api::<Volume>(client);
-    let found = volumes.get_opt(volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
+pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duration, bar: &ProgressBar) -> Result<()> {
+    let volumes = api::<Volume>(&cx.client);
+    let found = existing::<Volume>(&cx.client, volume).await?;
     let state = found.status.as_ref().map(|status| status.state).unwrap_or_default();
     if state != VolumeState::Attached {
         bail!(
@@ -50,10 +41,9 @@ pub async fn run(
             state.as_str()
         );
     }
-    let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
+    let id = request_id();
     let request = VerifyRequest { id: id.clone(), bytes_per_second: i64::from(mib_per_second) << 20 };
-    let patch = Patch::Merge(json!({ "spec": { "verify": request } }));
-    volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    merge_spec::<Volume>(&cx.client, volume, json!({ "verify": request })).await?;
     let mut last = String::from("the request has not been processed yet");
     let waited = wait_until(&volumes, volume, limit, "verified", |found| {
         let status = found?.status.as_ref()?;
@@ -77,11 +67,11 @@ pub async fn run(
     if verify.phase == VerifyPhase::Rejected {
         bail!("{volume}: request rejected: {}", verify.message);
     }
-    if format == Format::Table && !outcome.corruptions.is_empty() {
-        output::print(format, &DAMAGE_HEADER, &outcome.corruptions, place)?;
+    if cx.format == Format::Table && !outcome.corruptions.is_empty() {
+        cx.print(&DAMAGE_HEADER, &outcome.corruptions, place)?;
         println!();
     }
-    output::print(format, &HEADER, &[outcome], row)?;
+    cx.print(&HEADER, &[outcome], row)?;
     if verify.is_good() {
         return Ok(());
     }

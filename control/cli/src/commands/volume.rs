@@ -1,7 +1,6 @@
 //! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: updates API objects and waits for the result. The
 //! modules `recovery`, `expand`, `verify`, `clone` and `backup::restore` implement the corresponding subcommands.
 
-use std::path::Path;
 use std::time::Duration;
 
 use addax_api::access::Transport;
@@ -11,7 +10,7 @@ use addax_api::volume::{CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Ro
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_plan::model::predicates::attachment_obstacle;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
@@ -23,8 +22,9 @@ use super::recovery::{self, RecoveryParams};
 use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
 use super::{
-    adopt, api, api_error, capacity, clone, events, expand, progress, setting, verify, wait_until, with_reason,
+    adopt, api, api_error, capacity, clone, events, existing, expand, list, setting, verify, wait_until, with_reason,
 };
+use crate::context::Context;
 use crate::output::{self, Format};
 
 /// Maximum volume size, in bytes.
@@ -430,8 +430,9 @@ fn replica_count_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
 }
 
-/// Runs a subcommand. `pki` is the certificate directory of the local cluster.
-pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
+/// Runs a subcommand.
+pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
+    let client = &cx.client;
     match command {
         VolumeCommand::Create {
             name,
@@ -451,8 +452,7 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
         } => {
             name::validate_volume_name(&name)?;
             if let (Some(image), None) = (&backing_image, &from_backup) {
-                let (bytes, inherited) =
-                    super::backing_image::geometry(client, image, size, sector_size, quiet).await?;
+                let (bytes, inherited) = super::backing_image::geometry(cx, image, size, sector_size).await?;
                 size = Some(bytes);
                 // The image may have to be copied to the disks of the replicas first.
                 timeout.get_or_insert(STALL_SECONDS);
@@ -460,7 +460,7 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             }
             let (size, from_backup) = match from_backup {
                 Some(backup) => {
-                    let backup = Source::find(client, &backup, quiet).await?;
+                    let backup = Source::find(cx, &backup).await?;
                     let chosen = *sector_size.get_or_insert(backup.sector_size);
                     warn_of_sector_size(&name, chosen, "its backup has", backup.sector_size);
                     backing_image.get_or_insert_with(|| backup.backing_image.clone());
@@ -499,107 +499,100 @@ pub async fn run(client: &Client, pki: &Path, command: VolumeCommand, format: Fo
             create(client, &name, spec).await?;
             adopt::warn_of_orphans(client, &name).await;
             if !no_wait && !restores_image {
-                let bar = progress(quiet, format!("{name}: creating {replicas} replicas"));
+                let bar = cx.progress(format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Duration::from_secs(timeout.unwrap_or(60))).await?;
                 wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
             }
             if !no_wait && is_restored {
                 let limit = Duration::from_secs(timeout.unwrap_or(STALL_SECONDS));
-                restore::wait_restored(client, &name, limit, quiet).await?;
+                restore::wait_restored(cx, &name, limit).await?;
             }
-            print_one(client, &name, format).await
+            print_one(cx, &name).await
         }
-        VolumeCommand::Restore(args) => restore::run(client, args, format, quiet).await,
-        VolumeCommand::Follow { name, backup, wait } => {
-            restore::choose_source(client, &name, &backup, &wait, format, quiet).await
-        }
-        VolumeCommand::Activate { name, force, wait } => {
-            restore::activate(client, &name, force, &wait, format, quiet).await
-        }
+        VolumeCommand::Restore(args) => restore::run(cx, args).await,
+        VolumeCommand::Follow { name, backup, wait } => restore::choose_source(cx, &name, &backup, &wait).await,
+        VolumeCommand::Activate { name, force, wait } => restore::activate(cx, &name, force, &wait).await,
         VolumeCommand::Clone { source, name, replicas, full, timeout } => {
             let limit = Duration::from_secs(timeout);
-            let bar = progress(quiet, format!("{name}: cloning from {source}"));
+            let bar = cx.progress(format!("{name}: cloning from {source}"));
             clone::run(client, &source, &name, (replicas, full), limit).await?;
             bar.finish_and_clear();
-            print_one(client, &name, format).await
+            print_one(cx, &name).await
         }
         VolumeCommand::Set { name, replicas, choices } => {
             choices.set(client, &name, replicas).await?;
-            print_one(client, &name, format).await
+            print_one(cx, &name).await
         }
-        VolumeCommand::Export(args) => super::export::run(client, pki, &args, quiet).await,
-        VolumeCommand::Ls => {
-            let list = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
-            output::print(format, &HEADER, &list.items, row)
-        }
-        VolumeCommand::Events { name, args } => events::run(client, Some(&name), &args, format).await,
-        VolumeCommand::Show { name } => show(client, &name, format).await,
+        VolumeCommand::Export(args) => super::export::run(cx, &args).await,
+        VolumeCommand::Ls => cx.print(&HEADER, &list::<Volume>(client).await?, row),
+        VolumeCommand::Events { name, args } => events::run(cx, Some(&name), &args).await,
+        VolumeCommand::Show { name } => show(cx, &name).await,
         VolumeCommand::Attach { name, node, hosts, keys, timeout } => {
             request_attachment(client, &name, &node, &hosts).await?;
-            let bar = progress(quiet, format!("{name}: attaching to {node}"));
+            let bar = cx.progress(format!("{name}: attaching to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            instructions::print(client, &name, endpoint, hosts, format).await
+            instructions::print(cx, &name, endpoint, hosts).await
         }
         VolumeCommand::Move { name, node, keys, timeout } => {
             request_move(client, &name, &node).await?;
-            let bar = progress(quiet, format!("{name}: moving to {node}"));
+            let bar = cx.progress(format!("{name}: moving to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            instructions::print(client, &name, endpoint, hosts, format).await
+            instructions::print(cx, &name, endpoint, hosts).await
         }
         VolumeCommand::Detach { name, yes, timeout } => {
             if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
                 super::hosts::confirm_removal(client, &found, None).await?;
             }
-            let bar = progress(quiet, format!("{name}: detaching"));
+            let bar = cx.progress(format!("{name}: detaching"));
             detach(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            if format == Format::Table && !quiet {
+            if cx.format == Format::Table && !cx.quiet {
                 println!("detached volume {name}");
             }
             Ok(())
         }
         VolumeCommand::Expand { name, size, timeout } => {
-            let bar = progress(quiet, format!("{name}: expanding to {}", output::bytes(size)));
+            let bar = cx.progress(format!("{name}: expanding to {}", output::bytes(size)));
             expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
-            print_one(client, &name, format).await
+            print_one(cx, &name).await
         }
         VolumeCommand::Flatten { name, cancel, timeout } => {
-            super::flatten::run(client, &name, cancel, Duration::from_secs(timeout), quiet).await?;
-            print_one(client, &name, format).await
+            super::flatten::run(cx, &name, cancel, Duration::from_secs(timeout)).await?;
+            print_one(cx, &name).await
         }
-        VolumeCommand::Share(args) => super::share::share(client, args, format, quiet).await,
+        VolumeCommand::Share(args) => super::share::share(cx, args).await,
         VolumeCommand::Unshare { name, timeout } => {
-            let _bar = progress(quiet, format!("{name}: stopping the NFS server"));
+            let _bar = cx.progress(format!("{name}: stopping the NFS server"));
             super::share::unshare(client, &name, Duration::from_secs(timeout.into())).await
         }
         VolumeCommand::Trim { name, timeout } => {
-            let _bar = progress(quiet, format!("{name}: trimming"));
-            super::trim::run(client, &name, Duration::from_secs(timeout.into()), format).await
+            let _bar = cx.progress(format!("{name}: trimming"));
+            super::trim::run(cx, &name, Duration::from_secs(timeout.into())).await
         }
         VolumeCommand::Verify { name, mib_per_second, timeout } => {
-            let bar = progress(quiet, format!("{name}: verifying replicas"));
-            verify::run(client, &name, mib_per_second, Duration::from_secs(timeout), format, &bar).await
+            let bar = cx.progress(format!("{name}: verifying replicas"));
+            verify::run(cx, &name, mib_per_second, Duration::from_secs(timeout), &bar).await
         }
-        VolumeCommand::Adopt(args) => adopt::run(client, args, format, quiet).await,
+        VolumeCommand::Adopt(args) => adopt::run(cx, args).await,
         VolumeCommand::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
             let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
-            recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
+            recovery::run(cx, ask, yes_i_lose_writes).await
         }
         VolumeCommand::Recover { name, lost, yes_i_lose_writes, timeout } => {
             let ask = RecoveryParams { lost, ..ask(name, RecoveryAction::Recover, timeout) };
-            recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
+            recovery::run(cx, ask, yes_i_lose_writes).await
         }
         VolumeCommand::PurgeQuarantined { name, replica, yes_i_lose_data, timeout } => {
             let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::Purge, timeout) };
-            recovery::run(client, ask, yes_i_lose_data, format, quiet).await
+            recovery::run(cx, ask, yes_i_lose_data).await
         }
-        VolumeCommand::Keep { name, timeout } => super::deletion::keep(client, &name, timeout, format, quiet).await,
+        VolumeCommand::Keep { name, timeout } => super::deletion::keep(cx, &name, timeout).await,
         VolumeCommand::Rm { name, yes, keys, timeout } => {
-            super::deletion::remove(client, &name, yes, Duration::from_secs(timeout), quiet).await?;
+            super::deletion::remove(cx, &name, yes, Duration::from_secs(timeout)).await?;
             keys.remove(&name)
         }
     }
@@ -655,9 +648,7 @@ async fn wait_robustness_known(client: &Client, volume: &str) {
 
 /// Requests that the volume be attached to the node for these hosts.
 pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts: &HostArgs) -> Result<()> {
-    let volumes = api::<Volume>(client);
-    let found = volumes.get_opt(volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
+    let found = existing::<Volume>(client, volume).await?;
     require_node(client, node, &found).await?;
     if found.is_being_erased() {
         bail!("volume {volume} is being removed");
@@ -701,8 +692,7 @@ pub(super) async fn is_held(client: &Client, volume: &str, by: fn(TicketType) ->
 
 /// Fails unless the node can serve the volume. Otherwise a move would close an engine that cannot be replaced.
 async fn require_node(client: &Client, node: &str, volume: &Volume) -> Result<()> {
-    let found = api::<addax_api::Node>(client).get_opt(node).await.map_err(api_error)?;
-    match found.with_context(|| format!("node {node:?} does not exist"))?.frontend_obstacle(volume.spec.frontend) {
+    match existing::<addax_api::Node>(client, node).await?.frontend_obstacle(volume.spec.frontend) {
         Some(why) => bail!("cannot attach volume {}: {why}", volume.name_any()),
         None => Ok(()),
     }
@@ -731,8 +721,7 @@ async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration)
 
 /// Requests that another node serve the volume: the engine closes cleanly, and a new one opens the volume there.
 async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
-    let found = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
-    require_node(client, node, &found.with_context(|| format!("volume {volume:?} does not exist"))?).await?;
+    require_node(client, node, &existing::<Volume>(client, volume).await?).await?;
     let attachment = tickets::get(client, volume).await?;
     let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
         bail!("volume {volume} was not attached by `addax volume attach`; move it through the client that attached it");
@@ -749,9 +738,7 @@ async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
 /// Removes the CLI's tickets and waits until the volume is detached.
 pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()> {
     let volumes = api::<Volume>(client);
-    if volumes.get_opt(volume).await.map_err(api_error)?.is_none() {
-        bail!("volume {volume:?} does not exist");
-    }
+    existing::<Volume>(client, volume).await?;
     tickets::withdraw(client, volume).await?;
     let mut why = None;
     let waited = wait_until(&volumes, volume, limit, "detached", |found| {
@@ -812,25 +799,24 @@ fn row(volume: &Volume) -> Vec<String> {
     ]
 }
 
-async fn print_one(client: &Client, volume: &str, format: Format) -> Result<()> {
-    print_some(client, &[volume], format).await
+async fn print_one(cx: &Context, volume: &str) -> Result<()> {
+    print_some(cx, &[volume]).await
 }
 
-pub(super) async fn print_some(client: &Client, volumes: &[&str], format: Format) -> Result<()> {
+pub(super) async fn print_some(cx: &Context, volumes: &[&str]) -> Result<()> {
     let mut found = Vec::new();
     for volume in volumes {
-        found.push(api::<Volume>(client).get(volume).await.map_err(api_error)?);
+        found.push(api::<Volume>(&cx.client).get(volume).await.map_err(api_error)?);
     }
-    output::print(format, &HEADER, &found, row)
+    cx.print(&HEADER, &found, row)
 }
 
-async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
-    let found = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
-    if format != Format::Table {
-        return output::print(format, &HEADER, &[found], row);
+async fn show(cx: &Context, volume: &str) -> Result<()> {
+    let found = existing::<Volume>(&cx.client, volume).await?;
+    if cx.format != Format::Table {
+        return cx.print(&HEADER, &[found], row);
     }
-    output::print(format, &HEADER, std::slice::from_ref(&found), row)?;
+    cx.print(&HEADER, std::slice::from_ref(&found), row)?;
     let status = found.status.clone().unwrap_or_default();
     if let Some(config) = &status.config {
         println!(
@@ -861,7 +847,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     if let Some(reason) = status.consistency_reason {
         println!("consistency: bestEffort, since {}", reason.explanation());
     }
-    let attachment = tickets::get(client, volume).await?;
+    let attachment = tickets::get(&cx.client, volume).await?;
     let hosts = tickets::allowed(&found.spec, &attachment, &found.spec.node_id);
     // A local frontend takes effect only at the next attachment.
     let is_nvmf = status.endpoint.as_ref().map_or(!found.spec.frontend.is_local(), |endpoint| endpoint.path.is_empty());
@@ -886,43 +872,30 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         let line = format!("replica {} was quarantined at {:.0}{going}", aside.replica, aside.at.0);
         println!("{}", output::printable(&line));
     }
-    let engine = api::<Engine>(client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
+    let engine = api::<Engine>(&cx.client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
     let (modes, message) = engine.and_then(|e| e.status).map(|s| (s.replica_modes, s.message)).unwrap_or_default();
     if !message.is_empty() {
         println!("engine: {}", output::printable(&message));
     }
     let of_volume = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
-    let replicas = api::<Replica>(client).list(&of_volume).await.map_err(api_error)?;
+    let replicas = api::<Replica>(&cx.client).list(&of_volume).await.map_err(api_error)?;
     println!();
-    output::print(
-        format,
-        &["replica", "node", "disk", "state", "mode", "progress", "used", "nqn"],
-        &replicas.items,
-        |replica| {
-            let mode = modes.get(&replica.name_any());
-            let is_quarantined = status.quarantined.iter().any(|entry| entry.replica == replica.name_any());
-            let unused = if is_quarantined { "quarantined" } else { "" };
-            vec![
-                replica.name_any(),
-                replica.spec.node_id.clone(),
-                replica.spec.disk_id.clone(),
-                replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
-                mode.map_or_else(|| unused.to_owned(), |m| output::word(&m.mode)),
-                mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
-                output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
-                nqn::replica_nqn(&replica.name_any()),
-            ]
-        },
-    )?;
-    for condition in &status.conditions {
-        println!(
-            "{}: {} ({}) {}",
-            condition.type_,
-            output::word(&condition.status),
-            condition.reason,
-            condition.message
-        );
-    }
+    cx.print(&["replica", "node", "disk", "state", "mode", "progress", "used", "nqn"], &replicas.items, |replica| {
+        let mode = modes.get(&replica.name_any());
+        let is_quarantined = status.quarantined.iter().any(|entry| entry.replica == replica.name_any());
+        let unused = if is_quarantined { "quarantined" } else { "" };
+        vec![
+            replica.name_any(),
+            replica.spec.node_id.clone(),
+            replica.spec.disk_id.clone(),
+            replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
+            mode.map_or_else(|| unused.to_owned(), |m| output::word(&m.mode)),
+            mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
+            output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
+            nqn::replica_nqn(&replica.name_any()),
+        ]
+    })?;
+    output::print_conditions(&status.conditions);
     for replica in &replicas.items {
         let conditions = replica.status.as_ref().map_or(&[][..], |status| &status.conditions);
         if let Some(blocked) = condition::get(conditions, addax_api::replica::CONDITION_DELETION_BLOCKED) {

@@ -12,7 +12,7 @@ mod sessions;
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use addax_listener::tls::acceptor_from;
 use addax_standalone::layout::Layout;
@@ -22,6 +22,7 @@ use tokio::net::TcpListener;
 
 use self::routes::Server;
 use self::sessions::{Login, Sessions};
+use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 
 /// The first port that a local cluster tries.
@@ -69,11 +70,11 @@ impl UiArgs {
 }
 
 /// Runs `addax ui`.
-pub async fn run(args: UiArgs, layout: Result<Layout>, kubeconfig: Option<&Path>, format: Format) -> Result<()> {
+pub async fn run(options: &GlobalOptions, args: UiArgs) -> Result<()> {
     if let Some(UiCommand::Link { read_only, url }) = args.command {
-        let layout = layout?;
+        let layout = options.layout()?;
         let url = url.map_or_else(|| local_url(&layout), Ok)?;
-        return print_link(&layout, &url, read_only, format);
+        return print_link(&layout, &url, read_only, options.output);
     }
     let UiArgs { listen, tls_dir, token_login, metrics_ca, .. } = args;
     ensure!(
@@ -85,7 +86,7 @@ pub async fn run(args: UiArgs, layout: Result<Layout>, kubeconfig: Option<&Path>
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let url = format!("{}://{}", if tls_dir.is_some() { "https" } else { "http" }, listener.local_addr()?);
     let (login, local) = if token_login {
-        let config = match kubeconfig {
+        let config = match &options.kubeconfig {
             Some(path) => {
                 kube::Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default())
                     .await?
@@ -94,10 +95,10 @@ pub async fn run(args: UiArgs, layout: Result<Layout>, kubeconfig: Option<&Path>
         };
         (Login::Token(Box::new(config)), None)
     } else {
-        let layout = layout?;
-        let client = crate::client(&layout, kubeconfig).await?;
-        print_link(&layout, &url, false, format)?;
-        (Login::Link { client, directory: layout.run() }, kubeconfig.is_none().then_some(layout))
+        let layout = options.layout()?;
+        let client = options.client().await?;
+        print_link(&layout, &url, false, options.output)?;
+        (Login::Link { client, directory: layout.run() }, options.kubeconfig.is_none().then_some(layout))
     };
     tracing::info!(url, "serving the web UI");
     let router = Server::new(Sessions::new(login), files, local, metrics_ca).into_router();

@@ -3,15 +3,16 @@
 use addax_api::backup::{BackupState, CONDITION_READY};
 use addax_api::backup_target::DEFAULT;
 use addax_api::{BackingImage, Backup, BackupBackingImage, BackupBackingImageSpec};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
+use kube::ResourceExt;
 use kube::api::PostParams;
-use kube::{Client, ResourceExt};
 
 use super::wait::{Step, WaitArgs, follow};
-use super::{all, confirm_deletion, delete_stored, generate_name, problem, target, time};
-use crate::commands::{api, api_error};
-use crate::output::{self, Format};
+use super::{confirm_deletion, delete_stored, generate_name, problem, target};
+use crate::commands::{api, api_error, list};
+use crate::context::Context;
+use crate::output::{self, time};
 
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
@@ -45,15 +46,15 @@ pub enum ImageCommand {
     },
 }
 
-pub async fn run(client: &Client, command: ImageCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: ImageCommand) -> Result<()> {
     match command {
         ImageCommand::Create { image, target, wait } => {
-            output::print(format, &HEADER, &[create(client, &image, &target, &wait, quiet).await?], row)
+            cx.print(&HEADER, &[create(cx, &image, &target, &wait).await?], row)
         }
-        ImageCommand::Ls => output::print(format, &HEADER, &all::<BackupBackingImage>(client).await?, row),
+        ImageCommand::Ls => cx.print(&HEADER, &list::<BackupBackingImage>(&cx.client).await?, row),
         ImageCommand::Rm { image, target, yes, wait } => {
-            target::require_writable(client, &target).await?;
-            let mut objects = all::<BackupBackingImage>(client).await?;
+            target::require_writable(&cx.client, &target).await?;
+            let mut objects = list::<BackupBackingImage>(&cx.client).await?;
             objects.retain(|object| object.spec.backup_target == target && image_name(object) == image);
             ensure!(
                 !objects.is_empty(),
@@ -63,32 +64,26 @@ pub async fn run(client: &Client, command: ImageCommand, format: Format, quiet: 
                 backup.spec.backup_target == target
                     && backup.status.as_ref().is_some_and(|status| status.backing_image == image)
             };
-            if let Some(backup) = all::<Backup>(client).await?.into_iter().find(depends) {
+            if let Some(backup) = list::<Backup>(&cx.client).await?.into_iter().find(depends) {
                 bail!("backup {} depends on backing image {image}; delete that backup first", backup.name_any());
             }
             confirm_deletion("backing image", &[image], yes)?;
             let names: Vec<String> = objects.iter().map(ResourceExt::name_any).collect();
             let conditions = |backup: BackupBackingImage| backup.status.unwrap_or_default().conditions;
-            delete_stored(client, &names, wait.limit(), quiet, conditions).await
+            delete_stored(cx, &names, wait.limit(), conditions).await
         }
     }
 }
 
-async fn create(
-    client: &Client,
-    image: &str,
-    target: &str,
-    wait: &WaitArgs,
-    quiet: bool,
-) -> Result<BackupBackingImage> {
-    let found = api::<BackingImage>(client).get_opt(image).await.map_err(api_error)?;
+async fn create(cx: &Context, image: &str, target: &str, wait: &WaitArgs) -> Result<BackupBackingImage> {
+    let found = api::<BackingImage>(&cx.client).get_opt(image).await.map_err(api_error)?;
     ensure!(found.is_some(), "backing image {image:?} does not exist; `addax backing-image ls` lists the images");
-    target::require_writable(client, target).await?;
-    let (backups, name) = (api::<BackupBackingImage>(client), generate_name(image));
+    target::require_writable(&cx.client, target).await?;
+    let (backups, name) = (api::<BackupBackingImage>(&cx.client), generate_name(image));
     let request = BackupBackingImage::new(&name, BackupBackingImageSpec::new(image, target));
     let created = backups.create(&PostParams::default(), &request).await.map_err(api_error)?;
     let Some(limit) = wait.limit() else { return Ok(created) };
-    follow(&backups, &name, &format!("{image}: backing up"), (limit, quiet), |found| {
+    follow::<BackupBackingImage, _>(cx, &name, &format!("{image}: backing up"), limit, |found| {
         let found = found.with_context(|| format!("backup {name} was deleted before it was complete"))?;
         let status = found.status.clone().unwrap_or_default();
         let note = problem(&status.conditions, CONDITION_READY);

@@ -16,15 +16,16 @@ use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY, patch_to_delete_data};
 use addax_api::backup_target::DEFAULT;
-use addax_api::{Backup, BackupSpec, Condition, Snapshot, Time, condition, name};
-use anyhow::{Context, Result, bail, ensure};
+use addax_api::{Backup, BackupSpec, Condition, Snapshot, Volume, condition, name};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 
 use self::wait::{Step, WaitArgs, follow};
-use super::{api, api_error, ignore_not_found, prompt, reason_and_message, snapshot};
-use crate::output::{self, Format};
+use super::{Object, api, api_error, existing, ignore_not_found, list, prompt, reason_and_message};
+use crate::context::{Context, GlobalOptions};
+use crate::output::{self, Format, time};
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
@@ -140,49 +141,44 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Runs a command. `client` is awaited only if the command needs a cluster.
-pub async fn run(
-    client: impl Future<Output = Result<Client>>,
-    command: BackupCommand,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
+/// Runs a command. It connects to the cluster only if it needs one.
+pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Create(args) => {
-            let made = create(&client.await?, args, quiet).await?;
-            output::print(format, &HEADER, &[made], row)
+            let cx = options.connect().await?;
+            cx.print(&HEADER, &[create(&cx, args).await?], row)
         }
-        BackupCommand::Image(command) => image::run(&client.await?, command, format, quiet).await,
-        BackupCommand::Export(args) => offline::export(args, format, quiet).await,
-        BackupCommand::Serve(args) => offline::serve(args, format).await,
+        BackupCommand::Image(command) => image::run(&options.connect().await?, command).await,
+        BackupCommand::Export(args) => offline::export(options, args).await,
+        BackupCommand::Serve(args) => offline::serve(args, options.output).await,
         BackupCommand::Ls(Filter { volume, target: Some(url) }) if location::is_url(&url) => {
-            offline::list(&url, volume, format).await
+            offline::list(&url, volume, options.output).await
         }
         BackupCommand::Verify { name, filter: Filter { volume, target: Some(url) }, .. } if location::is_url(&url) => {
-            offline::verify(&url, volume, name, format, quiet).await
+            offline::verify(options, &url, volume, name).await
         }
         BackupCommand::Ls(filter) => {
-            let client = client.await?;
+            let cx = options.connect().await?;
             if let Some(name) = &filter.target {
-                target::require(&client, name).await?;
+                target::require(&cx.client, name).await?;
             }
-            let mut backups = all::<Backup>(&client).await?;
+            let mut backups = list::<Backup>(&cx.client).await?;
             backups.retain(|backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume));
             sort(&mut backups);
-            output::print(format, &HEADER, &backups, row)
+            cx.print(&HEADER, &backups, row)
         }
-        BackupCommand::Show { name } => show(require(&client.await?, &name).await?, format),
+        BackupCommand::Show { name } => show(require(&options.client().await?, &name).await?, options.output),
         BackupCommand::Rm { names, yes, wait } => {
-            let client = client.await?;
+            let cx = options.connect().await?;
             for name in &names {
-                target::require_writable(&client, &require(&client, name).await?.spec.backup_target).await?;
+                target::require_writable(&cx.client, &require(&cx.client, name).await?.spec.backup_target).await?;
             }
             confirm_deletion("backup", &names, yes)?;
             let conditions = |backup: Backup| backup.status.unwrap_or_default().conditions;
-            delete_stored(&client, &names, wait.limit(), quiet, conditions).await
+            delete_stored(&cx, &names, wait.limit(), conditions).await
         }
         BackupCommand::Verify { name, filter, timeout } => {
-            verify::run(&client.await?, name, filter, Duration::from_secs(timeout), format, quiet).await
+            verify::run(&options.connect().await?, name, filter, Duration::from_secs(timeout)).await
         }
     }
 }
@@ -202,25 +198,25 @@ fn sort(backups: &mut [Backup]) {
     });
 }
 
-async fn create(client: &Client, args: CreateArgs, quiet: bool) -> Result<Backup> {
+async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
     let CreateArgs { volume, name, target, snapshot, full, labels, wait } = args;
     let name = name.unwrap_or_else(|| generate_name("backup"));
     name::validate_label("backup name", &name, name::MAX_LABEL)?;
-    let found = snapshot::require_volume(client, &volume).await?;
+    let found = existing::<Volume>(&cx.client, &volume).await?;
     ensure!(!found.is_being_erased(), "volume {volume} is being removed");
     restore::require_usable(&found, "back up")?;
-    target::require_writable(client, &target).await?;
+    target::require_writable(&cx.client, &target).await?;
     if let Some(snapshot) = &snapshot {
-        let found = api::<Snapshot>(client).get_opt(snapshot).await.map_err(api_error)?;
+        let found = api::<Snapshot>(&cx.client).get_opt(snapshot).await.map_err(api_error)?;
         let of = found.with_context(|| format!("--snapshot {snapshot}: there is no such snapshot"))?.spec.volume;
         ensure!(of == volume, "--snapshot {snapshot}: the snapshot belongs to volume {of}, not to {volume}");
     }
     let (snapshot, labels) = (snapshot.unwrap_or_default(), labels.into_iter().collect());
     let backup = Backup::new(&name, BackupSpec { snapshot, full, labels, ..BackupSpec::new(&volume, &target) });
-    let backups = api::<Backup>(client);
+    let backups = api::<Backup>(&cx.client);
     let created = backups.create(&PostParams::default(), &backup).await.map_err(api_error)?;
     let Some(limit) = wait.limit() else { return Ok(created) };
-    follow(&backups, &name, &format!("{name}: backing up {volume}"), (limit, quiet), |found| {
+    follow::<Backup, _>(cx, &name, &format!("{name}: backing up {volume}"), limit, |found| {
         let found = found.with_context(|| format!("backup {name} was deleted before it was complete"))?;
         let status = found.status.clone().unwrap_or_default();
         let note = problem(&status.conditions, CONDITION_READY);
@@ -249,18 +245,13 @@ fn confirm_deletion(kind: &str, names: &[String], yes: bool) -> Result<()> {
 }
 
 /// Deletes Backup or SystemBackup objects together with their stored data, and waits unless `limit` is `None`.
-async fn delete_stored<K>(
-    client: &Client,
+async fn delete_stored<K: Object>(
+    cx: &Context,
     names: &[String],
     limit: Option<Duration>,
-    quiet: bool,
     conditions: fn(K) -> Vec<Condition>,
-) -> Result<()>
-where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    let (objects, mut deleted) = (api::<K>(client), Vec::new());
+) -> Result<()> {
+    let (objects, mut deleted) = (api::<K>(&cx.client), Vec::new());
     for name in names {
         let Some(object) = objects.get_opt(name).await.map_err(api_error)? else { continue };
         let patch = Patch::Merge(patch_to_delete_data(&object));
@@ -270,7 +261,7 @@ where
     }
     let Some(limit) = limit else { return Ok(()) };
     for (name, uid) in deleted {
-        follow(&objects, name, &format!("{name}: deleting"), (limit, quiet), |found| match found {
+        follow::<K, _>(cx, name, &format!("{name}: deleting"), limit, |found| match found {
             None => Ok(Step::Done(())),
             Some(found) if found.uid() != uid => bail!("{name} is still in its target; run the command again"),
             Some(found) => Ok(Step::waiting(problem(&conditions(found), CONDITION_READY))),
@@ -285,28 +276,10 @@ async fn require(client: &Client, name: &str) -> Result<Backup> {
     found.with_context(|| format!("backup {name:?} does not exist; `addax backup ls` lists the backups"))
 }
 
-/// Lists all objects of a kind.
-async fn all<K>(client: &Client) -> Result<Vec<K>>
-where
-    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
-}
-
 /// Generates a name with 64 random bits, because several clusters may write to one store.
 fn generate_name(prefix: &str) -> String {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     format!("{prefix}-{:016x}", high ^ low)
-}
-
-fn request_id() -> String {
-    format!("cli-{}", uuid::Uuid::new_v4().simple())
-}
-
-/// Formats a time to the second, or returns an empty string.
-fn time(time: Option<&Time>) -> String {
-    time.map(|time| format!("{:.0}", time.0)).unwrap_or_default()
 }
 
 /// Returns the message of a condition unless the condition is true.
@@ -315,13 +288,6 @@ fn problem(conditions: &[Condition], type_: &str) -> String {
         String::new()
     } else {
         output::printable(&reason_and_message(conditions, type_).1)
-    }
-}
-
-fn print_conditions(conditions: &[Condition]) {
-    for Condition { type_, status, reason, message, .. } in conditions {
-        let line = format!("{type_}: {} ({reason}) {message}", output::word(status));
-        println!("{}", output::printable(line.trim_end()));
     }
 }
 
@@ -376,6 +342,6 @@ fn show(backup: Backup, format: Format) -> Result<()> {
             println!("{field:<17}{}", output::printable(&value));
         }
     }
-    print_conditions(&status.conditions);
+    output::print_conditions(&status.conditions);
     Ok(())
 }

@@ -22,6 +22,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 
 use super::{location, verify, wait};
+use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 use crate::serve::on_signals;
 
@@ -105,10 +106,6 @@ async fn with_progress<T>(quiet: bool, text: String, transfer: &Transfer, operat
     }
 }
 
-fn bytes(count: u64) -> String {
-    output::bytes(count.try_into().unwrap_or(i64::MAX))
-}
-
 /// A backup as the store describes it. Sizes are in bytes.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -174,12 +171,12 @@ pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()>
             image => format!("based on backing image {image}"),
         };
         let (name, volume, state) = (listed.name.clone(), listed.volume.clone(), listed.state.to_owned());
-        vec![name, volume, state, taken, bytes(listed.volume_size), bytes(listed.size), message]
+        vec![name, volume, state, taken, output::size(listed.volume_size), output::size(listed.size), message]
     })
 }
 
 /// Verifies backups in the target at `url`, and fails if any of them cannot be restored.
-pub async fn verify(url: &str, only: Option<String>, name: Option<String>, format: Format, quiet: bool) -> Result<()> {
+pub async fn verify(options: &GlobalOptions, url: &str, only: Option<String>, name: Option<String>) -> Result<()> {
     let (store, mut reports) = (open(url, false)?, Vec::new());
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let mut other_images =
@@ -194,7 +191,7 @@ pub async fn verify(url: &str, only: Option<String>, name: Option<String>, forma
         }
         let verification = store.verify(&volume, name.as_ref().map(std::slice::from_ref), None, &transfer);
         let mut report = verify::Report { backup_target: url.to_owned(), ..verify::Report::default() };
-        match with_progress(quiet, format!("{volume}: verifying backups"), &transfer, verification).await {
+        match with_progress(options.quiet, format!("{volume}: verifying backups"), &transfer, verification).await {
             Ok(found) => {
                 report.result.checked_blocks = found.checked_blocks.cast_signed();
                 report.result.bad_blocks = found.bad_blocks.cast_signed();
@@ -209,9 +206,8 @@ pub async fn verify(url: &str, only: Option<String>, name: Option<String>, forma
     for backing_image in other_images {
         let verification = store.verify_backing_image(&backing_image, None, false, &transfer);
         let mut report = verify::Report { backup_target: url.to_owned(), ..verify::Report::default() };
-        match with_progress(quiet, format!("{backing_image}: verifying the backing image"), &transfer, verification)
-            .await
-        {
+        let text = format!("{backing_image}: verifying the backing image");
+        match with_progress(options.quiet, text, &transfer, verification).await {
             Ok(found) => {
                 report.result.checked_blocks = found.checked_blocks.cast_signed();
                 report.result.bad_blocks = found.bad_blocks.cast_signed();
@@ -224,7 +220,7 @@ pub async fn verify(url: &str, only: Option<String>, name: Option<String>, forma
         report.result.progress = 100;
         reports.push(verify::Report { backing_image, ..report });
     }
-    verify::conclude(&reports, format)
+    verify::conclude(&reports, options.output)
 }
 
 /// The result of an export.
@@ -238,7 +234,7 @@ struct Exported<'a> {
 }
 
 /// Writes a backup to a sparse raw image, and fails if a block is missing or corrupt.
-pub async fn export(args: ExportArgs, format: Format, quiet: bool) -> Result<()> {
+pub async fn export(options: &GlobalOptions, args: ExportArgs) -> Result<()> {
     let ExportArgs { stored, to, keep_going, force } = args;
     let (file, backup) = (to.display(), &stored.backup);
     if let Ok(found) = std::fs::symlink_metadata(&to) {
@@ -252,23 +248,25 @@ pub async fn export(args: ExportArgs, format: Format, quiet: bool) -> Result<()>
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let below = below.as_ref().map(|file| file as &dyn Source);
     let export = store.export_over(&image, below, partial.path(), keep_going, &transfer);
-    let report = with_progress(quiet, format!("{backup}: exporting"), &transfer, export).await.map_err(|error| {
-        let hint = if error.bad_offset().is_some() { ", or pass --keep-going to export the other blocks" } else { "" };
-        anyhow!("cannot export backup {backup}: {error}{hint}")
-    })?;
+    let report =
+        with_progress(options.quiet, format!("{backup}: exporting"), &transfer, export).await.map_err(|error| {
+            let hint =
+                if error.bad_offset().is_some() { ", or pass --keep-going to export the other blocks" } else { "" };
+            anyhow!("cannot export backup {backup}: {error}{hint}")
+        })?;
     partial.persist(&to).with_context(|| format!("cannot rename the image to {file}"))?;
     std::fs::File::open(directory)?.sync_all().with_context(|| format!("cannot sync {}", directory.display()))?;
 
     let (bad, block_size) = (&report.bad_offsets, image.info().block_size);
     let exported = Exported { file: &to, size: image.size(), block_size, bad_offsets: bad };
-    output::print(format, &["file", "size", "bad blocks"], &[exported], |_| {
-        vec![file.to_string(), bytes(image.size()), bad.len().to_string()]
+    output::print(options.output, &["file", "size", "bad blocks"], &[exported], |_| {
+        vec![file.to_string(), output::size(image.size()), bad.len().to_string()]
     })?;
     let more = if bad.len() > OFFSETS_SHOWN { " and more, which `-o json` lists" } else { "" };
     ensure!(
         bad.is_empty(),
         "{file} has zeroes in place of missing or corrupt blocks of {}, at offset {}{more}",
-        bytes(block_size),
+        output::size(block_size),
         output::list(&bad[..bad.len().min(OFFSETS_SHOWN)])
     );
     Ok(())
@@ -328,7 +326,7 @@ pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> R
     let served = Arc::new(Served { extents: image.extents(), image, below });
     let announce = |uri: String| {
         let told = serde_json::json!({ "uri": uri, "size": served.image.size() });
-        output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), bytes(served.image.size())])
+        output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), output::size(served.image.size())])
     };
     let (stop, unusable) = (on_signals()?, || format!("--listen {listen}: cannot listen"));
     if listen.contains('/') {

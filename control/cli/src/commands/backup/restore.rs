@@ -14,18 +14,17 @@ use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
 use addax_backup_store::target::{BackupUrl, split_backup_url};
 use addax_plan::model::predicates::restore_obstacle;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
 use kube::{Client, ResourceExt};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::wait::{STALL_SECONDS, Step, WaitArgs, follow};
-use super::{all, location, problem, request_id, target, time};
-use crate::commands::snapshot::require_volume;
-use crate::commands::{api, api_error, prompt, volume, wait_until};
-use crate::output::{self, Format};
+use super::{location, problem, target};
+use crate::commands::{api, existing, list, merge_spec, prompt, request_id, volume, wait_until};
+use crate::context::Context;
+use crate::output::{self, time};
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
@@ -61,12 +60,12 @@ impl Source {
     ///
     /// # Errors
     /// Fails if the backup is unknown or cannot be restored to a volume.
-    pub async fn find(client: &Client, backup: &str, quiet: bool) -> Result<Self> {
+    pub async fn find(cx: &Context, backup: &str) -> Result<Self> {
         let found = match location::is_url(backup) {
-            true => find_by_url(client, backup, quiet).await?,
-            false => super::require(client, backup).await?,
+            true => find_by_url(cx, backup).await?,
+            false => super::require(&cx.client, backup).await?,
         };
-        target::require(client, &found.spec.backup_target).await?;
+        target::require(&cx.client, &found.spec.backup_target).await?;
         Self::of(&found)
     }
 
@@ -98,8 +97,8 @@ impl Source {
     }
 }
 
-async fn find_by_url(client: &Client, url: &str, quiet: bool) -> Result<Backup> {
-    let targets = all::<BackupTarget>(client).await?;
+async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
+    let targets = list::<BackupTarget>(&cx.client).await?;
     let BackupUrl { volume, backup, .. } = split_backup_url(url)?;
     let target = targets.iter().find(|target| location::is_same_store(&target.spec.url, url)).with_context(|| {
         let store = url.split('?').next().unwrap_or_default();
@@ -107,7 +106,7 @@ async fn find_by_url(client: &Client, url: &str, quiet: bool) -> Result<Backup> 
     })?;
     let wanted = BackupReference { backup_target: target.name_any(), volume, backup, ..BackupReference::default() };
     let find = async || {
-        let matching = all::<Backup>(client).await?.into_iter().filter(|found| found.location() == wanted);
+        let matching = list::<Backup>(&cx.client).await?.into_iter().filter(|found| found.location() == wanted);
         // The object of a replaced backup has the same location.
         anyhow::Ok(matching.max_by_key(|found| found.state() == BackupState::Completed))
     };
@@ -115,7 +114,7 @@ async fn find_by_url(client: &Client, url: &str, quiet: bool) -> Result<Backup> 
         return Ok(found);
     }
     // The backup may be newer than the latest listing.
-    target::sync(client, &wanted.backup_target, Duration::from_secs(STALL_SECONDS), quiet).await?;
+    target::sync(cx, &wanted.backup_target, Duration::from_secs(STALL_SECONDS)).await?;
     let BackupReference { backup_target, volume, backup, .. } = &wanted;
     find()
         .await?
@@ -139,8 +138,8 @@ fn running<T>(status: &RestoreStatus) -> Step<T> {
 }
 
 /// Waits until a new volume has the contents of its backup. It may then be a standby volume.
-pub async fn wait_restored(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
-    follow(&api::<Volume>(client), name, &format!("{name}: restoring"), (limit, quiet), |found| {
+pub async fn wait_restored(cx: &Context, name: &str, limit: Duration) -> Result<()> {
+    follow::<Volume, _>(cx, name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let Some(status) = status(&found) else { return Ok(Step::waiting("")) };
         match status.phase {
@@ -156,7 +155,7 @@ pub async fn wait_restored(client: &Client, name: &str, limit: Duration, quiet: 
         }
     })
     .await?;
-    wait_released(client, name).await;
+    wait_released(&cx.client, name).await;
     Ok(())
 }
 
@@ -172,22 +171,17 @@ async fn wait_released(client: &Client, name: &str) {
     waited.await.unwrap_or_default();
 }
 
-async fn patch(client: &Client, name: &str, spec: Value) -> Result<Volume> {
-    let patch = Patch::Merge(json!({ "spec": spec }));
-    api::<Volume>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
-}
-
 /// Replaces the contents of a detached volume with a backup, or cancels such a request.
-pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { name, from_backup, yes, wait, cancel: _ } = args;
-    let found = require_volume(client, &name).await?;
-    let Some(backup) = from_backup else { return cancel(client, &found, &wait, format, quiet).await };
+    let found = existing::<Volume>(&cx.client, &name).await?;
+    let Some(backup) = from_backup else { return cancel(cx, &found, &wait).await };
     // If a cancelled restore has lost its restore point, only another restore makes the volume usable.
     let is_cancelled = found.spec.restore.is_none() && status(&found).is_some_and(|status| !status.id.is_empty());
     if !is_cancelled {
         require_usable(&found, "restore")?;
     }
-    let Source { from, sector_size, size, .. } = Source::find(client, &backup, quiet).await?;
+    let Source { from, sector_size, size, .. } = Source::find(cx, &backup).await?;
     if sector_size != found.spec.sector_size {
         eprintln!(
             "warning: backup {backup} has {sector_size}-byte sectors, but volume {name} has {}-byte sectors; hosts may be \
@@ -203,7 +197,7 @@ pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool
         size / MIB
     );
     ensure!(
-        !volume::is_held(client, &name, TicketType::is_for_hosts).await?,
+        !volume::is_held(&cx.client, &name, TicketType::is_for_hosts).await?,
         "volume {name} is attached to {}: detach it first with `addax volume detach {name}`",
         found.spec.node_id
     );
@@ -214,9 +208,10 @@ pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool
     ensure!(yes || prompt(&output::printable(&question))? == name, "{name}: not restored");
     let id = request_id();
     let not_after = Time(Timestamp::now().checked_add(Duration::from_secs(wait.timeout))?);
-    patch(client, &name, json!({ "restore": RestoreRequest { id: id.clone(), from, not_after } })).await?;
-    let Some(limit) = wait.limit() else { return print(client, &name, format).await };
-    follow(&api::<Volume>(client), &name, &format!("{name}: restoring"), (limit, quiet), |found| {
+    merge_spec::<Volume>(&cx.client, &name, json!({ "restore": RestoreRequest { id: id.clone(), from, not_after } }))
+        .await?;
+    let Some(limit) = wait.limit() else { return print(cx, &name).await };
+    follow::<Volume, _>(cx, &name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let Some(status) = status(&found).filter(|status| status.id == id) else {
             let is_requested = found.spec.restore.is_some_and(|request| request.id == id);
@@ -233,11 +228,11 @@ pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool
         }
     })
     .await?;
-    wait_released(client, &name).await;
-    print(client, &name, format).await
+    wait_released(&cx.client, &name).await;
+    print(cx, &name).await
 }
 
-async fn cancel(client: &Client, volume: &Volume, wait: &WaitArgs, format: Format, quiet: bool) -> Result<()> {
+async fn cancel(cx: &Context, volume: &Volume, wait: &WaitArgs) -> Result<()> {
     let name = volume.name_any();
     ensure!(
         volume.spec.from_backup.is_none() || status(volume).is_some_and(|status| status.initialized),
@@ -246,9 +241,9 @@ async fn cancel(client: &Client, volume: &Volume, wait: &WaitArgs, format: Forma
     let request = volume.spec.restore.as_ref().map(|request| &request.id);
     let is_pending = request.is_some() && request != status(volume).map(|status| &status.id);
     ensure!(is_pending || volume.is_restoring(), "volume {name} is not being restored");
-    patch(client, &name, json!({ "restore": null })).await?;
-    let Some(limit) = wait.limit() else { return print(client, &name, format).await };
-    follow(&api::<Volume>(client), &name, &format!("{name}: cancelling the restore"), (limit, quiet), |found| {
+    merge_spec::<Volume>(&cx.client, &name, json!({ "restore": null })).await?;
+    let Some(limit) = wait.limit() else { return print(cx, &name).await };
+    follow::<Volume, _>(cx, &name, &format!("{name}: cancelling the restore"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         match status(&found) {
             Some(status) if found.is_restoring() => Ok(running(status)),
@@ -259,36 +254,30 @@ async fn cancel(client: &Client, volume: &Volume, wait: &WaitArgs, format: Forma
         }
     })
     .await?;
-    wait_released(client, &name).await;
-    print(client, &name, format).await
+    wait_released(&cx.client, &name).await;
+    print(cx, &name).await
 }
 
 /// Turns a standby volume into a regular volume, and prints the backup whose contents it has.
-pub async fn activate(
-    client: &Client,
-    name: &str,
-    force: bool,
-    wait: &WaitArgs,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
-    let found = require_volume(client, name).await?;
+pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) -> Result<()> {
+    let found = existing::<Volume>(&cx.client, name).await?;
     ensure!(found.spec.standby.is_some(), "volume {name} is not a standby volume");
     let before = status(&found).cloned().unwrap_or_default();
     if before.initialized {
-        return print(client, name, format).await;
+        return print(cx, name).await;
     }
     ensure!(
         !force || !before.restored_backup.is_empty(),
         "volume {name} cannot be activated with --force, because no backup has been applied completely"
     );
-    patch(client, name, json!({ "standby": if force { Standby::ForceActivate } else { Standby::Activate } })).await?;
-    let Some(limit) = wait.limit() else { return print(client, name, format).await };
+    let standby = if force { Standby::ForceActivate } else { Standby::Activate };
+    merge_spec::<Volume>(&cx.client, name, json!({ "standby": standby })).await?;
+    let Some(limit) = wait.limit() else { return print(cx, name).await };
     let hint = match before.restored_backup.as_str() {
         backup if force || backup.is_empty() => String::new(),
         backup => format!("; `addax volume activate {name} --force` activates the volume at backup {backup}"),
     };
-    follow(&api::<Volume>(client), name, &format!("{name}: activating"), (limit, quiet), |found| {
+    follow::<Volume, _>(cx, name, &format!("{name}: activating"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let mut status = status(&found).cloned().unwrap_or_default();
         if !found.is_restoring() {
@@ -303,24 +292,17 @@ pub async fn activate(
         Ok(running(&status))
     })
     .await?;
-    wait_released(client, name).await;
-    print(client, name, format).await
+    wait_released(&cx.client, name).await;
+    print(cx, name).await
 }
 
 /// Makes a standby volume follow the volume that made `backup`, and ignore the other volumes of the same name.
-pub async fn choose_source(
-    client: &Client,
-    name: &str,
-    backup: &str,
-    wait: &WaitArgs,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
-    let found = require_volume(client, name).await?;
+pub async fn choose_source(cx: &Context, name: &str, backup: &str, wait: &WaitArgs) -> Result<()> {
+    let found = existing::<Volume>(&cx.client, name).await?;
     let own = found.spec.from_backup.as_ref().filter(|_| found.is_standby());
     let own = own.with_context(|| format!("volume {name} is not a standby volume"))?;
-    target::sync(client, &own.backup_target, Duration::from_secs(wait.timeout), quiet).await?;
-    let chosen = Source::find(client, backup, quiet).await?.from;
+    target::sync(cx, &own.backup_target, Duration::from_secs(wait.timeout)).await?;
+    let chosen = Source::find(cx, backup).await?.from;
     ensure!(
         chosen.backup_target == own.backup_target && chosen.volume == own.volume && !chosen.volume_uid.is_empty(),
         "--backup {backup}: must be a backup of volume {0} in target {1}; `addax backup ls --volume {0} --target {1}` \
@@ -328,7 +310,7 @@ pub async fn choose_source(
         own.volume,
         own.backup_target
     );
-    let mut backups = all::<Backup>(client).await?;
+    let mut backups = list::<Backup>(&cx.client).await?;
     backups.retain(|other| {
         other.spec.backup_target == own.backup_target
             && other.spec.volume == own.volume
@@ -353,9 +335,9 @@ pub async fn choose_source(
         "ignoredVolumeUIDs": source.ignored_volume_uids,
         "discardedBackupID": discarded,
     });
-    patch(client, name, json!({ "standbySource": value })).await?;
-    let Some(limit) = wait.limit() else { return print(client, name, format).await };
-    follow(&api::<Volume>(client), name, &format!("{name}: restoring"), (limit, quiet), |found| {
+    merge_spec::<Volume>(&cx.client, name, json!({ "standbySource": value })).await?;
+    let Some(limit) = wait.limit() else { return print(cx, name).await };
+    follow::<Volume, _>(cx, name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let status = status(&found).cloned().unwrap_or_default();
         let has_source = status
@@ -367,12 +349,12 @@ pub async fn choose_source(
         Ok(if has_source && is_settled { Step::Done(()) } else { running(&status) })
     })
     .await?;
-    print(client, name, format).await
+    print(cx, name).await
 }
 
-async fn print(client: &Client, name: &str, format: Format) -> Result<()> {
-    let found = require_volume(client, name).await?;
-    output::print(format, &["volume", "restore", "backup", "point in time"], &[found], |volume| {
+async fn print(cx: &Context, name: &str) -> Result<()> {
+    let found = existing::<Volume>(&cx.client, name).await?;
+    cx.print(&["volume", "restore", "backup", "point in time"], &[found], |volume| {
         let request = volume.spec.restore.as_ref();
         let Some(status) = status(volume).filter(|status| request.is_none_or(|request| request.id == status.id)) else {
             return vec![name.to_owned(), if request.is_some() { "requested" } else { "none" }.to_owned()];

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use addax_api::backup::BackupState;
 use addax_api::backup_target::DEFAULT;
-use addax_api::system_backup::CONDITION_READY;
+use addax_api::system_backup::{CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP};
 use addax_api::system_restore::{self, SystemRestoreState};
 use addax_api::{Backup, SystemBackup, SystemBackupSpec, SystemRestore, SystemRestoreSpec, Volume, name};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
 use kube::api::PostParams;
 use kube::{Client, ResourceExt};
 
 use super::wait::{Step, WaitArgs, follow};
-use super::{all, confirm_deletion, delete_stored, generate_name, problem, target, time};
-use crate::commands::{api, api_error, reason_and_message};
-use crate::output::{self, Format};
+use super::{confirm_deletion, delete_stored, generate_name, problem, target};
+use crate::commands::{api, api_error, list, reason_and_message};
+use crate::context::Context;
+use crate::output::{self, Format, time};
 
 #[derive(Debug, Subcommand)]
 pub enum SystemBackupCommand {
@@ -72,7 +73,8 @@ pub enum SystemBackupCommand {
     },
 }
 
-pub async fn run(client: &Client, command: SystemBackupCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: SystemBackupCommand) -> Result<()> {
+    let client = &cx.client;
     match command {
         SystemBackupCommand::Create { name, target, volume_backups, wait } => {
             let name = name.unwrap_or_else(|| generate_name("system"));
@@ -83,20 +85,24 @@ pub async fn run(client: &Client, command: SystemBackupCommand, format: Format, 
             let object = SystemBackup::new(&name, spec);
             let mut made = api(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
             if let Some(limit) = wait.limit() {
-                made = wait_created(client, &name, limit, quiet).await?;
+                made = wait_created(cx, &name, limit).await?;
             }
-            output::print(format, &HEADER, std::slice::from_ref(&made), row)?;
+            cx.print(&HEADER, std::slice::from_ref(&made), row)?;
             let (reason, gaps) = reason_and_message(&made.status.unwrap_or_default().conditions, CONDITION_READY);
-            ensure!(reason != "VolumesNotBackedUp", "system backup {name} is incomplete: {}", output::printable(&gaps));
+            ensure!(
+                reason != REASON_VOLUMES_NOT_BACKED_UP,
+                "system backup {name} is incomplete: {}",
+                output::printable(&gaps)
+            );
             Ok(())
         }
         SystemBackupCommand::Ls => {
-            let mut backups = all::<SystemBackup>(client).await?;
+            let mut backups = list::<SystemBackup>(client).await?;
             backups.sort_by_cached_key(|backup| {
                 let created = backup.status.as_ref().and_then(|status| status.created_at.clone());
                 (created.is_none(), created)
             });
-            output::print(format, &HEADER, &backups, row)
+            cx.print(&HEADER, &backups, row)
         }
         SystemBackupCommand::Rm { names, yes, wait } => {
             for name in &names {
@@ -104,9 +110,9 @@ pub async fn run(client: &Client, command: SystemBackupCommand, format: Format, 
             }
             confirm_deletion("system backup", &names, yes)?;
             let conditions = |backup: SystemBackup| backup.status.unwrap_or_default().conditions;
-            delete_stored(client, &names, wait.limit(), quiet, conditions).await
+            delete_stored(cx, &names, wait.limit(), conditions).await
         }
-        SystemBackupCommand::Restore { name, wait } => restore(client, &name, wait.limit(), format, quiet).await,
+        SystemBackupCommand::Restore { name, wait } => restore(cx, &name, wait.limit()).await,
     }
 }
 
@@ -134,13 +140,13 @@ async fn while_transferring<T>(
     }
 }
 
-async fn wait_created(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<SystemBackup> {
+async fn wait_created(cx: &Context, name: &str, limit: Duration) -> Result<SystemBackup> {
     let transferred = async || {
-        let statuses = all::<Backup>(client).await?.into_iter().filter_map(|backup| backup.status);
+        let statuses = list::<Backup>(&cx.client).await?.into_iter().filter_map(|backup| backup.status);
         Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.uploaded_bytes).saturating_add(s.progress.into())))
     };
     let wait = async || {
-        follow(&api::<SystemBackup>(client), name, &format!("{name}: backing up"), (limit, quiet), |found| {
+        follow::<SystemBackup, _>(cx, name, &format!("{name}: backing up"), limit, |found| {
             let found = found.with_context(|| format!("system backup {name} was deleted before it was complete"))?;
             let status = found.status.clone().unwrap_or_default();
             let note = problem(&status.conditions, CONDITION_READY);
@@ -155,24 +161,24 @@ async fn wait_created(client: &Client, name: &str, limit: Duration, quiet: bool)
     while_transferring(transferred, wait).await
 }
 
-async fn restore(client: &Client, backup: &str, limit: Option<Duration>, format: Format, quiet: bool) -> Result<()> {
-    let stored = require(client, backup).await?.status.unwrap_or_default();
+async fn restore(cx: &Context, backup: &str, limit: Option<Duration>) -> Result<()> {
+    let stored = require(&cx.client, backup).await?.status.unwrap_or_default();
     ensure!(
         stored.state == BackupState::Completed,
         "system backup {backup} cannot be restored, because its state is {}: {}",
         stored.state.as_str(),
         problem(&stored.conditions, CONDITION_READY)
     );
-    let (restores, name) = (api::<SystemRestore>(client), generate_name("restore"));
+    let (restores, name) = (api::<SystemRestore>(&cx.client), generate_name("restore"));
     let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned() });
     let mut restore = restores.create(&PostParams::default(), &object).await.map_err(api_error)?;
     if let Some(limit) = limit {
         let transferred = async || {
-            let statuses = all::<Volume>(client).await?.into_iter().filter_map(|volume| volume.status?.restore);
+            let statuses = list::<Volume>(&cx.client).await?.into_iter().filter_map(|volume| volume.status?.restore);
             Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.downloaded_bytes).saturating_add(s.progress.into())))
         };
         let wait = async || {
-            follow(&restores, &name, &format!("{backup}: restoring"), (limit, quiet), |found| {
+            follow::<SystemRestore, _>(cx, &name, &format!("{backup}: restoring"), limit, |found| {
                 let found = found.with_context(|| format!("system restore {name} was deleted"))?;
                 let status = found.status.clone().unwrap_or_default();
                 if matches!(status.state, SystemRestoreState::Completed | SystemRestoreState::Failed)
@@ -191,15 +197,15 @@ async fn restore(client: &Client, backup: &str, limit: Option<Duration>, format:
         restore = while_transferring(transferred, wait).await?;
     }
     let status = restore.status.clone().unwrap_or_default();
-    output::print(format, &["name", "system backup", "state", "restored volumes"], &[restore], |_| {
+    cx.print(&["name", "system backup", "state", "restored volumes"], &[restore], |_| {
         let volumes = format!("{}/{}", status.restored_volumes, status.volumes);
         vec![name.clone(), backup.to_owned(), status.state.as_str().to_owned(), volumes]
     })?;
-    for skipped in status.skipped.iter().filter(|_| format == Format::Table) {
+    for skipped in status.skipped.iter().filter(|_| cx.format == Format::Table) {
         println!("skipped: {}", output::printable(skipped));
     }
     for item in &status.review {
-        match format {
+        match cx.format {
             Format::Table => println!("review: {}", output::printable(item)),
             _ => eprintln!("review: {}", output::printable(item)),
         }

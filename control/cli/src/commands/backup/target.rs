@@ -8,7 +8,7 @@ use std::time::Duration;
 use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, DEFAULT, LABEL_TARGET, suspended_message};
 use addax_api::redact;
 use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use k8s_openapi::ByteString;
@@ -18,10 +18,11 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::location;
 use super::wait::WaitArgs;
-use super::{all, location, request_id, time};
-use crate::commands::{api, api_error, given, patch_spec, progress, reason_and_message, wait_until};
-use crate::output::{self, Format};
+use crate::commands::{api, api_error, given, list, patch_spec, reason_and_message, request_id, wait_until};
+use crate::context::Context;
+use crate::output::{self, Format, time};
 
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
@@ -136,7 +137,8 @@ fn parse_interval(text: &str) -> Result<i64, String> {
     if seconds <= 7 * 86400 { Ok(seconds) } else { Err("must be at most 7d".to_owned()) }
 }
 
-pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
+    let client = &cx.client;
     let targets = api::<BackupTarget>(client);
     let (changed, wait) = match command {
         TargetCommand::Create { name, url, options, wait } => {
@@ -174,7 +176,7 @@ pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet:
         TargetCommand::Suspend { name } => {
             require(client, &name).await?;
             let fields = Map::from_iter([("suspend".to_owned(), Value::Bool(true))]);
-            return print(client, &[patch_spec(client, &name, fields).await?], format).await;
+            return print(cx, &[patch_spec(client, &name, fields).await?]).await;
         }
         TargetCommand::Resume { name, wait } => {
             require(client, &name).await?;
@@ -182,13 +184,13 @@ pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet:
             fields.insert("suspend".to_owned(), Value::Null);
             (patch_spec(client, &name, fields).await?, wait)
         }
-        TargetCommand::Ls => return print(client, &all(client).await?, format).await,
-        TargetCommand::Show { name } => return show(client, &name, format).await,
+        TargetCommand::Ls => return print(cx, &list(client).await?).await,
+        TargetCommand::Show { name } => return show(cx, &name).await,
         TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
     };
-    let Some(limit) = wait.limit() else { return print(client, &[changed], format).await };
-    let listed = wait_listed(client, &changed, limit, quiet).await?;
-    print(client, std::slice::from_ref(&listed), format).await?;
+    let Some(limit) = wait.limit() else { return print(cx, &[changed]).await };
+    let listed = wait_listed(cx, &changed, limit).await?;
+    print(cx, std::slice::from_ref(&listed)).await?;
     if let Some(limited) =
         listed.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_LIMITED))
     {
@@ -276,16 +278,16 @@ pub async fn require_writable(client: &Client, name: &str) -> Result<()> {
 }
 
 /// Lists the target now. Fails if the listing fails or takes longer than `limit`.
-pub(super) async fn sync(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
-    let changed = patch_spec(client, name, sync_request()).await?;
-    require_available(&wait_listed(client, &changed, limit, quiet).await?)
+pub(super) async fn sync(cx: &Context, name: &str, limit: Duration) -> Result<()> {
+    let changed = patch_spec(&cx.client, name, sync_request()).await?;
+    require_available(&wait_listed(cx, &changed, limit).await?)
 }
 
 /// Waits for the end of a listing that began with this version of the spec or a later one.
-async fn wait_listed(client: &Client, target: &BackupTarget, limit: Duration, quiet: bool) -> Result<BackupTarget> {
+async fn wait_listed(cx: &Context, target: &BackupTarget, limit: Duration) -> Result<BackupTarget> {
     let (name, generation) = (target.name_any(), target.metadata.generation.unwrap_or(1));
-    let bar = progress(quiet, format!("{name}: listing {}", output::printable(&redact::url(&target.spec.url))));
-    let listed = wait_until(&api::<BackupTarget>(client), &name, limit, "listed", |found| {
+    let bar = cx.progress(format!("{name}: listing {}", output::printable(&redact::url(&target.spec.url))));
+    let listed = wait_until(&api::<BackupTarget>(&cx.client), &name, limit, "listed", |found| {
         found.filter(|found| found.status.as_ref().is_some_and(|s| s.observed_generation >= generation)).cloned()
     })
     .await;
@@ -311,7 +313,7 @@ async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
         let from = volume.spec.restore.as_ref().map(|request| &request.from).or(volume.spec.from_backup.as_ref());
         volume.is_restoring() && from.is_some_and(|from| from.backup_target == name)
     };
-    let users: Vec<String> = all::<Volume>(client).await?.iter().filter(needs).map(ResourceExt::name_any).collect();
+    let users: Vec<String> = list::<Volume>(client).await?.iter().filter(needs).map(ResourceExt::name_any).collect();
     ensure!(
         users.is_empty() || force,
         "backup target {name} is needed by these standby or restoring volumes: {}; activate or remove them, or pass \
@@ -323,9 +325,9 @@ async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
     wait_until(&targets, name, Duration::from_secs(60), "gone", |found| found.is_none().then_some(())).await
 }
 
-async fn print(client: &Client, targets: &[BackupTarget], format: Format) -> Result<()> {
-    let volumes = all::<BackupVolume>(client).await?;
-    output::print(format, &["name", "url", "state", "volumes", "backups", "last sync"], targets, |target| {
+async fn print(cx: &Context, targets: &[BackupTarget]) -> Result<()> {
+    let volumes = list::<BackupVolume>(&cx.client).await?;
+    cx.print(&["name", "url", "state", "volumes", "backups", "last sync"], targets, |target| {
         let (name, status) = (target.name_any(), target.status.clone().unwrap_or_default());
         let state = match condition::get(&status.conditions, CONDITION_AVAILABLE) {
             _ if target.spec.suspend => "suspended",
@@ -343,10 +345,10 @@ async fn print(client: &Client, targets: &[BackupTarget], format: Format) -> Res
     })
 }
 
-async fn show(client: &Client, name: &str, format: Format) -> Result<()> {
-    let target = require(client, name).await?;
-    print(client, std::slice::from_ref(&target), format).await?;
-    if format != Format::Table {
+async fn show(cx: &Context, name: &str) -> Result<()> {
+    let target = require(&cx.client, name).await?;
+    print(cx, std::slice::from_ref(&target)).await?;
+    if cx.format != Format::Table {
         return Ok(());
     }
     let spec = &target.spec;
@@ -358,12 +360,12 @@ async fn show(client: &Client, name: &str, format: Format) -> Result<()> {
         spec.compression.as_str(),
         unless_zero(spec.mib_per_second, "MiB/s"),
     );
-    super::print_conditions(&target.status.unwrap_or_default().conditions);
-    let mut volumes = all::<BackupVolume>(client).await?;
+    output::print_conditions(&target.status.unwrap_or_default().conditions);
+    let mut volumes = list::<BackupVolume>(&cx.client).await?;
     volumes.retain(|volume| volume.spec.backup_target == name);
     volumes.sort_by(|a, b| a.spec.volume.cmp(&b.spec.volume));
     println!();
-    output::print(format, &["volume", "size", "backups", "last backup", "taken", "message"], &volumes, |volume| {
+    cx.print(&["volume", "size", "backups", "last backup", "taken", "message"], &volumes, |volume| {
         let status = volume.status.clone().unwrap_or_default();
         vec![
             volume.spec.volume.clone(),

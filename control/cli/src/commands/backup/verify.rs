@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use addax_api::backup_volume::BackupVerifyStatus;
 use addax_api::{Backup, BackupBackingImage, BackupVolume};
-use anyhow::{Context, Result, ensure};
-use kube::api::{Patch, PatchParams};
+use anyhow::{Context as _, Result, ensure};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
 use super::wait::{Step, follow};
-use super::{Filter, all, request_id, require, target};
-use crate::commands::{api, api_error};
+use super::{Filter, require, target};
+use crate::commands::{list, merge_spec, request_id};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 /// The result for one volume or backing image in one target.
@@ -44,17 +44,10 @@ impl Report {
 ///
 /// # Errors
 /// Fails if nothing matches, if a verification fails, or if a backup cannot be restored completely.
-pub async fn run(
-    client: &Client,
-    name: Option<String>,
-    mut filter: Filter,
-    limit: Duration,
-    format: Format,
-    quiet: bool,
-) -> Result<()> {
+pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: Duration) -> Result<()> {
     let mut backup = String::new();
     if let Some(name) = name {
-        let at = require(client, &name).await?.location();
+        let at = require(&cx.client, &name).await?.location();
         ensure!(
             filter.matches(&at.backup_target, &at.volume),
             "backup {name} belongs to volume {} in target {}, which does not match the options",
@@ -63,15 +56,15 @@ pub async fn run(
         );
         (filter, backup) = (Filter { target: Some(at.backup_target), volume: Some(at.volume) }, at.backup);
     }
-    let mut volumes = select(client, &filter).await?;
+    let mut volumes = select(&cx.client, &filter).await?;
     if let Some(name) = filter.target.as_ref().filter(|_| volumes.is_empty()) {
-        target::require(client, name).await?;
-        target::sync(client, name, limit, quiet).await?;
-        volumes = select(client, &filter).await?;
+        target::require(&cx.client, name).await?;
+        target::sync(cx, name, limit).await?;
+        volumes = select(&cx.client, &filter).await?;
     }
     let mut reports = Vec::new();
     for volume in volumes {
-        let result = verify(client, &volume, &backup, limit, quiet).await;
+        let result = verify(cx, &volume, &backup, limit).await;
         let result =
             result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });
         reports.push(Report {
@@ -82,9 +75,9 @@ pub async fn run(
         });
     }
     if filter.volume.is_none() {
-        reports.extend(verify_other_images(client, &filter, limit, quiet).await?);
+        reports.extend(verify_other_images(cx, &filter, limit).await?);
     }
-    conclude(&reports, format)
+    conclude(&reports, cx.format)
 }
 
 /// Prints the reports, and fails if there are none or if a backup cannot be restored completely.
@@ -114,24 +107,18 @@ pub fn conclude(reports: &[Report], format: Format) -> Result<()> {
 }
 
 async fn select(client: &Client, filter: &Filter) -> Result<Vec<BackupVolume>> {
-    let mut volumes = all::<BackupVolume>(client).await?;
+    let mut volumes = list::<BackupVolume>(client).await?;
     volumes.retain(|volume| filter.matches(&volume.spec.backup_target, &volume.spec.volume));
     Ok(volumes)
 }
 
-async fn verify(
-    client: &Client,
-    volume: &BackupVolume,
-    backup: &str,
-    limit: Duration,
-    quiet: bool,
-) -> Result<BackupVerifyStatus> {
-    let (volumes, name, id) = (api::<BackupVolume>(client), volume.name_any(), request_id());
+async fn verify(cx: &Context, volume: &BackupVolume, backup: &str, limit: Duration) -> Result<BackupVerifyStatus> {
+    let name = volume.name_any();
+    let id = request_id();
     // The null removes the backup that an earlier request named.
     let request = json!({ "id": id, "backup": Some(backup).filter(|backup| !backup.is_empty()) });
-    let patch = Patch::Merge(json!({ "spec": { "verify": request } }));
-    volumes.patch(&name, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    follow(&volumes, &name, &format!("{}: verifying backups", volume.spec.volume), (limit, quiet), |found| {
+    merge_spec::<BackupVolume>(&cx.client, &name, json!({ "verify": request })).await?;
+    follow::<BackupVolume, _>(cx, &name, &format!("{}: verifying backups", volume.spec.volume), limit, |found| {
         let found = found.context("the volume is no longer in the target")?;
         let is_requested = found.spec.verify.is_some_and(|request| request.id == id);
         progress(&id, found.status.and_then(|status| status.verify), is_requested)
@@ -140,16 +127,16 @@ async fn verify(
 }
 
 /// Verifies the stored backing images that no backup depends on. The others are verified with their backups.
-async fn verify_other_images(client: &Client, filter: &Filter, limit: Duration, quiet: bool) -> Result<Vec<Report>> {
-    let backups = all::<Backup>(client).await?.into_iter();
+async fn verify_other_images(cx: &Context, filter: &Filter, limit: Duration) -> Result<Vec<Report>> {
+    let backups = list::<Backup>(&cx.client).await?.into_iter();
     let mut covered: BTreeSet<(String, String)> =
         backups.filter_map(|backup| Some((backup.spec.backup_target, backup.status?.backing_image))).collect();
     let mut reports = Vec::new();
-    for image in all::<BackupBackingImage>(client).await? {
+    for image in list::<BackupBackingImage>(&cx.client).await? {
         let backup_target = image.spec.backup_target.clone();
         let Some(backing_image) = image.stored_name().map(str::to_owned) else { continue };
         if filter.matches(&backup_target, "") && covered.insert((backup_target.clone(), backing_image.clone())) {
-            let result = verify_image(client, &image.name_any(), &backing_image, limit, quiet).await;
+            let result = verify_image(cx, &image.name_any(), &backing_image, limit).await;
             let result =
                 result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });
             reports.push(Report { backup_target, backing_image, result, ..Report::default() });
@@ -158,18 +145,10 @@ async fn verify_other_images(client: &Client, filter: &Filter, limit: Duration, 
     Ok(reports)
 }
 
-async fn verify_image(
-    client: &Client,
-    name: &str,
-    stored: &str,
-    limit: Duration,
-    quiet: bool,
-) -> Result<BackupVerifyStatus> {
-    let images = api::<BackupBackingImage>(client);
+async fn verify_image(cx: &Context, name: &str, stored: &str, limit: Duration) -> Result<BackupVerifyStatus> {
     let id = request_id();
-    let patch = Patch::Merge(json!({ "spec": { "verify": id } }));
-    images.patch(name, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    follow(&images, name, &format!("{stored}: verifying the backing image"), (limit, quiet), |found| {
+    merge_spec::<BackupBackingImage>(&cx.client, name, json!({ "verify": id })).await?;
+    follow::<BackupBackingImage, _>(cx, name, &format!("{stored}: verifying the backing image"), limit, |found| {
         let found = found.context("the image is no longer in the target")?;
         progress(&id, found.status.and_then(|status| status.verify), found.spec.verify == id)
     })

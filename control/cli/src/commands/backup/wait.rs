@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kube::Api;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::commands::{api_error, with_reason};
+use crate::commands::{Object, api, api_error, with_reason};
+use crate::context::Context;
 use crate::output;
 
 /// Default time for which an operation may make no progress, in seconds.
@@ -73,43 +73,66 @@ pub fn bar(quiet: bool, text: String, length: u64) -> ProgressBar {
 ///
 /// # Errors
 /// Returns the error of `observe`, or the reason for the delay if there was no progress for `limit`.
-pub async fn follow<K, T>(
-    api: &Api<K>,
+pub async fn follow<K: Object, T>(
+    cx: &Context,
     name: &str,
     what: &str,
-    (limit, quiet): (Duration, bool),
+    limit: Duration,
     mut observe: impl FnMut(Option<K>) -> Result<Step<T>>,
-) -> Result<T>
-where
-    K: kube::Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    let bar = bar(quiet, what.to_owned(), 100);
-    let (mut best, mut advanced_at, mut shown) = ((0, 0), Instant::now(), String::new());
+) -> Result<T> {
+    let objects = api::<K>(&cx.client);
+    let mut tracker = Tracker::new(what, limit, cx.quiet);
     loop {
-        let step = match timeout(REQUEST_TIMEOUT, api.get_opt(name)).await {
+        let step = match timeout(REQUEST_TIMEOUT, objects.get_opt(name)).await {
             Ok(Ok(object)) => observe(object)?,
             Ok(Err(error)) => Step::waiting(format!("cannot read the status: {:#}", api_error(error))),
             Err(_) => Step::waiting("the API server does not respond"),
         };
-        let (percent, count, note) = match step {
+        match step {
             Step::Done(result) => return Ok(result),
-            Step::Running { percent, count, note } => (percent, count, output::printable(&note)),
-        };
+            Step::Running { percent, count, note } => tracker.record(percent, count, &note)?,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Shows the progress of an operation, and detects a stall.
+struct Tracker<'a> {
+    what: &'a str,
+    limit: Duration,
+    quiet: bool,
+    bar: ProgressBar,
+    best: (u32, i64),
+    advanced_at: Instant,
+    shown: String,
+}
+
+impl<'a> Tracker<'a> {
+    fn new(what: &'a str, limit: Duration, quiet: bool) -> Self {
+        let bar = bar(quiet, what.to_owned(), 100);
+        Self { what, limit, quiet, bar, best: (0, 0), advanced_at: Instant::now(), shown: String::new() }
+    }
+
+    /// Fails if the operation has not advanced within the limit.
+    fn record(&mut self, percent: u32, count: i64, note: &str) -> Result<()> {
+        let Self { what, limit, quiet, bar, best, advanced_at, shown } = self;
+        let note = output::printable(note);
         // Only a new maximum counts, so that an attempt that keeps failing at the same place does time out.
         if percent > best.0 || count > best.1 {
-            (best, advanced_at) = ((percent.max(best.0), count.max(best.1)), Instant::now());
+            *best = (percent.max(best.0), count.max(best.1));
+            *advanced_at = Instant::now();
         }
         bar.set_position(percent.into());
         bar.set_message(note.clone());
         // Without a terminal, a delay that lasts is still reported once.
-        if bar.is_hidden() && !quiet && !note.is_empty() && note != shown && advanced_at.elapsed().as_secs() >= 5 {
+        if bar.is_hidden() && !*quiet && !note.is_empty() && note != *shown && advanced_at.elapsed().as_secs() >= 5 {
             eprintln!("{what}: {note}");
             shown.clone_from(&note);
         }
-        if advanced_at.elapsed() > limit {
+        if advanced_at.elapsed() > *limit {
             let error = anyhow!("{what}: no progress for {} s, but the request remains in effect", limit.as_secs());
             return Err(with_reason(error, Some(&note)));
         }
-        sleep(POLL_INTERVAL).await;
+        Ok(())
     }
 }

@@ -18,15 +18,15 @@ use addax_api::node::{
 use addax_api::reason::SchedulingReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, condition, name};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::removal::{Confirmation, Removal};
-use super::{api, api_error, progress, reason_and_message, wait_until, with_reason};
+use super::{api, existing, list, merge_spec, reason_and_message, wait_until, with_reason};
+use crate::context::Context;
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -228,17 +228,18 @@ struct Disk {
     status: DiskStatus,
 }
 
-pub async fn run(client: &Client, command: DiskCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
+    let client = &cx.client;
     match command {
-        DiskCommand::Ls { node } => list(client, node, format).await,
-        DiskCommand::Show { disk } => show(&find(client, &disk).await?, format),
+        DiskCommand::Ls { node } => print_all(cx, node).await,
+        DiskCommand::Show { disk } => show(&find(client, &disk).await?, cx.format),
         DiskCommand::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
             ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
             (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
             let before = add(client, &disk, &spec).await?;
             let limit = Duration::from_secs(more.timeout);
-            let bar = progress(quiet, format!("{}/{}: formatting", disk.node, disk.name));
+            let bar = cx.progress(format!("{}/{}: formatting", disk.node, disk.name));
             // An outdated fingerprint cannot authorize an erase, so an earlier rejection is safe to use with --confirm.
             let before = before.filter(|_| confirm.is_none());
             let mut ready = wait_ready(client, &disk, before.as_ref(), limit).await;
@@ -252,49 +253,49 @@ pub async fn run(client: &Client, command: DiskCommand, format: Format, quiet: b
             }
             bar.finish_and_clear();
             ready?;
-            print_one(client, &disk, format).await
+            print_one(cx, &disk).await
         }
         DiskCommand::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
-            let bar = progress(quiet, format!("{}/{}: importing", disk.node, disk.name));
+            let bar = cx.progress(format!("{}/{}: importing", disk.node, disk.name));
             moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
             bar.finish_and_clear();
-            print_one(client, &disk, format).await
+            print_one(cx, &disk).await
         }
         DiskCommand::SetPath { disk, place, timeout } => {
-            let bar = progress(quiet, format!("{}/{}: opening at the new path", disk.node, disk.name));
+            let bar = cx.progress(format!("{}/{}: opening at the new path", disk.node, disk.name));
             moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            print_one(client, &disk, format).await
+            print_one(cx, &disk).await
         }
         DiskCommand::Release { disk, timeout } => {
-            let bar = progress(quiet, format!("{}/{}: releasing", disk.node, disk.name));
+            let bar = cx.progress(format!("{}/{}: releasing", disk.node, disk.name));
             moves::release(client, &disk, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            print_one(client, &disk, format).await
+            print_one(cx, &disk).await
         }
-        DiskCommand::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
+        DiskCommand::Disable { disk } => change(cx, &disk, json!({ "allowScheduling": false })).await,
         DiskCommand::Enable { disk } => {
-            change(client, &disk, json!({ "allowScheduling": true, "evictionRequested": null }), format).await
+            change(cx, &disk, json!({ "allowScheduling": true, "evictionRequested": null })).await
         }
         DiskCommand::Evict { disk, no_wait, timeout } => {
             find_declared(client, &disk).await?;
             patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
             wait_status_updated(client, &disk.node, Some(&disk.name)).await;
             if !no_wait {
-                let bar = progress(quiet, format!("{}/{}: its replicas are being moved", disk.node, disk.name));
+                let bar = cx.progress(format!("{}/{}: its replicas are being moved", disk.node, disk.name));
                 wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
-            print_one(client, &disk, format).await
+            print_one(cx, &disk).await
         }
         DiskCommand::Remove { disk, force, confirmation, timeout } => {
             let limit = Duration::from_secs(timeout);
             if force {
-                delete_replicas(client, &disk, confirmation, limit, format).await?;
+                delete_replicas(cx, &disk, confirmation, limit).await?;
             }
             remove(client, &disk, limit).await?;
-            if format == Format::Table && !quiet {
+            if cx.format == Format::Table && !cx.quiet {
                 println!("removed disk {}/{}", disk.node, disk.name);
             }
             Ok(())
@@ -305,8 +306,7 @@ pub async fn run(client: &Client, command: DiskCommand, format: Format, quiet: b
 // --- reading ---
 
 async fn find(client: &Client, disk: &DiskName) -> Result<Disk> {
-    let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
-    let node = node.with_context(|| format!("node {:?} does not exist", disk.node))?;
+    let node = existing::<Node>(client, &disk.node).await?;
     disk_of(&node, &disk.name).with_context(|| format!("node {} has no disk {:?}", disk.node, disk.name))
 }
 
@@ -333,16 +333,15 @@ fn disks_of(node: &Node) -> Vec<Disk> {
     names.into_iter().filter_map(|name| disk_of(node, name)).collect()
 }
 
-async fn list(client: &Client, node: Option<String>, format: Format) -> Result<()> {
+async fn print_all(cx: &Context, node: Option<String>) -> Result<()> {
     let nodes = match node {
         Some(name) => {
-            let found = api::<Node>(client).get_opt(&name).await.map_err(api_error)?;
-            vec![found.with_context(|| format!("node {name:?} does not exist"))?]
+            vec![existing::<Node>(&cx.client, &name).await?]
         }
-        None => api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?.items,
+        None => list::<Node>(&cx.client).await?,
     };
     let disks: Vec<Disk> = nodes.iter().flat_map(disks_of).collect();
-    output::print(format, &HEADER, &disks, row)
+    cx.print(&HEADER, &disks, row)
 }
 
 const HEADER: [&str; 11] =
@@ -387,8 +386,6 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
             status.disk_uuid,
             output::bytes(status.cluster_size)
         );
-    }
-    if !status.disk_uuid.is_empty() {
         println!("used: {}", output::bytes(status.storage_used));
     }
     if let Some(space) = status.file_system {
@@ -413,15 +410,7 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     if !status.fingerprint.is_empty() {
         println!("fingerprint of the contents: {}", status.fingerprint);
     }
-    for condition in &status.conditions {
-        println!(
-            "{}: {} ({}) {}",
-            condition.type_,
-            output::word(&condition.status),
-            condition.reason,
-            condition.message
-        );
-    }
+    output::print_conditions(&status.conditions);
     if status.storage_snapshots > 0 {
         println!("snapshots: {}", output::bytes(status.storage_snapshots));
     }
@@ -442,32 +431,28 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     Ok(())
 }
 
-async fn print_one(client: &Client, disk: &DiskName, format: Format) -> Result<()> {
-    output::print(format, &HEADER, &[find(client, disk).await?], row)
+async fn print_one(cx: &Context, disk: &DiskName) -> Result<()> {
+    cx.print(&HEADER, &[find(&cx.client, disk).await?], row)
 }
 
 // --- changing ---
 
 async fn patch(client: &Client, disk: &DiskName, spec: Value) -> Result<()> {
-    let patch = json!({ "spec": { "disks": { disk.name.as_str(): spec } } });
-    let nodes = api::<Node>(client);
-    nodes.patch(&disk.node, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
-    Ok(())
+    merge_spec::<Node>(client, &disk.node, json!({ "disks": { disk.name.as_str(): spec } })).await.map(drop)
 }
 
-async fn change(client: &Client, disk: &DiskName, spec: Value, format: Format) -> Result<()> {
-    find_declared(client, disk).await?;
-    patch(client, disk, spec).await?;
-    wait_status_updated(client, &disk.node, Some(&disk.name)).await;
-    print_one(client, disk, format).await
+async fn change(cx: &Context, disk: &DiskName, spec: Value) -> Result<()> {
+    find_declared(&cx.client, disk).await?;
+    patch(&cx.client, disk, spec).await?;
+    wait_status_updated(&cx.client, &disk.node, Some(&disk.name)).await;
+    print_one(cx, disk).await
 }
 
 /// Adds a disk to the spec, or resumes an earlier attempt. Returns the rejection that the status already reported, if
 /// any.
 async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option<Rejection>> {
     name::validate_label("disk name", &disk.name, name::MAX_LABEL)?;
-    let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
-    let node = node.with_context(|| format!("node {:?} does not exist", disk.node))?;
+    let node = existing::<Node>(client, &disk.node).await?;
     let there = disk_of(&node, &disk.name);
     patch(client, disk, addition(there.as_ref(), disk, spec)?).await?;
     Ok(there.and_then(|there| refusal(&there.status)))
@@ -635,18 +620,13 @@ async fn why_not_moved(client: &Client, replica: &str) -> String {
 }
 
 /// Deletes the replicas of a disk after the user has confirmed what that loses.
-async fn delete_replicas(
-    client: &Client,
-    disk: &DiskName,
-    given: Confirmation,
-    limit: Duration,
-    format: Format,
-) -> Result<()> {
+async fn delete_replicas(cx: &Context, disk: &DiskName, given: Confirmation, limit: Duration) -> Result<()> {
+    let client = &cx.client;
     if find(client, disk).await?.status.scheduled_replicas.is_empty() {
         return Ok(());
     }
     let removal = Removal::of(client, &disk.node, Some(&disk.name)).await?;
-    removal.print(format)?;
+    removal.print(cx.format)?;
     let stranded = removal.stranded();
     ensure!(stranded.is_empty(), "disk {}/{} was not removed: {}", disk.node, disk.name, stranded.join("; "));
     removal.confirm("disk", &disk.name, given)?;

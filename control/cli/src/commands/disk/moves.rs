@@ -10,11 +10,10 @@ use addax_api::reason::DiskReason;
 use addax_api::{Node, condition};
 use anyhow::{Context, Result, bail};
 use kube::Client;
-use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 
 use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready};
-use crate::commands::{api, api_error, reason_and_message, wait_until};
+use crate::commands::{api, list, merge_spec, reason_and_message, wait_until};
 
 /// Condition reasons that mean that a disk is missing from its location.
 const ABSENT: [DiskReason; 4] =
@@ -51,7 +50,7 @@ impl Disk {
 }
 
 async fn all_disks(client: &Client) -> Result<Vec<Disk>> {
-    let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let nodes = list::<Node>(client).await?;
     Ok(nodes.iter().flat_map(disks_of).collect())
 }
 
@@ -100,7 +99,7 @@ pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, li
 /// Waits for the replicas that follow an imported disk, and removes the entry that the disk had `before`.
 async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit: Duration) -> Result<()> {
     let uuid = find(client, disk).await?.status.disk_uuid;
-    let replicas = api::<addax_api::Replica>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let replicas = list::<addax_api::Replica>(client).await?;
     let followers: Vec<_> =
         replicas.iter().filter(|one| one.status.as_ref().is_some_and(|s| s.disk_uuid == uuid)).collect();
     for old in all_disks(client).await?.iter().filter(|old| old.is_released()) {
@@ -135,8 +134,7 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
     let assign = async |own: &DiskSpec, theirs: &DiskSpec| {
         let mut disks = json!({ disk.name.as_str(): place_patch(own) });
         other.iter().for_each(|other| disks[&other.name] = place_patch(theirs));
-        let patch = Patch::Merge(json!({"spec": {"disks": disks}}));
-        nodes.patch(&disk.node, &PatchParams::default(), &patch).await.map_err(api_error)
+        merge_spec::<Node>(client, &disk.node, json!({"disks": disks})).await
     };
     assign(place, &old).await?;
     let before = reason_and_message(&found.status.conditions, CONDITION_CHANGE_REJECTED).1;
