@@ -1,5 +1,7 @@
-//! The JSON-RPC contract between the engine and the agent for mirrors and events: `addax_mirror_*`, the rebuild limit,
-//! `addax_get_info` and `addax_wait_events`.
+//! The JSON-RPC contract between the data plane and the agent: the types and the error codes of all `addax_*` methods.
+//!
+//! [`request`] and the crate root have the types for mirrors and events. Every other family of methods has a module. A
+//! method that is not named on a parameter type takes no parameters.
 //!
 //! Requests are strict: the engine rejects a field or a value that it does not know, so it never ignores part of a
 //! request. Responses and events are lenient, so that an older agent can drive a newer engine: unknown fields are
@@ -7,9 +9,14 @@
 //!
 //! Field names and the strings of the enums are the wire format and must not change.
 
+pub mod bdev;
 pub mod client;
+pub mod code;
 mod config;
 mod event;
+pub mod frontend;
+pub mod lvol;
+pub mod nvme;
 pub mod request;
 mod response;
 mod states;

@@ -106,11 +106,12 @@ pub struct Get {
     pub name: Option<String>,
 }
 
-/// Parameters of `addax_mirror_close`, `addax_mirror_delete`, `addax_mirror_hosts_detached` and `addax_mirror_scrub_end`.
+/// Parameters of `addax_mirror_close`, `addax_mirror_delete`, `addax_mirror_hosts_detached`, `addax_mirror_scrub_end`,
+/// `addax_spdk_export_bdev`, `addax_spdk_unexport_bdev` and `addax_spdk_release_bdev`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Name {
-    /// The name of the mirror.
+    /// The name of the mirror or bdev.
     pub name: String,
 }
 
@@ -326,4 +327,16 @@ pub enum UpdateOutcome {
     Refused,
     /// The record may or may not have been updated.
     Unknown,
+}
+
+/// Decodes an integer as SPDK does: any JSON number that is whole and in range, including `1.0e3`.
+pub fn whole<'de, D: serde::Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<T, D::Error> {
+    use serde::de::Error;
+    let number = serde_json::Number::deserialize(deserializer)?;
+    let value = number.as_u64().or_else(|| {
+        let float = number.as_f64()?;
+        // Every whole number below 2^53 is exact as a float.
+        (float.fract() == 0.0 && (0.0..9_007_199_254_740_992.0).contains(&float)).then_some(float as u64)
+    });
+    value.and_then(|v| T::try_from(v).ok()).ok_or_else(|| D::Error::custom(format!("{number} is not in range")))
 }

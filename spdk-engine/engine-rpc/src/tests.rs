@@ -101,3 +101,20 @@ fn unknown_events_states_and_reasons_are_accepted() {
     let known = Event::MirrorState { name: "m".into(), state: MirrorState::Unknown, reason: StateReason::Unknown };
     assert_eq!(batch, EventBatch { events: vec![known, Event::Unknown], next: 2, lost: false });
 }
+
+#[test]
+fn an_nbd_export_is_strict_in_requests_and_lenient_in_responses() {
+    let mut export = json!({"address": "/s", "name": "", "bdev_name": "b", "read_only": false, "connections": 1});
+    round_trip::<frontend::NbdExportStatus>(&export);
+    assert!(from_value::<frontend::NbdExport>(export.clone()).is_err());
+    export["extra"] = json!(1);
+    assert_eq!(from_value::<frontend::NbdExportStatus>(export).unwrap().export.address, "/s");
+}
+
+#[test]
+fn cluster_numbers_may_be_any_whole_json_number() {
+    let rebase =
+        |max: Value| from_value::<lvol::Rebase>(json!({"lvol_name": "v", "parent_name": "p", "max_clusters": max}));
+    assert_eq!(rebase(json!(1.0e3)).unwrap().max_clusters, 1000);
+    assert!(rebase(json!(1.5)).is_err());
+}

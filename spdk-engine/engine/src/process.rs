@@ -137,11 +137,11 @@ fn pool(args: &Args) -> Result<BufPool, String> {
     BufPool::new(PoolConfig { small, large, policy }).map_err(|e| format!("cannot allocate I/O buffers: {e}"))
 }
 
-fn all_methods(app: &App, platform: &dyn Platform) -> Rc<Methods> {
-    let cell: Rc<OnceCell<Rc<Methods>>> = Rc::default();
+/// Registers the methods of every data plane. `cell` receives the complete table, for the methods that read it.
+fn common_methods(cell: &Rc<OnceCell<Rc<Methods>>>) -> Methods {
     let mut methods = Methods::default();
-    rpc::framework::register(&mut methods, Rc::clone(&cell));
-    rpc::config::register(&mut methods, Rc::clone(&cell));
+    rpc::framework::register(&mut methods, Rc::clone(cell));
+    rpc::config::register(&mut methods, Rc::clone(cell));
     rpc::bdev::register(&mut methods);
     bdev::examine::register(&mut methods);
     bdev::rpc::register(&mut methods);
@@ -158,6 +158,12 @@ fn all_methods(app: &App, platform: &dyn Platform) -> Rc<Methods> {
     nbd::register(&mut methods);
     ublk::register(&mut methods);
     vhost::register(&mut methods);
+    methods
+}
+
+fn all_methods(app: &App, platform: &dyn Platform) -> Rc<Methods> {
+    let cell: Rc<OnceCell<Rc<Methods>>> = Rc::default();
+    let mut methods = common_methods(&cell);
     platform.register(app, &mut methods);
     let methods = Rc::new(methods);
     let _ = cell.set(Rc::clone(&methods));
@@ -285,4 +291,24 @@ async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Proc
     gate.finished();
     tracing::info!(instance = %app.instance(), "ready");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_addax_method_is_named_on_a_type_in_engine_rpc() {
+        let sources = [
+            include_str!("../../engine-rpc/src/bdev.rs"),
+            include_str!("../../engine-rpc/src/frontend.rs"),
+            include_str!("../../engine-rpc/src/lvol.rs"),
+            include_str!("../../engine-rpc/src/nvme.rs"),
+            include_str!("../../engine-rpc/src/request.rs"),
+            include_str!("../../engine-rpc/src/response.rs"),
+        ];
+        let methods = super::common_methods(&std::rc::Rc::default());
+        for name in methods.table.keys().filter(|name| name.starts_with("addax_")) {
+            let quoted = format!("`{name}`");
+            assert!(sources.iter().any(|source| source.contains(&quoted)), "{name} has no type in engine-rpc");
+        }
+    }
 }

@@ -28,9 +28,10 @@ use addax_engine::rpc::{Methods, RpcResult, When, params};
 use addax_engine::start::{Platform, StartConfig};
 use addax_hugepages::{Hugepages, MapPolicy, Region};
 use clap::Parser;
+use engine_rpc::bdev::Import;
+use engine_rpc::request::Name;
 use engine_rpc::{Capability, DataPlane};
 use futures::future::LocalBoxFuture;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use spdk::thread::Thread;
 use spdk::{app, dma};
@@ -161,15 +162,15 @@ impl Platform for Spdk {
             respond("import", &spdk_name, import::import(&app, &name, spdk_name.clone()).await)
         });
         methods.add("addax_spdk_release_bdev", When::Runtime, |app, params| async move {
-            let Named { name } = params::decode(params, params::invalid_parameters)?;
+            let Name { name } = params::decode(params, params::invalid_parameters)?;
             respond("release", &name, import::release(&app, &name).await)
         });
         methods.add("addax_spdk_export_bdev", When::Runtime, |app, params| async move {
-            let Named { name } = params::decode(params, params::invalid_parameters)?;
+            let Name { name } = params::decode(params, params::invalid_parameters)?;
             respond("export", &name, export::export(&app, &name).await)
         });
         methods.add("addax_spdk_unexport_bdev", When::Runtime, |app, params| async move {
-            let Named { name } = params::decode(params, params::invalid_parameters)?;
+            let Name { name } = params::decode(params, params::invalid_parameters)?;
             respond("unexport", &name, export::unexport(&app, &name).await)
         });
     }
@@ -202,19 +203,6 @@ impl Platform for Spdk {
             let _ = nix::sys::signal::raise(nix::sys::signal::SIGKILL);
         }
     }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    name: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Import {
-    name: String,
-    spdk_name: String,
 }
 
 fn respond(action: &str, name: &str, result: io::Result<()>) -> RpcResult {

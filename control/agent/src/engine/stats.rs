@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
-use serde::Deserialize;
+use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
 use serde_json::Value;
 
 use super::Engines;
@@ -14,18 +14,8 @@ use super::build::{parse_leg, volume_of};
 const METHOD: &str = "addax_get_latencies";
 const DEADLINE: Duration = Duration::from_secs(3);
 
-#[derive(Deserialize)]
-struct Latencies {
-    bounds_ns: Vec<u64>,
-    bdevs: Vec<Device>,
-}
-
-#[derive(Deserialize)]
-struct Device {
-    name: String,
-    read: Option<pb::OpStats>,
-    write: Option<pb::OpStats>,
-    errors: u64,
+fn op_stats(Histogram { bytes, latency_ns, buckets }: Histogram) -> pb::OpStats {
+    pb::OpStats { bytes, latency_ns, buckets }
 }
 
 impl Engines {
@@ -43,10 +33,16 @@ impl Engines {
         let mut all = pb::GetIoStatsResponse::default();
         for latencies in futures::future::join_all(asked).await.into_iter().flatten() {
             all.bounds_ns = latencies.bounds_ns;
-            all.stats.extend(latencies.bdevs.into_iter().filter_map(|Device { name, read, write, errors }| {
+            all.stats.extend(latencies.bdevs.into_iter().filter_map(|BdevLatencies { name, read, write, errors }| {
                 let (volume, replica, _) =
                     volume_of(&name).map(|volume| (volume, "", 0)).or_else(|| parse_leg(&name))?;
-                Some(pb::IoStats { volume: volume.to_owned(), replica: replica.to_owned(), read, write, errors })
+                Some(pb::IoStats {
+                    volume: volume.to_owned(),
+                    replica: replica.to_owned(),
+                    read: Some(op_stats(read)),
+                    write: Some(op_stats(write)),
+                    errors,
+                })
             }));
         }
         all

@@ -24,6 +24,7 @@ use std::time::Duration;
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::Capability;
+use engine_rpc::lvol::CopyDifference;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -34,7 +35,7 @@ use crate::disk::{Claim, Grant, Ledger, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
-use crate::rpc::{AttachParams, DifferencePart, Listener, NewSubsystem};
+use crate::rpc::{AttachParams, Listener, NewSubsystem};
 
 /// Delay before a failure is reported, and therefore before the next attempt.
 pub(super) const PAUSE: Duration = Duration::from_secs(5);
@@ -300,7 +301,7 @@ pub(super) async fn send(
         addax_no_replay: disk.plane.can(Capability::Mirror),
     };
     let cluster = disk.cluster_bytes.max(1);
-    let part = DifferencePart {
+    let part = CopyDifference {
         lvol_name: lvol,
         base_name: base,
         bdev_name: format!("{name}n1"),

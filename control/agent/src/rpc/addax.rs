@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::nvme::SubsystemName;
 use engine_rpc::request::{self, CreateMirror, LegParams, UpdateOutcome};
 use engine_rpc::{
     Committed, EngineInfo, EventBatch, InSyncReplicas, MetadataBlocks, MirrorConfig, MirrorStatus, RequestConfig,
@@ -21,6 +22,7 @@ use mirror_core::format::META_BLOCK_BYTES;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError};
 
 /// Per-volume mirror options.
@@ -51,7 +53,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_nvmf_get_idle_ns(&self, nqn: &str) -> Result<u64, RpcError> {
-        self.call_as("addax_nvmf_get_idle_ns", json!({"nqn": nqn}), CALL_DEADLINE).await
+        let params = json!(SubsystemName { nqn: nqn.to_owned(), tgt_name: None });
+        self.call_as("addax_nvmf_get_idle_ns", params, CALL_DEADLINE).await
     }
 
     /// Sets the combined rate limit of all rebuilds, in bytes per second. 0 means no limit.
@@ -209,7 +212,7 @@ impl Client {
     /// Commits a snapshot that `replicas` have taken, and returns the new tree version.
     ///
     /// # Errors
-    /// See [`RpcError`]. A method error other than "no such device" means that the snapshot has failed.
+    /// See [`RpcError`]. A method error other than `ENODEV` means that the snapshot has failed.
     pub async fn addax_mirror_snapshot_commit(
         &self,
         name: &str,
@@ -239,7 +242,7 @@ impl Client {
     /// commands. Returns the replicas that must prepare the head.
     ///
     /// # Errors
-    /// See [`RpcError`]. A method error other than "no such device" means that the volume is not reverted.
+    /// See [`RpcError`]. A method error other than `ENODEV` means that the volume is not reverted.
     pub async fn addax_mirror_revert_begin(
         &self,
         name: &str,
@@ -261,7 +264,7 @@ impl Client {
     /// Commits a head that `replicas` have prepared, and returns the new tree version.
     ///
     /// # Errors
-    /// See [`RpcError`]. A method error other than "no such device" means that the volume is not reverted.
+    /// See [`RpcError`]. A method error other than `ENODEV` means that the volume is not reverted.
     pub async fn addax_mirror_revert_commit(
         &self,
         name: &str,
@@ -288,7 +291,7 @@ impl Client {
     /// at most `hold` before the membership update, which may take up to `commit`.
     ///
     /// # Errors
-    /// See [`RpcError`]. A method error other than "no such device" means that the volume has its old size.
+    /// See [`RpcError`]. A method error other than `ENODEV` means that the volume has its old size.
     pub async fn addax_mirror_expand(
         &self,
         name: &str,
@@ -315,10 +318,9 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_mirror_delete(&self, name: &str) -> Result<(), RpcError> {
-        match self.call("addax_mirror_delete", json!(request::Name { name: name.to_owned() }), CALL_DEADLINE).await {
-            Err(error) if !error.is_not_found() => Err(error),
-            _ => Ok(()),
-        }
+        ignore_not_found(
+            self.call("addax_mirror_delete", json!(request::Name { name: name.to_owned() }), CALL_DEADLINE).await,
+        )
     }
 
     /// Waits up to `wait` for events after a position. This blocks other responses, so use a dedicated connection.

@@ -6,7 +6,11 @@ use std::time::Duration;
 
 use addax_api::access::Reservations;
 use addax_proto::engine_v1 as pb;
-use serde::Deserialize;
+use engine_rpc::bdev::{Limits, SetQos};
+use engine_rpc::frontend::{
+    NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk, VhostAttach, VhostDetach,
+};
+use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReservationStatus};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -26,29 +30,30 @@ impl Client {
 
     /// Sets all limits of a device.
     pub(crate) async fn addax_set_qos(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
-        let limits = json!({
-            "rw_ios_per_sec": limits.iops, "r_ios_per_sec": limits.read_iops, "w_ios_per_sec": limits.write_iops,
-            "rw_mbytes_per_sec": limits.mib_per_second, "r_mbytes_per_sec": limits.read_mib_per_second,
-            "w_mbytes_per_sec": limits.write_mib_per_second, "burst_ms": u64::from(limits.burst_seconds) * 1000,
-        });
-        self.call("addax_set_qos", json!({"name": device, "limits": limits}), CALL_DEADLINE).await.map(drop)
+        let limits = Limits {
+            rw_ios_per_sec: limits.iops.into(),
+            r_ios_per_sec: limits.read_iops.into(),
+            w_ios_per_sec: limits.write_iops.into(),
+            rw_mbytes_per_sec: limits.mib_per_second.into(),
+            r_mbytes_per_sec: limits.read_mib_per_second.into(),
+            w_mbytes_per_sec: limits.write_mib_per_second.into(),
+            burst_ms: u64::from(limits.burst_seconds) * 1000,
+        };
+        self.call("addax_set_qos", json!(SetQos { name: device.to_owned(), limits }), CALL_DEADLINE).await.map(drop)
     }
 
     /// Returns the reservation change of a subsystem's first namespace that is waiting to be persisted.
     pub(crate) async fn proposed_reservations(&self, nqn: &str) -> Result<Option<Reservations>, RpcError> {
-        #[derive(Deserialize)]
-        struct Answer {
-            proposed: Option<Reservations>,
-        }
-        match self.call_as("addax_nvmf_get_reservations", json!({"nqn": nqn, "nsid": 1}), CALL_DEADLINE).await {
-            Ok(Answer { proposed }) => Ok(proposed),
+        let params = json!(NamespaceName { nqn: nqn.to_owned(), tgt_name: None, nsid: 1 });
+        match self.call_as("addax_nvmf_get_reservations", params, CALL_DEADLINE).await {
+            Ok(ReservationStatus { proposed, .. }) => Ok(proposed),
             Err(error) => ignore_not_found(Err(error)).map(|()| None),
         }
     }
 
     /// Confirms that a reservation change has been persisted.
     pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
-        let params = json!({"nqn": nqn, "nsid": 1, "kept": kept});
+        let params = json!(ConfirmReservations { nqn: nqn.to_owned(), nsid: 1, kept });
         self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
     }
 
@@ -63,8 +68,8 @@ impl Client {
 
     /// Returns whether the NBD export of a socket has a connection.
     pub(crate) async fn has_nbd_client(&self, socket: &str) -> Result<bool, RpcError> {
-        let exports: Vec<Value> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        Ok(exports.iter().any(|export| export["address"] == socket && export["connections"].as_u64() > Some(0)))
+        let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        Ok(exports.iter().any(|status| status.export.address == socket && status.connections > 0))
     }
 
     /// Returns whether the vhost-user controller of a socket has a session.
@@ -75,25 +80,23 @@ impl Client {
 
     /// Returns the path of the ublk device that exposes a device.
     pub(crate) async fn ublk_device(&self, device: &str) -> Result<Option<String>, RpcError> {
-        let disks: Vec<Value> = self.call_as("ublk_get_disks", json!({}), CALL_DEADLINE).await?;
-        let disk = disks.iter().find(|disk| disk["bdev_name"] == device);
-        Ok(disk.and_then(|disk| disk["ublk_device"].as_str()).map(str::to_owned))
+        let disks: Vec<UblkDisk> = self.call_as("ublk_get_disks", json!({}), CALL_DEADLINE).await?;
+        Ok(disks.into_iter().find(|disk| disk.bdev_name.as_deref() == Some(device)).map(|disk| disk.ublk_device))
     }
 
     /// Exports a device as the only NBD export of a socket, unless the export exists.
     pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
-        let exports: Vec<Value> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        if exports.iter().any(|export| export["address"] == socket) {
+        let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        if exports.iter().any(|status| status.export.address == socket) {
             return Ok(());
         }
-        self.call("addax_nbd_add_export", json!({"address": socket, "bdev_name": device}), CALL_DEADLINE)
-            .await
-            .map(drop)
+        let export = NbdExport { address: socket.to_owned(), bdev_name: device.to_owned(), ..NbdExport::default() };
+        self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
     }
 
     /// Removes an NBD export and closes its connections.
     pub(crate) async fn addax_nbd_remove_export(&self, socket: &str) -> Result<(), RpcError> {
-        ignore_not_found(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
+        self.remove_named_nbd_export(socket, "").await
     }
 
     /// Adds an NBD export that accepts one connection, and that the data plane removes when the connection ends.
@@ -104,41 +107,44 @@ impl Client {
         device: &str,
         read_only: bool,
     ) -> Result<(), RpcError> {
-        let params =
-            json!({"address": socket, "name": name, "bdev_name": device, "read_only": read_only, "temporary": true});
-        self.call("addax_nbd_add_export", params, CALL_DEADLINE).await.map(drop)
+        let export = NbdExport {
+            address: socket.to_owned(),
+            name: name.to_owned(),
+            bdev_name: device.to_owned(),
+            read_only,
+            temporary: true,
+            ..NbdExport::default()
+        };
+        self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
     }
 
     /// Removes a named NBD export, and waits for its I/O to complete.
     pub(crate) async fn remove_named_nbd_export(&self, socket: &str, name: &str) -> Result<(), RpcError> {
-        let params = json!({"address": socket, "name": name});
+        let params = json!(NbdExportName { address: socket.to_owned(), name: name.to_owned() });
         ignore_not_found(self.call("addax_nbd_remove_export", params, SETTLE_DEADLINE).await)
     }
 
     /// Exposes a device through ublk, reusing a kernel device that is waiting for it. Returns the device path.
     pub(crate) async fn addax_ublk_attach_disk(&self, device: &str) -> Result<String, RpcError> {
-        #[derive(Deserialize)]
-        struct Disk {
-            ublk_device: String,
-        }
-        let disk: Disk = self.call_as("addax_ublk_attach_disk", json!({"bdev_name": device}), SETTLE_DEADLINE).await?;
+        let params = json!(UblkAttach { bdev_name: device.to_owned(), ..UblkAttach::default() });
+        let disk: UblkDisk = self.call_as("addax_ublk_attach_disk", params, SETTLE_DEADLINE).await?;
         Ok(disk.ublk_device)
     }
 
     /// Removes the ublk device of the bdev with that UUID.
     pub(crate) async fn addax_ublk_detach_disk(&self, device: Uuid) -> Result<(), RpcError> {
-        self.call("addax_ublk_detach_disk", json!({"uuid": device}), SETTLE_DEADLINE).await.map(drop)
+        self.call("addax_ublk_detach_disk", json!(UblkDetach { uuid: device }), SETTLE_DEADLINE).await.map(drop)
     }
 
     /// Starts or resumes serving a device on a vhost-user socket.
     pub(crate) async fn addax_vhost_attach_controller(&self, socket: &str, device: &str) -> Result<(), RpcError> {
-        self.call("addax_vhost_attach_controller", json!({"ctrlr": socket, "dev_name": device}), SETTLE_DEADLINE)
-            .await
-            .map(drop)
+        let params = VhostAttach { ctrlr: socket.to_owned(), dev_name: device.to_owned(), ..VhostAttach::default() };
+        self.call("addax_vhost_attach_controller", json!(params), SETTLE_DEADLINE).await.map(drop)
     }
 
     /// Closes the vhost-user connection and removes the socket.
     pub(crate) async fn addax_vhost_detach_controller(&self, socket: &str) -> Result<(), RpcError> {
-        self.call("addax_vhost_detach_controller", json!({"ctrlr": socket}), SETTLE_DEADLINE).await.map(drop)
+        let params = json!(VhostDetach { ctrlr: socket.to_owned() });
+        self.call("addax_vhost_detach_controller", params, SETTLE_DEADLINE).await.map(drop)
     }
 }

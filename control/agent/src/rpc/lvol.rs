@@ -11,7 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use engine_rpc::lvol::{
+    CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, LvstoreName, Preallocate,
+    Rebase, Rebased, Rename, SetLabel,
+};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -76,43 +80,6 @@ pub struct NewLvstore<'a> {
     pub max_bytes: Option<u64>,
 }
 
-/// A part of a snapshot that is to be copied onto a device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DifferencePart {
-    /// The snapshot.
-    pub lvol_name: String,
-    /// The base snapshot that the device already has. Without one, the whole snapshot is copied.
-    pub base_name: Option<String>,
-    /// The device.
-    pub bdev_name: String,
-    /// First cluster to copy.
-    pub first_cluster: u64,
-    /// Maximum number of clusters to copy.
-    pub max_clusters: u64,
-}
-
-/// One batch of the clusters in which a snapshot may differ from another.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Difference {
-    /// Cluster at which to continue.
-    pub next_cluster: u64,
-    /// Total number of clusters.
-    pub clusters: u64,
-    /// The differing clusters, in ascending order.
-    pub differing_clusters: Vec<u64>,
-}
-
-/// Result of copying one part of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct CopiedPart {
-    /// Cluster at which to continue.
-    pub next_cluster: u64,
-    /// Total number of clusters.
-    pub clusters: u64,
-    /// Clusters that were copied.
-    pub copied_clusters: u64,
-}
-
 /// The parent and children of an lvol, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -135,13 +102,10 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_copy_difference(
         &self,
-        part: &DifferencePart,
+        part: &CopyDifference,
         deadline: Duration,
     ) -> Result<CopiedPart, RpcError> {
-        let method = "addax_lvol_copy_difference";
-        let value = serde_json::to_value(part)
-            .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })?;
-        self.call_as(method, value, deadline).await
+        self.call_as("addax_lvol_copy_difference", json!(part), deadline).await
     }
 
     /// Lists the clusters from `first` in which a snapshot may differ from `base`, or from zeroes. Requires
@@ -155,8 +119,13 @@ impl Client {
         base: Option<&str>,
         first: u64,
     ) -> Result<Difference, RpcError> {
-        let params = json!({"lvol_name": lvol, "base_name": base, "first_cluster": first, "max_clusters": 8192});
-        self.call_as("addax_lvol_get_difference", params, CALL_DEADLINE).await
+        let params = GetDifference {
+            lvol_name: lvol.to_owned(),
+            base_name: base.map(str::to_owned),
+            first_cluster: first,
+            max_clusters: 8192,
+        };
+        self.call_as("addax_lvol_get_difference", json!(params), CALL_DEADLINE).await
     }
 
     /// Rebases an lvol onto a snapshot without changing its data, copying at most `max_clusters`. Returns the number of
@@ -165,12 +134,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_rebase(&self, lvol: &str, parent: &str, max_clusters: u64) -> Result<u64, RpcError> {
-        #[derive(Deserialize)]
-        struct Left {
-            clusters_left: u64,
-        }
-        let params = json!({"lvol_name": lvol, "parent_name": parent, "max_clusters": max_clusters});
-        self.call_as::<Left>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
+        let params = json!(Rebase { lvol_name: lvol.to_owned(), parent_name: parent.to_owned(), max_clusters });
+        self.call_as::<Rebased>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
     }
 
     /// Returns the number of clusters that an lvol reads from its ancestors. Requires `addax-engine`.
@@ -178,7 +143,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_get_shared_clusters(&self, lvol: &str) -> Result<u64, RpcError> {
-        self.call_as("addax_lvol_get_shared_clusters", json!({"lvol_name": lvol}), CALL_DEADLINE).await
+        self.call_as("addax_lvol_get_shared_clusters", json!(LvolName { lvol_name: lvol.to_owned() }), CALL_DEADLINE)
+            .await
     }
 
     /// Copies at most `max` of the clusters that an lvol reads from its ancestors. Returns the cluster at which to
@@ -187,12 +153,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_flatten(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
-        #[derive(Deserialize)]
-        struct Next {
-            next_cluster: Option<u64>,
-        }
-        let params = json!({"lvol_name": lvol, "first_cluster": first, "max_clusters": max});
-        self.call_as::<Next>("addax_lvol_flatten", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+        let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
+        self.call_as::<Flattened>("addax_lvol_flatten", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
     }
 
     /// Returns the parent and children of an existing lvol.
@@ -222,7 +184,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_get_label(&self, lvol: &Uuid) -> Result<String, RpcError> {
-        self.call_as("addax_lvol_get_label", json!({"lvol_name": lvol}), CALL_DEADLINE).await
+        self.call_as("addax_lvol_get_label", json!(LvolName { lvol_name: lvol.to_string() }), CALL_DEADLINE).await
     }
 
     /// Replaces the label of an lvol durably. Only `addax-engine` has this method.
@@ -230,7 +192,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_set_label(&self, lvol: &Uuid, label: &str) -> Result<(), RpcError> {
-        self.call("addax_lvol_set_label", json!({"lvol_name": lvol, "label": label}), CALL_DEADLINE).await.map(drop)
+        let params = json!(SetLabel { lvol_name: lvol.to_string(), label: label.to_owned() });
+        self.call("addax_lvol_set_label", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Renames an lvol. Only `addax-engine` can rename a `snapshot`.
@@ -239,7 +202,8 @@ impl Client {
     /// See [`RpcError`].
     pub async fn rename_lvol(&self, lvol: &str, name: &str, snapshot: bool) -> Result<(), RpcError> {
         let method = if snapshot { "addax_lvol_rename_snapshot" } else { "bdev_lvol_rename" };
-        self.call(method, json!({"old_name": lvol, "new_name": name}), CALL_DEADLINE).await.map(drop)
+        let params = json!(Rename { old_name: lvol.to_owned(), new_name: name.to_owned() });
+        self.call(method, params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Opens a file or block device as the base bdev of a disk. Freeing clusters punches holes in a file.
@@ -342,7 +306,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_grow_lvstore_to_limit(&self, store: &Uuid) -> Result<(), RpcError> {
-        self.call("addax_lvol_grow_lvstore_to_limit", json!({"uuid": store}), CALL_DEADLINE).await.map(drop)
+        let params = json!(LvstoreName { uuid: Some(store.to_string()), lvs_name: None });
+        self.call("addax_lvol_grow_lvstore_to_limit", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// The lvols of an lvstore.
@@ -369,7 +334,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_lvol_preallocate(&self, lvol: &Uuid, bytes: u64) -> Result<(), RpcError> {
-        self.call("addax_lvol_preallocate", json!({"name": lvol, "bytes": bytes}), SLOW_DEADLINE).await.map(drop)
+        let params = json!(Preallocate { name: lvol.to_string(), bytes });
+        self.call("addax_lvol_preallocate", params, SLOW_DEADLINE).await.map(drop)
     }
 
     /// Takes a snapshot of an lvol, which becomes a clone of it. Returns the snapshot's UUID.

@@ -18,13 +18,14 @@ mod lvol;
 mod spdk;
 
 pub use addax::MirrorOptions;
+pub use engine_rpc::code;
 pub use engine_rpc::request::{CreateMirror, LegParams, UpdateOutcome};
 pub use engine_rpc::{
     CorruptedRange, CorruptionOutcome, Departure, Event, FailureCause, LegState, LegStatus, MirrorConfig,
     MirrorIntegrity, MirrorState, MirrorStatus, PendingUpdate, UpdateReason,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
-pub use lvol::{CopiedPart, Difference, DifferencePart, Lvol, LvolRelatives, Lvstore, NewLvstore};
+pub use lvol::{Lvol, LvolRelatives, Lvstore, NewLvstore};
 pub use spdk::{AnaState, AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, Subsystem};
 
 use std::collections::HashMap;
@@ -99,19 +100,14 @@ pub enum RpcError {
     },
 }
 
-/// Codes of JSON-RPC and negated errno values that have a meaning here.
-pub mod code {
-    /// The method does not exist.
-    pub const METHOD_NOT_FOUND: i64 = -32601;
-    /// Parameters are wrong; in the nvmf family also "does not exist".
-    pub const INVALID_PARAMS: i64 = -32602;
-    /// `EEXIST`.
-    pub const EXISTS: i64 = -17;
-    /// `EINVAL`.
-    pub const INVALID: i64 = -22;
-    /// `ENODEV`.
-    pub const NO_DEVICE: i64 = -19;
-}
+/// The messages in which the `bdev_lvol_*` methods report an errno, as SPDK does, and the code that each stands for.
+const LVOL_MESSAGES: [(&str, i64); 5] = [
+    ("No such file or directory", code::NO_ENTRY),
+    ("Device or resource busy", code::BUSY),
+    ("File exists", code::EXISTS),
+    ("No such device", code::NO_DEVICE),
+    ("No space left on device", code::NO_SPACE),
+];
 
 impl RpcError {
     /// Returns the error code from the data plane, if any.
@@ -122,35 +118,43 @@ impl RpcError {
         }
     }
 
-    /// Returns whether the object to create already exists. Some methods report this only in the message.
-    pub fn is_already_exists(&self) -> bool {
+    /// Returns the code that identifies the reason. Once an operation has started, the `bdev_lvol_*` methods report all
+    /// failures with a generic code, so the reason is in the message.
+    fn reason(&self) -> Option<i64> {
         match self {
-            Self::Method { code: code::EXISTS, .. } => true,
-            Self::Method { message, .. } => message.contains("File exists"),
-            _ => false,
+            Self::Method { method, code: code::INVALID_PARAMS | code::INTERNAL, message }
+                if method.starts_with("bdev_lvol_") =>
+            {
+                LVOL_MESSAGES.iter().find(|(text, _)| *text == message.as_str()).map(|(_, reason)| *reason)
+            }
+            _ => self.code(),
         }
     }
 
-    /// Whether the call failed with `ENOSPC`, which the lvol methods report as text.
+    /// Returns whether the object to create already exists.
+    pub fn is_already_exists(&self) -> bool {
+        self.reason() == Some(code::EXISTS)
+    }
+
+    /// Returns whether the disk or its metadata area is full.
     pub fn is_out_of_space(&self) -> bool {
-        matches!(self, Self::Method { message, .. } if message.contains("No space left"))
+        self.reason() == Some(code::NO_SPACE)
     }
 
     /// Returns whether the object is busy with another operation.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Method { message, .. } if message.contains("busy"))
+        self.reason() == Some(code::BUSY)
     }
 
-    /// Returns whether the object does not exist.
+    /// Returns whether the object does not exist. This is false if the method does not exist, because the object may.
     pub fn is_not_found(&self) -> bool {
-        match self {
-            Self::Method { code: code::NO_DEVICE, .. } => true,
-            Self::Method { message, .. } => {
-                let text = message.to_ascii_lowercase();
-                text.contains("not found") || text.contains("does not exist") || text.contains("no such")
-            }
-            _ => false,
-        }
+        matches!(self.reason(), Some(code::NO_DEVICE | code::NO_ENTRY | code::NO_ADDRESS))
+    }
+
+    /// Returns whether one of SPDK's `nvmf_*` methods did not find the subsystem. They have no code for this.
+    fn is_missing_subsystem(&self, nqn: &str) -> bool {
+        let expected = format!("Subsystem with NQN '{nqn}' not found");
+        matches!(self, Self::Method { code: code::INVALID_PARAMS, message, .. } if *message == expected)
     }
 }
 

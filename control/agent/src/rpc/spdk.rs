@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::access::{Reservations, Transport};
+use engine_rpc::request::Name;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -306,12 +307,14 @@ impl Client {
 
     /// Registers a bdev of `addax-spdk` with its SPDK, under the same name.
     pub(crate) async fn addax_spdk_export_bdev(&self, name: &str) -> Result<(), RpcError> {
-        self.call("addax_spdk_export_bdev", json!({"name": name}), CALL_DEADLINE).await.map(drop)
+        self.call("addax_spdk_export_bdev", json!(Name { name: name.to_owned() }), CALL_DEADLINE).await.map(drop)
     }
 
     /// Undoes [`Self::addax_spdk_export_bdev`], if the bdev is exported. Its subsystem must have been deleted.
     pub(crate) async fn addax_spdk_unexport_bdev(&self, name: &str) -> Result<(), RpcError> {
-        ignore_not_found(self.call("addax_spdk_unexport_bdev", json!({"name": name}), CALL_DEADLINE).await)
+        ignore_not_found(
+            self.call("addax_spdk_unexport_bdev", json!(Name { name: name.to_owned() }), CALL_DEADLINE).await,
+        )
     }
 
     /// Returns the named bdev, if it exists.
@@ -345,7 +348,7 @@ impl Client {
             self.call_as("nvmf_get_subsystems", json!({"nqn": nqn}), CALL_DEADLINE).await;
         match found {
             Ok(list) => Ok(list.into_iter().next()),
-            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) if error.is_missing_subsystem(nqn) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -378,7 +381,10 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn nvmf_delete_subsystem(&self, nqn: &str) -> Result<(), RpcError> {
-        ignore_not_found(self.call("nvmf_delete_subsystem", json!({"nqn": nqn}), CALL_DEADLINE).await)
+        match self.call("nvmf_delete_subsystem", json!({"nqn": nqn}), CALL_DEADLINE).await {
+            Err(error) if !error.is_missing_subsystem(nqn) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Adds a bdev as a namespace. `uuid` must differ from the bdev's UUID; otherwise, the exporting process could not

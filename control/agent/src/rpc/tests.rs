@@ -83,3 +83,60 @@ async fn null_params_are_left_out() {
     assert!(sent.get("params").is_none());
     assert_eq!(sent["id"], 3);
 }
+
+fn rejection(method: &str, code: i64, message: &str) -> RpcError {
+    RpcError::Method { method: method.to_owned(), code, message: message.to_owned() }
+}
+
+#[test]
+fn addax_methods_are_classified_by_code_alone() {
+    let failed = |code, message: &str| rejection("addax_lvol_rebase", code, message);
+    assert!(failed(code::BUSY, "any text").is_busy());
+    assert!(failed(code::EXISTS, "any text").is_already_exists());
+    assert!(failed(code::NO_SPACE, "any text").is_out_of_space());
+    assert!(failed(code::NO_DEVICE, "any text").is_not_found());
+    assert!(!failed(code::BUSY, "the snapshot does not exist").is_not_found());
+    for (message, _) in LVOL_MESSAGES {
+        assert_eq!(failed(code::INVALID_PARAMS, message).reason(), Some(code::INVALID_PARAMS));
+    }
+}
+
+#[test]
+fn lvol_methods_are_classified_by_code_and_then_by_the_whole_message() {
+    assert!(rejection("bdev_lvol_clone", code::INVALID_PARAMS, "Device or resource busy").is_busy());
+    assert!(rejection("bdev_lvol_create", code::EXISTS, "File exists").is_already_exists());
+    assert!(rejection("bdev_lvol_snapshot", code::INVALID_PARAMS, "File exists").is_already_exists());
+    assert!(rejection("bdev_lvol_grow_lvstore", code::INVALID_PARAMS, "No space left on device").is_out_of_space());
+    assert!(rejection("bdev_lvol_delete", code::NO_DEVICE, "No such device").is_not_found());
+    assert!(rejection("bdev_lvol_delete", code::INTERNAL, "No such device").is_not_found());
+    assert!(rejection("bdev_lvol_delete", code::INTERNAL, "No such file or directory").is_not_found());
+    assert!(!rejection("bdev_lvol_delete", code::INTERNAL, "No such process").is_not_found());
+    assert!(!rejection("bdev_lvol_delete", code::BUSY, "No such device").is_not_found());
+}
+
+#[test]
+fn a_missing_subsystem_is_recognized_by_its_nqn() {
+    let failed = |message: &str| rejection("nvmf_delete_subsystem", code::INVALID_PARAMS, message);
+    assert!(failed("Subsystem with NQN 'nqn.a' not found").is_missing_subsystem("nqn.a"));
+    assert!(!failed("Subsystem with NQN 'nqn.b' not found").is_missing_subsystem("nqn.a"));
+    assert!(!failed("NVMf target 't' not found").is_missing_subsystem("nqn.a"));
+}
+
+#[tokio::test]
+async fn a_deletion_fails_if_its_method_does_not_exist() {
+    let (near, far) = UnixStream::pair().unwrap();
+    let reject = |requests: Vec<Value>| {
+        let error = json!({"code": code::METHOD_NOT_FOUND, "message": "Method not found"});
+        requests.iter().map(|request| json!({"id": request["id"], "error": error})).collect()
+    };
+    tokio::spawn(serve(far, reject, 1));
+    let client = Client::over(near);
+    for result in [
+        client.bdev_lvol_delete("lvs/v").await,
+        client.addax_mirror_delete("m").await,
+        client.nvmf_delete_subsystem("nqn.a").await,
+        client.bdev_nvme_detach_controller("c").await,
+    ] {
+        assert_eq!(result.unwrap_err().code(), Some(code::METHOD_NOT_FOUND));
+    }
+}

@@ -589,6 +589,7 @@ impl FakeState {
             "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
             "addax_ublk_detach_disk" => yes,
+            "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),
             "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
             "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
             "addax_nvmf_confirm_reservations" => {

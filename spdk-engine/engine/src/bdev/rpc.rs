@@ -506,7 +506,7 @@ fn delay_update(app: &App, params: Option<Value>) -> RpcResult {
     let request: DelayUpdate = decode(params, invalid_parameters)?;
     let entry = app.registry().find(&request.delay_bdev_name);
     let entry = entry.ok_or_else(|| RpcError::invalid_params("The requested bdev does not exist."))?;
-    let not_delay = || RpcError::new(RpcError::INVALID_REQUEST, "The requested bdev is not a delay bdev.");
+    let not_delay = || RpcError::new(engine_rpc::code::INVALID_REQUEST, "The requested bdev is not a delay bdev.");
     let delay = entry.bdev.as_any().downcast_ref::<Delay>().ok_or_else(not_delay)?;
     let latencies = delay.latencies();
     let field = match request.latency_type {

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use serde::{Deserialize, Serialize};
+pub use engine_rpc::nvme::ConnectionLimits;
 
 use crate::listener::Pool;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
@@ -27,25 +27,6 @@ const BURST_S: Nanos = 2;
 const PAUSE_NS_MAX: Nanos = NANOS_PER_S;
 /// A listener accepts in batches if more than this many unauthorized connections arrive within a second.
 const STORM: u32 = 50;
-
-/// Connection limits. 0 means unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ConnectionLimits {
-    /// Maximum number of admin and I/O queues of one host in one subsystem.
-    pub connections_per_host: u32,
-    /// Maximum number of queues on one listen address, across all hosts and subsystems.
-    pub connections_per_listener: u32,
-    /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched
-    /// accepts.
-    pub unauthenticated_per_sec: u32,
-}
-
-impl Default for ConnectionLimits {
-    fn default() -> Self {
-        Self { connections_per_host: 1024, connections_per_listener: 65_536, unauthenticated_per_sec: 1000 }
-    }
-}
 
 /// The unauthenticated connections of all listeners. Each stage has its own pool, so that a flood of idle connections
 /// does not evict a host that is authenticating, even at the same address.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -120,7 +121,7 @@ pub fn bdev_object(app: &App, entry: &Entry) -> Value {
         "preferred_unmap_alignment": granularity,
         "preferred_unmap_granularity": granularity,
         "uuid": info.uuid.to_string(),
-        "assigned_rate_limits": entry.qos.limits().to_spdk(),
+        "assigned_rate_limits": crate::bdev::qos::spdk_limits(entry.qos.limits()),
         "claimed": claim.is_some(),
     });
     if let Some((_, claim_type)) = claim {
@@ -229,12 +230,15 @@ fn reset_iostat(app: &App, params: Option<Value>) -> RpcResult {
 /// `addax_get_latencies`: histograms of the reads and writes of every device.
 fn get_latencies(app: &App) -> Value {
     let device = |entry: &Arc<Entry>| {
-        let told = |(counts, buckets): (OpCounts, _)| json!({ "bytes": counts.bytes, "latency_ns": counts.latency_ns, "buckets": buckets });
-        let [read, write] = entry.stats.latencies().map(told);
-        json!({ "name": entry.bdev.info().name, "read": read, "write": write, "errors": entry.stats.total().errors })
+        let [read, write] = entry.stats.latencies().map(|(counts, buckets)| Histogram {
+            bytes: counts.bytes,
+            latency_ns: counts.latency_ns,
+            buckets: buckets.to_vec(),
+        });
+        BdevLatencies { name: entry.bdev.info().name, read, write, errors: entry.stats.total().errors }
     };
-    let bdevs: Vec<Value> = app.registry().list().iter().map(device).collect();
-    json!({ "bounds_ns": crate::bdev::stats::bucket_bounds().collect::<Vec<_>>(), "bdevs": bdevs })
+    let bdevs = app.registry().list().iter().map(device).collect();
+    json!(Latencies { bounds_ns: crate::bdev::stats::bucket_bounds().collect(), bdevs })
 }
 
 fn iostat(entry: &Entry) -> Value {

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_rpc::code;
 use futures::future::LocalBoxFuture;
 use serde_json::Value;
 
@@ -37,13 +38,6 @@ pub struct RpcError {
 }
 
 impl RpcError {
-    pub const PARSE: i64 = -32700;
-    pub const INVALID_REQUEST: i64 = -32600;
-    pub const METHOD_NOT_FOUND: i64 = -32601;
-    pub const INVALID_PARAMS: i64 = -32602;
-    pub const INTERNAL: i64 = -32603;
-    pub const WRONG_PHASE: i64 = -1;
-
     #[must_use]
     pub fn new(code: i64, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
@@ -51,12 +45,12 @@ impl RpcError {
 
     #[must_use]
     pub fn invalid_params(message: impl Into<String>) -> Self {
-        Self::new(Self::INVALID_PARAMS, message)
+        Self::new(code::INVALID_PARAMS, message)
     }
 
     #[must_use]
     pub fn internal(message: impl Into<String>) -> Self {
-        Self::new(Self::INTERNAL, message)
+        Self::new(code::INTERNAL, message)
     }
 
     /// A negated errno with its description, as SPDK returns for failed device calls.

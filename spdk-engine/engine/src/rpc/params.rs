@@ -4,6 +4,7 @@
 //! methods that SPDK decodes leniently, whose structs omit that attribute. The JSON reader of [`super::server`] makes
 //! duplicate fields fail.
 
+pub use engine_rpc::request::whole;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -45,17 +46,4 @@ pub fn none(params: Option<&Value>, method: &str) -> Result<(), RpcError> {
         None => Ok(()),
         Some(_) => Err(RpcError::invalid_params(format!("{method} requires no parameters"))),
     }
-}
-
-/// Decodes an integer as SPDK does: any JSON number that is whole and in range, including `1.0e3`.
-pub fn whole<'de, D: serde::Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<T, D::Error> {
-    use serde::Deserialize;
-    use serde::de::Error;
-    let number = serde_json::Number::deserialize(deserializer)?;
-    let value = number.as_u64().or_else(|| {
-        let float = number.as_f64()?;
-        // Every whole number below 2^53 is exact as a float.
-        (float.fract() == 0.0 && (0.0..9_007_199_254_740_992.0).contains(&float)).then_some(float as u64)
-    });
-    value.and_then(|v| T::try_from(v).ok()).ok_or_else(|| D::Error::custom(format!("{number} is not in range")))
 }

@@ -24,6 +24,7 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use engine_rpc::code;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use serde_json::{Value, json};
@@ -258,7 +259,7 @@ impl Connection {
                 Ok(None) | Err(()) => {
                     self.input.borrow_mut().clear();
                     self.finishing.set(true);
-                    return self.answer(&error_response(&Value::Null, &RpcError::new(RpcError::PARSE, "Parse error")));
+                    return self.answer(&error_response(&Value::Null, &RpcError::new(code::PARSE, "Parse error")));
                 }
             }
         }
@@ -430,7 +431,7 @@ fn error_response(id: &Value, error: &RpcError) -> Value {
 async fn handle(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Value> {
     let Value::Array(batch) = request else { return handle_one(app, methods, request).await };
     if batch.is_empty() {
-        return Some(error_response(&Value::Null, &RpcError::new(RpcError::INVALID_REQUEST, "Invalid request")));
+        return Some(error_response(&Value::Null, &RpcError::new(code::INVALID_REQUEST, "Invalid request")));
     }
     let mut running: futures::stream::FuturesUnordered<_> =
         batch.into_iter().map(|one| handle_one(app, methods, one)).collect();
@@ -442,7 +443,7 @@ async fn handle(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Valu
 }
 
 async fn handle_one(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Value> {
-    let invalid = || RpcError::new(RpcError::INVALID_REQUEST, "Invalid request");
+    let invalid = || RpcError::new(code::INVALID_REQUEST, "Invalid request");
     let Value::Object(mut request) = request else { return Some(error_response(&Value::Null, &invalid())) };
     let id = request.remove("id").unwrap_or(Value::Null);
     let method = request.remove("method");
@@ -465,7 +466,7 @@ async fn handle_one(app: &App, methods: &Rc<Methods>, request: Value) -> Option<
 /// Calls a method by name, checking the phase.
 pub async fn call(app: &App, methods: &Rc<Methods>, name: &str, params: Option<Value>) -> RpcResult {
     let Some(method) = methods.table.get(name) else {
-        return Err(RpcError::new(RpcError::METHOD_NOT_FOUND, "Method not found"));
+        return Err(RpcError::new(code::METHOD_NOT_FOUND, "Method not found"));
     };
     if !method.when.allows(app.phase()) {
         let text = match method.when {
@@ -475,7 +476,7 @@ pub async fn call(app: &App, methods: &Rc<Methods>, name: &str, params: Option<V
             }
             _ => "Method may only be called after framework is initialized using framework_start_init RPC.",
         };
-        return Err(RpcError::new(RpcError::WRONG_PHASE, text));
+        return Err(RpcError::new(code::WRONG_PHASE, text));
     }
     (method.handler)(app.clone(), params).await
 }

@@ -23,6 +23,8 @@ use addax_api::reason::DiskReason;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use engine_rpc::Capability;
+use engine_rpc::bdev::Import;
+use engine_rpc::request::Name;
 use serde_json::json;
 
 use super::attach::Refusal;
@@ -97,7 +99,7 @@ impl Drive<'_> {
             let text = format!("expected drive {serial} with one namespace, but found {found} with {}", bdevs.len());
             return Err(NotReady::lasting(DiskReason::DriverUnavailable, text).into());
         };
-        let params = json!({"name": self.bdev, "spdk_name": bdev});
+        let params = json!(Import { name: self.bdev.clone(), spdk_name: bdev.clone() });
         self.plane.client.call("addax_spdk_import_bdev", params, RESET_DEADLINE).await.map(drop).map_err(failed)
     }
 
@@ -119,7 +121,7 @@ impl Drive<'_> {
             (&self.plane.client, "addax_spdk_release_bdev", &self.bdev),
             (spdk, "bdev_nvme_detach_controller", &self.controller),
         ] {
-            match client.call(method, json!({"name": name}), RESET_DEADLINE).await {
+            match client.call(method, json!(Name { name: name.clone() }), RESET_DEADLINE).await {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }

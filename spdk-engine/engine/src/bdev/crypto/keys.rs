@@ -61,7 +61,7 @@ pub fn register(m: &mut Methods) {
 
 /// Decodes parameters that contain secrets, without logging the details of a decoding error.
 pub fn decode_secret<T: DeserializeOwned>(params: Option<Value>, text: &str) -> Result<T, RpcError> {
-    let failed = || RpcError::new(RpcError::PARSE, text);
+    let failed = || RpcError::new(engine_rpc::code::PARSE, text);
     let value = params.filter(Value::is_object).ok_or_else(failed)?;
     serde_json::from_value(value).map_err(|_| failed())
 }

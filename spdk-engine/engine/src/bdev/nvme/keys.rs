@@ -9,6 +9,7 @@
 
 use std::rc::Rc;
 
+use engine_rpc::nvme::SetControllerPsk;
 use nvme_auth::{Algorithms, Terms};
 use serde::Deserialize;
 use serde_json::json;
@@ -29,18 +30,11 @@ struct SetKeys {
     dhchap_ctrlr_key: Option<String>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetPsk {
-    name: String,
-    psk: Option<String>,
-}
-
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_set_keys", When::Runtime, |app, p| async move { set_keys(&app, decode(p, decode_failed)?).await });
     m.add("addax_nvme_set_psk", When::Runtime, |app, p| async move {
-        let SetPsk { name, psk } = decode(p, decode_failed)?;
+        let SetControllerPsk { name, psk } = decode(p, decode_failed)?;
         for params in attached(&app, &name)?.iter().map(|ctrl| &ctrl.params) {
             if params.keys.needs_generated_psk() {
                 return Err(RpcError::invalid_params(format!(

@@ -21,30 +21,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use serde::{Deserialize, Serialize};
+pub use engine_rpc::bdev::Limits;
 
 use super::{Chan, Io, IoOp, Withdrawal};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
-pub use rpc::register;
+pub use rpc::{register, spdk_limits};
 
 /// Minimum burst duration, so that a short delay on a core or a host does not reduce the throughput.
 const SLACK_MS: u64 = 20;
-
-/// Rate limits, where 0 means unlimited. As in SPDK, a megabyte is one MiB.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Limits {
-    pub rw_ios_per_sec: u64,
-    pub r_ios_per_sec: u64,
-    pub w_ios_per_sec: u64,
-    pub rw_mbytes_per_sec: u64,
-    pub r_mbytes_per_sec: u64,
-    pub w_mbytes_per_sec: u64,
-    /// Duration for which unused rate accumulates, in milliseconds.
-    pub burst_ms: u64,
-}
 
 #[derive(Debug, Default)]
 struct Rate {

@@ -1,5 +1,6 @@
 //! SPDK's `bdev_set_qos_limit`, and `addax_set_qos`, which sets all [`Limits`] in one call without rounding.
 
+use engine_rpc::bdev::SetQos;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -21,30 +22,21 @@ struct Change {
     w_mbytes_per_sec: Option<u64>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Set {
-    name: String,
-    limits: Limits,
+/// Returns the limits that SPDK supports, as JSON.
+#[must_use]
+pub fn spdk_limits(limits: Limits) -> Value {
+    json!({ "rw_ios_per_sec": limits.rw_ios_per_sec, "rw_mbytes_per_sec": limits.rw_mbytes_per_sec,
+        "r_mbytes_per_sec": limits.r_mbytes_per_sec, "w_mbytes_per_sec": limits.w_mbytes_per_sec })
 }
 
-impl Limits {
-    /// Returns the limits that SPDK supports, as JSON.
-    #[must_use]
-    pub fn to_spdk(self) -> Value {
-        json!({ "rw_ios_per_sec": self.rw_ios_per_sec, "rw_mbytes_per_sec": self.rw_mbytes_per_sec,
-            "r_mbytes_per_sec": self.r_mbytes_per_sec, "w_mbytes_per_sec": self.w_mbytes_per_sec })
+/// Returns the RPC call that restores the limits, using SPDK's method if it can express them.
+fn saved(limits: Limits, name: &str) -> (String, Value) {
+    if [limits.r_ios_per_sec, limits.w_ios_per_sec, limits.burst_ms, limits.rw_ios_per_sec % IOS_STEP] != [0; 4] {
+        return ("addax_set_qos".to_owned(), json!(SetQos { name: name.to_owned(), limits }));
     }
-
-    /// Returns the RPC call that restores the limits, using SPDK's method if it can express them.
-    fn saved(self, name: &str) -> (String, Value) {
-        if [self.r_ios_per_sec, self.w_ios_per_sec, self.burst_ms, self.rw_ios_per_sec % IOS_STEP] != [0; 4] {
-            return ("addax_set_qos".to_owned(), json!({ "name": name, "limits": self }));
-        }
-        let mut params = self.to_spdk();
-        params["name"] = json!(name);
-        ("bdev_set_qos_limit".to_owned(), params)
-    }
+    let mut params = spdk_limits(limits);
+    params["name"] = json!(name);
+    ("bdev_set_qos_limit".to_owned(), params)
 }
 
 /// Registers this module's RPC methods. Call it after registering all modules that create or discover bdevs, because
@@ -65,12 +57,12 @@ pub fn register(m: &mut Methods) {
         })
     });
     m.add("addax_set_qos", When::Runtime, |app, params| async move {
-        let Set { name, limits } = decode(params, decode_failed)?;
+        let SetQos { name, limits } = decode(params, decode_failed)?;
         set(&app, &name, |_| limits)
     });
     m.add_config("bdev", |app| {
         let limited = app.registry().list().into_iter().filter(|entry| entry.qos.limits() != Limits::default());
-        limited.map(|entry| entry.qos.limits().saved(&entry.bdev.info().name)).collect()
+        limited.map(|entry| saved(entry.qos.limits(), &entry.bdev.info().name)).collect()
     });
 }
 

@@ -47,7 +47,7 @@ fn text(errno: i32) -> &'static str {
 
 /// SPDK's error for undecodable parameters of these methods.
 fn parse_error() -> RpcError {
-    RpcError::new(RpcError::PARSE, "spdk_json_decode_object failed")
+    RpcError::new(engine_rpc::code::PARSE, "spdk_json_decode_object failed")
 }
 
 #[derive(Deserialize)]

@@ -26,8 +26,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::rc::Rc;
 
+use engine_rpc::frontend::{NbdAddress, NbdExport, NbdExportName, NbdExportStatus};
 use futures::FutureExt;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::app::App;
@@ -44,41 +44,6 @@ const NAME_BYTES_MAX: usize = 256;
 #[derive(Default)]
 struct Servers(RefCell<BTreeMap<String, Server>>);
 
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Exported {
-    address: String,
-    /// Export name. Empty for the default export.
-    #[serde(default)]
-    name: String,
-    bdev_name: String,
-    #[serde(default)]
-    read_only: bool,
-    /// Whether the export is temporary; see the module documentation.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    temporary: bool,
-    /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_size_in_mib: Option<u64>,
-    /// TLS configuration. It must be the same for all exports at an address.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tls: Option<tls::Config>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct At {
-    address: String,
-}
-
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    address: String,
-    #[serde(default)]
-    name: String,
-}
-
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("addax_nbd_add_export", When::Runtime, |app, p| async move { add(&app, decode(p, decode_failed)?) });
@@ -89,12 +54,10 @@ pub fn register(m: &mut Methods) {
     );
     m.add("addax_nbd_reload_tls", When::Runtime, |app, p| async move { reload(&app, &decode(p, decode_failed)?) });
     m.add("addax_nbd_get_exports", When::Runtime, |app, _| async move {
-        let told = exports(&app).into_iter().map(|export| {
-            let mut told = json!(export.config);
-            told["connections"] = json!(export.connections.get());
-            told
-        });
-        Ok(told.collect())
+        let status = |export: &Rc<Export>| {
+            json!(NbdExportStatus { export: export.config.clone(), connections: export.connections.get() })
+        };
+        Ok(exports(&app).iter().map(status).collect())
     });
     m.add_config("nbd", |app| {
         let lasting = exports(app).into_iter().filter(|export| !export.config.temporary);
@@ -111,12 +74,12 @@ fn exports(app: &App) -> Vec<Rc<Export>> {
         .collect()
 }
 
-fn add(app: &App, config: Exported) -> RpcResult {
-    let Exported { address, name, .. } = &config;
+fn add(app: &App, config: NbdExport) -> RpcResult {
+    let NbdExport { address, name, .. } = &config;
     if name.len() > NAME_BYTES_MAX {
         return Err(RpcError::invalid_params(format!("name {name:?}: at most {NAME_BYTES_MAX} bytes are allowed")));
     }
-    let (there, named) = (app.clone(), Named { address: address.clone(), name: name.clone() });
+    let (there, named) = (app.clone(), NbdExportName { address: address.clone(), name: name.clone() });
     let listener = move |event| {
         if event == BdevEvent::Removing {
             // The error is ignored because the registry logs descriptors that are not closed in time.
@@ -148,7 +111,7 @@ fn add(app: &App, config: Exported) -> RpcResult {
     if exports.borrow().contains_key(name) {
         return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
     }
-    let named = Named { address: address.clone(), name: name.clone() };
+    let named = NbdExportName { address: address.clone(), name: name.clone() };
     let export = Export::new(config, desc);
     exports.borrow_mut().insert(named.name.clone(), Rc::clone(&export));
     if export.config.temporary {
@@ -164,7 +127,7 @@ fn add(app: &App, config: Exported) -> RpcResult {
     Ok(json!(true))
 }
 
-fn reload(app: &App, At { address }: &At) -> RpcResult {
+fn reload(app: &App, NbdAddress { address }: &NbdAddress) -> RpcResult {
     let tls = app.module(Servers::default).0.borrow().get(address).and_then(|server| server.tls.clone());
     let tls = tls.ok_or_else(|| RpcError::new((-libc::ENODEV).into(), format!("no export with TLS at {address}")))?;
     let loaded = Tls::load(app, &tls.borrow().config)?;
@@ -172,7 +135,7 @@ fn reload(app: &App, At { address }: &At) -> RpcResult {
     Ok(json!(true))
 }
 
-async fn remove(app: App, Named { address, name }: Named) -> RpcResult {
+async fn remove(app: App, NbdExportName { address, name }: NbdExportName) -> RpcResult {
     let servers = app.module(Servers::default);
     let export = servers.0.borrow().get(&address).and_then(|server| server.exports.borrow_mut().remove(&name));
     let export =

@@ -7,13 +7,15 @@ use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use engine_rpc::code;
+use engine_rpc::frontend::NbdExport;
 use futures::StreamExt;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{FutureExt, RemoteHandle, Shared, join, join_all};
 
 use super::tls::Tls;
 use super::wire::{Error, Offer};
-use super::{Exported, handshake, transmission};
+use super::{handshake, transmission};
 use crate::app::App;
 use crate::bdev::lvol;
 use crate::bdev::registry::Desc;
@@ -39,7 +41,7 @@ struct Pending(Rc<Pool>);
 
 /// A bdev exported under a name.
 pub struct Export {
-    pub config: Exported,
+    pub config: NbdExport,
     pub connections: Cell<usize>,
     was_connected: Cell<bool>,
     desc: Desc,
@@ -50,7 +52,7 @@ pub struct Export {
 }
 
 impl Export {
-    pub fn new(config: Exported, desc: Desc) -> Rc<Self> {
+    pub fn new(config: NbdExport, desc: Desc) -> Rc<Self> {
         let (life, end) = oneshot::channel();
         Rc::new(Self {
             config,
@@ -99,7 +101,7 @@ impl Export {
         let name = self.desc.entry().bdev.info().name;
         lvol::grow(app, &name, bytes).await.map_err(|error| {
             tracing::debug!(name, bytes, error.message, "cannot expand the bdev for an NBD client");
-            if error.message == nix::errno::Errno::ENOSPC.desc() { Error::NoSpace } else { Error::Io }
+            if error.code == code::NO_SPACE { Error::NoSpace } else { Error::Io }
         })
     }
 }

@@ -3,8 +3,8 @@
 //! *Invariants.* A client that offers a known PSK identity must have that key. All other clients get the certificate,
 //! if there is one. Reloading the keys does not affect established connections.
 
+use engine_rpc::frontend::NbdTls;
 use engine_tls::{Certificates, Key, Suite};
-use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::app::App;
@@ -16,32 +16,16 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// Allowed length of a pre-shared key in bytes.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=256;
 
-/// TLS configuration. Files are identified by their keyring names.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Config {
-    /// PSK file with lines of the form `user:hexadecimal key`.
-    psk: Option<String>,
-    /// Certificate chain. This file and the next two are in PEM format.
-    certificate: Option<String>,
-    key: Option<String>,
-    /// Certificate authorities for client certificates. If unset, clients need no certificate.
-    authorities: Option<String>,
-    /// Whether clients may connect without TLS.
-    #[serde(default)]
-    optional: bool,
-}
-
-/// Keys and certificates loaded from a [`Config`].
+/// Keys and certificates loaded from an [`NbdTls`].
 pub struct Tls {
-    pub config: Config,
+    pub config: NbdTls,
     pub certificates: Option<Certificates>,
     keys: Vec<Key>,
 }
 
 impl Tls {
     /// Loads the keys. An error names the offending field.
-    pub fn load(app: &App, config: &Config) -> Result<Self, RpcError> {
+    pub fn load(app: &App, config: &NbdTls) -> Result<Self, RpcError> {
         let read =
             |field, name| parsed(app, field, name, FILE_BYTES_MAX, |pem| Ok::<_, String>(Zeroizing::new(pem.to_vec())));
         let certificates = match (&config.certificate, &config.key, &config.authorities) {

@@ -19,6 +19,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use engine_rpc::frontend::{UblkAttach, UblkDetach, UblkDisk};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -68,25 +69,8 @@ struct CreateTarget {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Start {
-    bdev_name: String,
-    ublk_id: Option<u32>,
-    num_queues: Option<u16>,
-    queue_depth: Option<u16>,
-    #[serde(default)]
-    read_only: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Numbered {
     ublk_id: Option<u32>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Detach {
-    uuid: Uuid,
 }
 
 /// The operation that an attach call requests.
@@ -118,7 +102,7 @@ pub fn register(m: &mut Methods) {
     });
     for (name, wanted) in [("ublk_start_disk", AttachMode::New), ("ublk_recover_disk", AttachMode::Recovered)] {
         m.add(name, When::Runtime, move |app, p| async move {
-            let start: Start = decode(p, decode_failed)?;
+            let start: UblkAttach = decode(p, decode_failed)?;
             start.ublk_id.ok_or_else(decode_failed)?;
             Ok(json!(attach(&app, target(&app)?, &start, wanted).await?.info.id))
         });
@@ -134,11 +118,11 @@ pub fn register(m: &mut Methods) {
         Ok(chosen.iter().map(|disk| disk.describe()).collect())
     });
     m.add("addax_ublk_attach_disk", When::Runtime, |app, p| async move {
-        let start: Start = decode(p, decode_failed)?;
+        let start: UblkAttach = decode(p, decode_failed)?;
         Ok(attach(&app, get_or_create_target(&app, None).await?, &start, AttachMode::Served).await?.describe())
     });
     m.add("addax_ublk_detach_disk", When::Runtime, |app, p| async move {
-        detach(&app, decode::<Detach>(p, decode_failed)?.uuid).await
+        detach(&app, decode::<UblkDetach>(p, decode_failed)?.uuid).await
     });
     m.add_config("ublk", |app| {
         let Ok(target) = target(app) else { return Vec::new() };
@@ -184,38 +168,36 @@ async fn with_disk_locked<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Optio
     outcome
 }
 
-impl Start {
-    /// The validated queue count and depth.
-    fn queues(&self) -> Result<(u16, u16), RpcError> {
-        let within = |field, value, most| match value {
-            1.. if value <= most => Ok(value),
-            _ => Err(refusal(libc::EINVAL, format!("{field} {value}: 1 to {most} is allowed"))),
-        };
-        let queues = within("num_queues", self.num_queues.unwrap_or(1), QUEUES_MAX)?;
-        Ok((queues, within("queue_depth", self.queue_depth.unwrap_or(DEPTH), DEPTH_MAX)?))
-    }
+/// The validated queue count and depth.
+fn validate_queues(start: &UblkAttach) -> Result<(u16, u16), RpcError> {
+    let within = |field, value, most| match value {
+        1.. if value <= most => Ok(value),
+        _ => Err(refusal(libc::EINVAL, format!("{field} {value}: 1 to {most} is allowed"))),
+    };
+    let queues = within("num_queues", start.num_queues.unwrap_or(1), QUEUES_MAX)?;
+    Ok((queues, within("queue_depth", start.queue_depth.unwrap_or(DEPTH), DEPTH_MAX)?))
+}
 
-    /// Checks that the UUID's existing kernel device, if any, is the one that the call refers to.
-    fn check(&self, has: Option<u32>, wanted: AttachMode) -> Result<(), RpcError> {
-        let name = &self.bdev_name;
-        match has {
-            Some(id) if self.ublk_id.is_some_and(|asked| asked != id) => {
-                Err(refusal(libc::EEXIST, format!("the UUID of {name:?} has ublk device {id}")))
-            }
-            None if wanted == AttachMode::Recovered => {
-                Err(refusal(libc::ENODEV, format!("no ublk device was started with the UUID of {name:?}")))
-            }
-            _ => Ok(()),
+/// Checks that the UUID's existing kernel device, if any, is the one that the call refers to.
+fn check_device(start: &UblkAttach, has: Option<u32>, wanted: AttachMode) -> Result<(), RpcError> {
+    let name = &start.bdev_name;
+    match has {
+        Some(id) if start.ublk_id.is_some_and(|asked| asked != id) => {
+            Err(refusal(libc::EEXIST, format!("the UUID of {name:?} has ublk device {id}")))
         }
+        None if wanted == AttachMode::Recovered => {
+            Err(refusal(libc::ENODEV, format!("no ublk device was started with the UUID of {name:?}")))
+        }
+        _ => Ok(()),
     }
 }
 
-async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: AttachMode) -> Result<Rc<Disk>, RpcError> {
-    let (name, queues) = (&start.bdev_name, start.queues()?);
+async fn attach(app: &App, target: Rc<Target>, start: &UblkAttach, wanted: AttachMode) -> Result<Rc<Disk>, RpcError> {
+    let (name, queues) = (&start.bdev_name, validate_queues(start)?);
     let uuid = app.registry().find(name).ok_or_else(|| frontend::missing(name))?.bdev.info().uuid;
     let attached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
-            start.check(Some(disk.info.id), wanted)?;
+            check_device(start, Some(disk.info.id), wanted)?;
             let Disk { device_handle, info, .. } = &*disk;
             let is_other = start.read_only != device_handle.is_read_only();
             if is_other
@@ -232,7 +214,7 @@ async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: AttachMode
         if let Some(never_started) = found.take_if(|info| info.state == abi::DEAD) {
             target.kernel.remove_orphan(never_started.id).await?;
         }
-        start.check(found.map(|info| info.id), wanted)?;
+        check_device(start, found.map(|info| info.id), wanted)?;
         // Open by UUID, because the name may refer to another device by now.
         let device_handle = DeviceHandle::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
         let served = match found {
@@ -345,9 +327,17 @@ async fn follow_size(app: App, uuid: Uuid) {
 impl Disk {
     fn describe(&self) -> Value {
         let Self { device_handle, info, .. } = self;
-        json!({ "ublk_device": format!("/dev/ublkb{}", info.id), "id": info.id, "queue_depth": info.depth,
-            "num_queues": info.queues, "bdev_name": device_handle.bdev_name(), "uuid": device_handle.shape.uuid,
-            "size_bytes": self.sectors.get() * SECTOR_BYTES, "read_only": device_handle.shape.read_only })
+        let disk = UblkDisk {
+            ublk_device: format!("/dev/ublkb{}", info.id),
+            id: info.id,
+            queue_depth: info.depth,
+            num_queues: info.queues,
+            bdev_name: device_handle.bdev_name(),
+            uuid: device_handle.shape.uuid,
+            size_bytes: self.sectors.get() * SECTOR_BYTES,
+            read_only: device_handle.shape.read_only,
+        };
+        json!(disk)
     }
 
     fn saved(&self) -> Option<(String, Value)> {

@@ -26,10 +26,11 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 
+use engine_rpc::frontend::{VhostAttach, VhostDetach, VhostSocket};
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::app::App;
@@ -63,37 +64,13 @@ struct Controllers(RefCell<BTreeMap<String, Rc<Controller>>>);
 struct Pending(Rc<Pool>);
 
 struct Controller {
-    config: Create,
+    config: VhostAttach,
     socket: PathBuf,
     device_handle: Rc<DeviceHandle>,
     session: RefCell<Option<Rc<Session>>>,
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
     changed: Waiters,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    ctrlr: String,
-    dev_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cpumask: Option<String>,
-    #[serde(default)]
-    readonly: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    transport: Option<String>,
-    /// Accepted but ignored. Packed rings are not offered, so guests use split rings.
-    #[serde(default, skip_serializing, rename = "packed_ring")]
-    _packed_ring: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    serial: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    ctrlr: String,
 }
 
 #[derive(Deserialize)]
@@ -114,7 +91,7 @@ pub fn register(m: &mut Methods) {
         create(&app, decode(p, invalid)?).await.map(|_| json!(true)).map_err(as_spdk)
     });
     m.add("vhost_delete_controller", When::Runtime, move |app, p| async move {
-        let Named { ctrlr } = decode(p, invalid)?;
+        let VhostDetach { ctrlr } = decode(p, invalid)?;
         match find(&app, &ctrlr) {
             None => Err(RpcError::errno(libc::ENODEV)),
             Some(controller) if controller.session.borrow().is_some() => Err(RpcError::errno(libc::EBUSY)),
@@ -129,14 +106,14 @@ pub fn register(m: &mut Methods) {
         |app, p| async move { attach(&app, decode(p, invalid)?).await },
     );
     m.add("addax_vhost_detach_controller", When::Runtime, |app, p| async move {
-        match find(&app, &decode::<Named>(p, invalid)?.ctrlr) {
+        match find(&app, &decode::<VhostDetach>(p, invalid)?.ctrlr) {
             Some(controller) => delete(&app, &controller).await,
             None => Ok(json!(false)),
         }
     });
     m.add_config("vhost_blk", |app| {
         let saved = |controller: Rc<Controller>| {
-            let config = Create { dev_name: controller.device_handle.bdev_name()?, ..controller.config.clone() };
+            let config = VhostAttach { dev_name: controller.device_handle.bdev_name()?, ..controller.config.clone() };
             Some(("vhost_create_blk_controller".to_owned(), json!(config)))
         };
         all(app).into_iter().filter_map(saved).collect()
@@ -151,9 +128,9 @@ fn find(app: &App, name: &str) -> Option<Rc<Controller>> {
     app.module(Controllers::default).0.borrow().get(name).cloned()
 }
 
-async fn attach(app: &App, config: Create) -> RpcResult {
+async fn attach(app: &App, config: VhostAttach) -> RpcResult {
     let Some(controller) = find(app, &config.ctrlr) else {
-        return Ok(json!({ "socket": create(app, config).await?.socket }));
+        return Ok(json!(VhostSocket { socket: create(app, config).await?.socket.clone() }));
     };
     let uuid =
         app.registry().find(&config.dev_name).ok_or_else(|| frontend::missing(&config.dev_name))?.bdev.info().uuid;
@@ -165,11 +142,11 @@ async fn attach(app: &App, config: Create) -> RpcResult {
         return Err(refusal(libc::EEXIST, format!("ctrlr {ctrlr:?} serves another device, or with other options")));
     }
     controller.device_handle.resume(&config.dev_name).await?;
-    Ok(json!({ "socket": controller.socket }))
+    Ok(json!(VhostSocket { socket: controller.socket.clone() }))
 }
 
-async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
-    let Create { ctrlr, serial, .. } = &config;
+async fn create(app: &App, config: VhostAttach) -> Result<Rc<Controller>, RpcError> {
+    let VhostAttach { ctrlr, serial, .. } = &config;
     if let Some(other) = config.transport.as_ref().filter(|transport| *transport != TRANSPORT) {
         return Err(refusal(libc::EINVAL, format!("transport {other:?}: {TRANSPORT} is allowed")));
     }

@@ -6,7 +6,7 @@
 //! *Invariants.* Each namespace has one change in progress at a time. Before the command completes, the change is
 //! durable (if it persists) and known to every core. Preempt and Abort also waits for all commands that the preempted
 //! hosts had started. A device that other processes may serve supports reservations only if they are stored
-//! [`outside`], because those processes would not see them otherwise.
+//! `outside`, because those processes would not see them otherwise.
 //!
 //! *Failures.* A change that cannot be stored in time fails and is not applied, but may take effect after a restart. If
 //! the external store does not confirm a change in time, the change stays proposed and blocks other changes. A late
@@ -14,7 +14,7 @@
 
 mod file;
 mod inbox;
-pub mod outside;
+mod outside;
 mod rules;
 
 use std::cell::{Cell, RefCell};

@@ -5,30 +5,9 @@
 //! durable, and calls `addax_nvmf_confirm_reservations`. Only then does the change take effect. The whole state is
 //! stored, whether or not hosts requested persistence, because a path change is not a power loss.
 
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
+use engine_rpc::nvme::{RegistrantJson, ReservationsJson};
 
 use super::rules::{Registrant, Reservations};
-
-/// [`Reservations`] as JSON. Keys are hexadecimal strings, because some JSON parsers lose 64-bit precision.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ReservationsJson {
-    generation: u32,
-    persists: bool,
-    /// The reservation type, or 0 while no host holds a reservation.
-    #[serde(rename = "type")]
-    kind: u8,
-    holder: Option<Uuid>,
-    registrants: Vec<RegistrantJson>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RegistrantJson {
-    host: Uuid,
-    key: String,
-}
 
 impl From<&Reservations> for ReservationsJson {
     fn from(state: &Reservations) -> Self {

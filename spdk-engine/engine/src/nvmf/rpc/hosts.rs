@@ -1,10 +1,11 @@
 //! Allow-lists of hosts, and their keys.
 
+use engine_rpc::nvme::SetHostPsk;
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{named_subsystem, named_target};
+use super::{named_subsystem, named_target, subsystem_or_enodev};
 use crate::keyring::{self, KeyNames, dhchap_params};
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -30,14 +31,6 @@ struct SetKeys {
     tgt_name: Option<String>,
     dhchap_key: Option<String>,
     dhchap_ctrlr_key: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetPsk {
-    nqn: String,
-    host: String,
-    psk: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -90,9 +83,9 @@ pub fn register(methods: &mut Methods) {
         Ok(json!(true))
     });
     methods.add("addax_nvmf_set_psk", When::Runtime, |app, params| async move {
-        let SetPsk { nqn, host, psk } = decode(params, invalid_parameters)?;
+        let SetHostPsk { nqn, host, psk } = decode(params, invalid_parameters)?;
         let target = named_target(&app, None)?;
-        let keys = named_subsystem(&target, &nqn)?.keys_of(&host);
+        let keys = subsystem_or_enodev(&target, &nqn)?.keys_of(&host);
         let keys =
             keys.ok_or_else(|| RpcError::invalid_params(format!("host {host:?} is not on the list of {nqn}")))?;
         keys.set_psk(keyring::psk(&app, (&host, &nqn), psk.as_deref())?);

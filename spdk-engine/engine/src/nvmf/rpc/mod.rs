@@ -47,6 +47,11 @@ fn named_subsystem(target: &Target, nqn: &str) -> Result<Rc<Subsystem>, RpcError
     target.subsystem(nqn).ok_or_else(missing)
 }
 
+/// The subsystem that an `addax_nvmf_*` call names. Unlike SPDK's methods, these report a missing one as `ENODEV`.
+fn subsystem_or_enodev(target: &Target, nqn: &str) -> Result<Rc<Subsystem>, RpcError> {
+    named_subsystem(target, nqn).map_err(|error| RpcError::new(engine_rpc::code::NO_DEVICE, error.message))
+}
+
 /// Logs the reason and returns the error that SPDK uses for most rejected calls.
 fn refused(error: &SubsystemError) -> RpcError {
     tracing::warn!(%error, "RPC call rejected");

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReservationStatus, ReservationsJson};
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{named_subsystem, named_target, refused};
+use super::{named_subsystem, named_target, refused, subsystem_or_enodev};
 use crate::nvmf::masking::Visibility;
-use crate::nvmf::reservation::outside::ReservationsJson;
 use crate::nvmf::reservation::{ReservationStore, Reservations};
 use crate::nvmf::subsystem::NamespaceParams;
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
@@ -38,22 +38,6 @@ struct Params {
     no_auto_visible: bool,
     #[serde(default, rename = "hide_metadata")]
     _hide_metadata: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    nqn: String,
-    tgt_name: Option<String>,
-    nsid: u32,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Confirm {
-    nqn: String,
-    nsid: u32,
-    kept: ReservationsJson,
 }
 
 #[derive(Deserialize)]
@@ -100,7 +84,7 @@ pub fn register(methods: &mut Methods) {
         Ok(json!(nsid))
     });
     methods.add("nvmf_subsystem_remove_ns", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
+        let NamespaceName { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         subsystem.remove_namespace(app.core(), nsid).await.map_err(|e| refused(&e))?;
@@ -124,14 +108,18 @@ pub fn register(methods: &mut Methods) {
         });
     }
     methods.add("addax_nvmf_get_reservations", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
+        let NamespaceName { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
-        let reservation_manager = named_subsystem(&target, &nqn)?.reservation_manager(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-        Ok(json!({"in_force": ReservationsJson::from(&*reservation_manager.state()), "proposed": reservation_manager.proposed().as_ref().map(ReservationsJson::from)}))
+        let reservation_manager = subsystem_or_enodev(&target, &nqn)?
+            .reservation_manager(nsid)
+            .ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        let in_force = ReservationsJson::from(&*reservation_manager.state());
+        let proposed = reservation_manager.proposed().as_ref().map(ReservationsJson::from);
+        Ok(json!(ReservationStatus { in_force, proposed }))
     });
     methods.add("addax_nvmf_confirm_reservations", When::Runtime, |app, params| async move {
-        let Confirm { nqn, nsid, kept } = decode(params, invalid_parameters)?;
-        let subsystem = named_subsystem(&*named_target(&app, None)?, &nqn)?;
+        let ConfirmReservations { nqn, nsid, kept } = decode(params, invalid_parameters)?;
+        let subsystem = subsystem_or_enodev(&*named_target(&app, None)?, &nqn)?;
         let reservation_manager = subsystem.reservation_manager(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
         let confirmed = reservation_manager.confirm(app.core(), &subsystem, nsid, &reservations(kept)?).await;
         confirmed.map(|()| json!(true)).map_err(|_| RpcError::errno(libc::ETIMEDOUT))

@@ -1,23 +1,17 @@
 //! RPC methods that report controllers, queue pairs and statistics.
 
+use engine_rpc::nvme::SubsystemName;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{named_subsystem, named_target};
+use super::{named_subsystem, named_target, subsystem_or_enodev};
 use crate::nvmf::address::socket_json;
 use crate::nvmf::controller::Controller;
 use crate::nvmf::poll_group;
 use crate::reactor::{CONTROL, CoreId};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{Methods, When};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    nqn: String,
-    tgt_name: Option<String>,
-}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -38,21 +32,21 @@ fn group_name(core: CoreId) -> String {
 
 pub fn register(methods: &mut Methods) {
     methods.add("nvmf_subsystem_get_controllers", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         Ok(subsystem.controllers().iter().map(|c| controller_json(c)).collect())
     });
     methods.add("nvmf_subsystem_get_qpairs", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         Ok(subsystem.controllers().iter().flat_map(|c| queue_pairs(c)).collect())
     });
     methods.add("addax_nvmf_get_idle_ns", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
-        let subsystem = named_subsystem(&target, &nqn)?;
+        let subsystem = subsystem_or_enodev(&target, &nqn)?;
         Ok(json!(subsystem.idle_time(app.core())))
     });
     methods.add("nvmf_get_stats", When::Runtime, |app, params| async move {

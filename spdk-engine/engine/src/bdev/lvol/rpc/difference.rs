@@ -16,12 +16,14 @@
 
 use std::rc::Rc;
 
+use engine_rpc::lvol::{
+    CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, Rebase, Rebased,
+};
 use lvol_core::{BlobId, CopyPart};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::volume_calls::{apply_volumes, describe};
-use super::{failed, find_volume, late};
+use super::{failed_with_errno, find_volume};
 use crate::app::App;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, MODULE};
 use crate::bdev::registry::Access;
@@ -40,18 +42,7 @@ pub fn register(m: &mut Methods) {
 /// Looks up a volume that must be in the same lvstore.
 fn find_in_same_store(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Result<BlobId, RpcError> {
     let (other, volume) = find_volume(lvols, name)?;
-    if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(late(libc::EINVAL)) }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GetDifference {
-    lvol_name: String,
-    base_name: Option<String>,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    first_cluster: u64,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    max_clusters: u64,
+    if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(RpcError::errno(libc::EINVAL)) }
 }
 
 async fn get(app: &App, params: Option<Value>) -> RpcResult {
@@ -64,29 +55,17 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
         let base = base.map(|base| owned.lvol(base)).transpose()?;
         owned.lvol(blob)?.difference(base.as_ref(), part)
     });
-    let found = found.await.map_err(|e| failed(&e))?;
-    Ok(json!({ "next_cluster": found.next, "clusters": found.clusters, "differing_clusters": found.differing }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Part {
-    lvol_name: String,
-    base_name: Option<String>,
-    bdev_name: String,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    first_cluster: u64,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    max_clusters: u64,
+    let found = found.await.map_err(|e| failed_with_errno(&e))?;
+    Ok(json!(Difference { next_cluster: found.next, clusters: found.clusters, differing_clusters: found.differing }))
 }
 
 async fn copy(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Part = decode(params, decode_failed)?;
+    let request: CopyDifference = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
     let desc = app.registry().open(&request.bdev_name, Access::WriteOne(MODULE), |_| {});
-    let desc = desc.map_err(|e| late(e.errno()))?;
+    let desc = desc.map_err(|e| RpcError::errno(e.errno()))?;
     let (blob, entry) = (volume.blob(), std::sync::Arc::clone(desc.entry()));
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let began = app.core().now();
@@ -95,21 +74,12 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
         let base = base.map(|base| owned.lvol(base)).transpose()?;
         owned.lvol(blob)?.copy_difference(base.as_ref(), &target, part).await
     });
-    let copied = copied.await.map_err(|e| failed(&e))?;
+    let copied = copied.await.map_err(|e| failed_with_errno(&e))?;
     drop(desc);
     let bytes = copied.copied * store.shared.cluster_blocks * u64::from(store.shared.block_size);
     let due = began.saturating_add(app.options().rebuild_limit.time_for(bytes));
     app.core().sleep(due.saturating_sub(app.core().now())).await;
-    Ok(json!({ "next_cluster": copied.next, "clusters": copied.clusters, "copied_clusters": copied.copied }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Rebase {
-    lvol_name: String,
-    parent_name: String,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    max_clusters: u64,
+    Ok(json!(CopiedPart { next_cluster: copied.next, clusters: copied.clusters, copied_clusters: copied.copied }))
 }
 
 async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
@@ -123,36 +93,20 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
         let left = lvol.rebase(&owned.lvol(parent)?, request.max_clusters).await?;
         Ok((left, describe(&owned, &[Some(blob), Some(parent), former])))
     });
-    let (left, changed) = done.await.map_err(|e| failed(&e))?;
+    let (left, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
     lvols.release_unused(&store);
-    Ok(json!({ "clusters_left": left }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GetShared {
-    lvol_name: String,
+    Ok(json!(Rebased { clusters_left: left }))
 }
 
 async fn get_shared(app: &App, params: Option<Value>) -> RpcResult {
-    let request: GetShared = decode(params, decode_failed)?;
+    let request: LvolName = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let shared = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.shared_clusters() });
-    let shared = shared.await.map_err(|e| failed(&e))?;
+    let shared = shared.await.map_err(|e| failed_with_errno(&e))?;
     Ok(json!(shared))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Flatten {
-    lvol_name: String,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    first_cluster: u64,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
-    max_clusters: u64,
 }
 
 async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
@@ -166,7 +120,7 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
         let next = lvol.flatten(part).await?;
         Ok((next, describe(&owned, &[Some(blob), former])))
     });
-    let (next, changed) = done.await.map_err(|e| failed(&e))?;
+    let (next, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
-    Ok(json!({ "next_cluster": next }))
+    Ok(json!(Flattened { next_cluster: next }))
 }

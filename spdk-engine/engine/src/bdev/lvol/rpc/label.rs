@@ -3,10 +3,10 @@
 //! The label takes no cluster, is replaced atomically, and is durable when the call returns. The data plane does not interpret it.
 //! An lvol without a label has the empty one.
 
-use serde::Deserialize;
+use engine_rpc::lvol::{LvolName, SetLabel};
 use serde_json::{Value, json};
 
-use super::{failed, find_volume};
+use super::{failed_with_errno, find_volume};
 use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;
 use crate::rpc::params::{decode, decode_failed};
@@ -18,35 +18,22 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_set_label", When::Runtime, |app, p| async move { set(&app, p).await });
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Get {
-    lvol_name: String,
-}
-
 async fn get(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Get = decode(params, decode_failed)?;
+    let request: LvolName = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let label = lvols.on_owner(&store, move |_, owned| async move { Ok(owned.lvol(blob)?.label()) });
-    Ok(json!(String::from_utf8_lossy(&label.await.map_err(|e| failed(&e))?)))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Set {
-    lvol_name: String,
-    label: String,
+    Ok(json!(String::from_utf8_lossy(&label.await.map_err(|e| failed_with_errno(&e))?)))
 }
 
 async fn set(app: &App, params: Option<Value>) -> RpcResult {
-    let Set { lvol_name, label } = decode(params, decode_failed)?;
+    let SetLabel { lvol_name, label } = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &lvol_name)?;
     let blob = volume.blob();
     let set =
         lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.set_label(label.as_bytes()).await });
-    set.await.map_err(|e| failed(&e))?;
+    set.await.map_err(|e| failed_with_errno(&e))?;
     Ok(json!(true))
 }

@@ -1,7 +1,8 @@
 //! SPDK's `bdev_lvol_*` methods and Addax's `addax_lvol_*` methods.
 //!
 //! *Errors.* As in SPDK, an error found during initial validation has the negated errno as its code. A later failure
-//! has code -32602 (-32603 for a deletion) and the errno's description.
+//! has code -32602 (-32603 for a deletion) and the errno's description. The `addax_lvol_*` methods have the negated
+//! errno as their code in both cases.
 
 mod copy;
 mod difference;
@@ -35,18 +36,16 @@ pub fn register(m: &mut Methods) {
     label::register(m);
 }
 
-/// Parameters of `bdev_lvol_rename` and `bdev_lvol_rename_lvstore`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Rename {
-    old_name: String,
-    new_name: String,
-}
-
 /// Logs and converts the error of an operation that failed after it had started.
 fn failed(error: &Error) -> RpcError {
     tracing::warn!(%error, "lvol call failed");
     late(error.errno())
+}
+
+/// Like [`failed`], but with the negated errno as the code, for callers that act on the reason.
+fn failed_with_errno(error: &Error) -> RpcError {
+    tracing::warn!(%error, "lvol call failed");
+    RpcError::errno(error.errno())
 }
 
 /// Returns error -32602 with the description of an errno.

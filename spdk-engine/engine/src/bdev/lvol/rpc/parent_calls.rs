@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
+use engine_rpc::request::Name;
 use lvol_core::CopyProgress;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::volume_calls::{Name, apply_volumes, describe};
+use super::volume_calls::{apply_volumes, describe};
 use super::{failed, find_volume, late};
 use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;

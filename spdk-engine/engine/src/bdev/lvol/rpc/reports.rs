@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use engine_rpc::lvol::{GetSpace, LvstoreName, Space};
 use lvol_core::StoreInfo;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -17,13 +18,6 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_get_lvstores", When::Runtime, |app, p| async move { get_stores(&app, p).await });
     m.add("bdev_lvol_get_lvols", When::Runtime, |app, p| async move { get_volumes(&app, p).await });
     m.add("addax_lvol_get_space", When::Runtime, |app, p| async move { get_space(&app, p).await });
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WhichStore {
-    uuid: Option<String>,
-    lvs_name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -45,7 +39,7 @@ async fn get_stores(app: &App, params: Option<Value>) -> RpcResult {
     let which = match params {
         None => None,
         some => {
-            let request: WhichStore = decode(some, decode_failed)?;
+            let request: LvstoreName = decode(some, decode_failed)?;
             Some((request.uuid, request.lvs_name))
         }
     };
@@ -92,19 +86,8 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
     Ok(Value::Array(list))
 }
 
-/// Selects one volume by bdev name, or the volumes of an lvstore by its UUID or name. Defaults to all volumes.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Space {
-    name: Option<String>,
-    uuid: Option<String>,
-    lvs_name: Option<String>,
-}
-
-/// Reports space usage in bytes: `allocated` is owned by the volume, `shared` is shared with a snapshot in its chain,
-/// and `exclusive` would be freed by deleting it.
 async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Space = decode(params, decode_failed)?;
+    let request: GetSpace = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (stores, only) = match (&request.name, &request.uuid, &request.lvs_name) {
         (Some(name), None, None) => {
@@ -124,11 +107,14 @@ async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
         });
         let cluster = store.shared.cluster_blocks * u64::from(store.shared.block_size);
         let name = store.name();
-        list.extend(spaces.await.unwrap_or_default().into_iter().map(|(info, space)| {
-            json!({ "alias": format!("{name}/{}", info.name), "uuid": info.uuid.unwrap_or_default().to_string(),
-                "size": info.num_clusters * cluster, "allocated": space.allocated * cluster,
-                "shared": space.shared * cluster, "exclusive": space.exclusive * cluster })
+        list.extend(spaces.await.unwrap_or_default().into_iter().map(|(info, space)| Space {
+            alias: format!("{name}/{}", info.name),
+            uuid: info.uuid.unwrap_or_default(),
+            size: info.num_clusters * cluster,
+            allocated: space.allocated * cluster,
+            shared: space.shared * cluster,
+            exclusive: space.exclusive * cluster,
         }));
     }
-    Ok(Value::Array(list))
+    Ok(json!(list))
 }

@@ -1,10 +1,11 @@
 //! RPC methods that create, delete, rename and grow lvstores.
 
+use engine_rpc::lvol::{LvstoreName, Rename};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Rename, StoreClear, check_name, failed, find_store, late};
+use super::{StoreClear, check_name, failed, failed_with_errno, find_store, late};
 use crate::app::App;
 use crate::bdev::lvol::owner::{End, Open};
 use crate::bdev::lvol::stores::{Lvols, OpenError};
@@ -103,15 +104,8 @@ async fn rename(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(true))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Which {
-    uuid: Option<String>,
-    lvs_name: Option<String>,
-}
-
 async fn delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Which = decode(params, decode_failed)?;
+    let request: LvstoreName = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
     lvols.close(&store, End::Destroy).await.map_err(|e| failed(&e))?;
@@ -119,12 +113,12 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {
-    let request: Which = decode(params, decode_failed)?;
+    let request: LvstoreName = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
     let grown = lvols.on_owner(&store, move |_, owned| async move {
         if to_limit { owned.store.grow_to_limit().await } else { owned.store.grow().await }
     });
-    grown.await.map_err(|e| failed(&e))?;
+    grown.await.map_err(|e| if to_limit { failed_with_errno(&e) } else { failed(&e) })?;
     Ok(json!(true))
 }

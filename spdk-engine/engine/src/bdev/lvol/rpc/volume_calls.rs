@@ -4,12 +4,14 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_rpc::lvol::{Preallocate, Rename};
+use engine_rpc::request::Name;
 use lvol_core::{BlobId, Error};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{Rename, VolumeClear, check_name, failed, find_store, find_volume, late};
+use super::{VolumeClear, check_name, failed, failed_with_errno, find_store, find_volume, late};
 use crate::app::App;
 use crate::bdev::awaited;
 use crate::bdev::lvol::owner::{NewVolume, Owned};
@@ -34,13 +36,6 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_preallocate", When::Runtime, |app, p| async move { preallocate(&app, p).await });
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Preallocate {
-    name: String,
-    bytes: u64,
-}
-
 /// Writes zeroes to the first bytes of a volume that has no clusters yet. Thick provisioning only reserves clusters,
 /// whereas these writes also allocate the blocks of a sparse file or a thin device under the lvstore.
 async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
@@ -59,7 +54,7 @@ async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
         }
         Ok(())
     });
-    written.await.map_err(|e| failed(&e))?;
+    written.await.map_err(|e| failed_with_errno(&e))?;
     Ok(json!(true))
 }
 
@@ -200,11 +195,12 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
     let request: Rename = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.old_name)?;
-    check_name(&request.new_name).map_err(late)?;
+    let reject: fn(i32) -> RpcError = if snapshot { RpcError::errno } else { late };
+    check_name(&request.new_name).map_err(reject)?;
     let alias = |lvol: &str| format!("{}/{lvol}", store.name());
     let (from, to) = (alias(&volume.report().info.name), alias(&request.new_name));
     if app.registry().find(&to).is_some() {
-        return Err(late(libc::EEXIST));
+        return Err(reject(libc::EEXIST));
     }
     let blob = volume.blob();
     let renamed = lvols.on_owner(&store, move |_, owned| async move {
@@ -216,7 +212,7 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
         }
         Ok(describe(&owned, &[Some(blob)]))
     });
-    let volumes = renamed.await.map_err(|e| failed(&e))?;
+    let volumes = renamed.await.map_err(|e| if snapshot { failed_with_errno(&e) } else { failed(&e) })?;
     app.registry().rename_alias(&from, &to)?;
     apply_volumes(&lvols, &store, volumes);
     Ok(json!(true))
@@ -239,7 +235,7 @@ async fn resize(app: &App, params: Option<Value>) -> RpcResult {
 /// Expands a volume to at least `bytes`.
 ///
 /// # Errors
-/// Same as `bdev_lvol_resize`.
+/// Fails in the same cases as `bdev_lvol_resize`, but the code is always the negated errno.
 pub async fn grow(app: &App, name: &str, bytes: u64) -> Result<(), RpcError> {
     resize_serialized(app, name, bytes, false).await.map(drop)
 }
@@ -281,14 +277,10 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) ->
         owned.lvol(blob)?.resize(size_bytes).await?;
         Ok(describe(&owned, &[Some(blob)]))
     });
-    apply_volumes(&lvols, &store, resized.await.map_err(|e| failed(&e))?);
+    // Only `bdev_lvol_resize` may shrink a volume, and only its errors must have SPDK's format.
+    let volumes = resized.await.map_err(|e| if may_shrink { failed(&e) } else { failed_with_errno(&e) })?;
+    apply_volumes(&lvols, &store, volumes);
     Ok(json!(true))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Name {
-    pub(super) name: String,
 }
 
 /// Looks up a volume by bdev name or, if it is degraded, by UUID or alias.

@@ -192,7 +192,7 @@ fn snapshot_is_copied_in_batches_and_a_volume_is_rebased_onto_it() {
         let method = "addax_lvol_copy_difference";
         let part = |lvol: &str, base: Option<&str>, first: u64| json!({ "lvol_name": lvol, "base_name": base, "bdev_name": "T", "first_cluster": first, "max_clusters": 1 });
         e.refused(method, part("lvs/x", None, 0), -19, "No such device").await;
-        e.refused(method, part("lvs/v", None, 0), -32602, "Operation not permitted").await;
+        e.refused(method, part("lvs/v", None, 0), -1, "Operation not permitted").await;
         let first = e.ok(method, part("lvs/s2", Some("lvs/s1"), 0)).await;
         assert_eq!(first, json!({ "next_cluster": 6, "clusters": 64, "copied_clusters": 1 }));
         let second = e.ok(method, part("lvs/s2", Some("lvs/s1"), 6)).await;
@@ -213,7 +213,7 @@ fn snapshot_is_copied_in_batches_and_a_volume_is_rebased_onto_it() {
         let over = json!({ "lvol_name": "lvs/w", "parent_name": "lvs/s2", "max_clusters": 3 });
         assert_eq!(e.ok("addax_lvol_rebase", over.clone()).await, json!({ "clusters_left": 1 }));
         assert_eq!(e.ok("addax_lvol_rebase", over.clone()).await, json!({ "clusters_left": 0 }));
-        e.refused("addax_lvol_rebase", over, -32602, "File exists").await;
+        e.refused("addax_lvol_rebase", over, -17, "File exists").await;
         let found = e.ok("bdev_get_bdevs", json!({ "name": "lvs/w" })).await[0].clone();
         assert_eq!(found["driver_specific"]["lvol"]["base_snapshot"], "s2");
         assert_eq!(e.read(DATA[0], "w", CLUSTER_BLOCKS, 512).await, pattern(9, 512));

@@ -12,7 +12,7 @@ use super::{DATA, HOST, NQN, WRITE, bufs, engine, exercise, get, pattern, put, s
 use crate::bdev::registry::BdevEvent;
 use crate::bdev::{IoOp, PathState};
 use crate::reactor::driver::NANOS_PER_MS;
-use crate::rpc::{RpcError, RpcResult};
+use crate::rpc::RpcResult;
 
 #[test]
 fn every_kind_of_io_reaches_the_target() {
@@ -60,7 +60,7 @@ fn objects_and_errors_are_spdks() {
         assert_eq!(code(attach(json!({ "name": "O", "trtype": "nonsense" })).await), -22);
         assert_eq!(code(attach(json!({ "name": "O", "trtype": "RDMA" })).await), -19);
         assert_eq!(code(attach(json!({ "name": "O", "reconnect_delay_sec": 1 })).await), -22);
-        assert_eq!(code(attach(json!({ "name": "O", "no_such": 1 })).await), RpcError::INTERNAL);
+        assert_eq!(code(attach(json!({ "name": "O", "no_such": 1 })).await), engine_rpc::code::INTERNAL);
         assert_eq!(code(attach(json!({ "name": "O", "hostnqn": "nqn.2016-06.io.spdk:stranger" })).await), -5);
         assert_eq!(code(attach(json!({ "name": "O", "trsvcid": "1" })).await), -5);
         assert_eq!(code(engine.rpc("bdev_nvme_set_options", json!({ "timeout_us": 1 })).await), -1);

@@ -1,0 +1,137 @@
+//! Parameters and results of the methods of the node-local frontends: NBD, ublk and vhost-user.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// Parameters of `addax_nbd_add_export`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NbdExport {
+    pub address: String,
+    /// Export name. Empty for the default export.
+    #[serde(default)]
+    pub name: String,
+    pub bdev_name: String,
+    #[serde(default)]
+    pub read_only: bool,
+    /// Whether the export accepts only one connection, and is removed when that connection ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
+    /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_size_in_mib: Option<u64>,
+    /// TLS configuration. It must be the same for all exports at an address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<NbdTls>,
+}
+
+/// The TLS configuration of an NBD address. Files are identified by their keyring names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NbdTls {
+    /// PSK file with lines of the form `user:hexadecimal key`.
+    pub psk: Option<String>,
+    /// Certificate chain. This file and the next two are in PEM format.
+    pub certificate: Option<String>,
+    pub key: Option<String>,
+    /// Certificate authorities for client certificates. If unset, clients need no certificate.
+    pub authorities: Option<String>,
+    /// Whether clients may connect without TLS.
+    #[serde(default)]
+    pub optional: bool,
+}
+
+/// An entry in the result of `addax_nbd_get_exports`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NbdExportStatus {
+    #[serde(flatten)]
+    pub export: NbdExport,
+    pub connections: usize,
+}
+
+/// Parameters of `addax_nbd_reload_tls`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NbdAddress {
+    pub address: String,
+}
+
+/// Parameters of `addax_nbd_remove_export`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NbdExportName {
+    pub address: String,
+    #[serde(default)]
+    pub name: String,
+}
+
+/// Parameters of `addax_ublk_attach_disk`, and of SPDK's methods that start and recover a ublk device.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UblkAttach {
+    pub bdev_name: String,
+    pub ublk_id: Option<u32>,
+    pub num_queues: Option<u16>,
+    pub queue_depth: Option<u16>,
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+/// The result of `addax_ublk_attach_disk`, and an entry in the result of `ublk_get_disks`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UblkDisk {
+    /// The path of the block device.
+    pub ublk_device: String,
+    pub id: u32,
+    pub queue_depth: u16,
+    pub num_queues: u16,
+    /// Null while the device waits for its bdev to return.
+    pub bdev_name: Option<String>,
+    pub uuid: Uuid,
+    pub size_bytes: u64,
+    pub read_only: bool,
+}
+
+/// Parameters of `addax_ublk_detach_disk`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UblkDetach {
+    /// The UUID of the bdev.
+    pub uuid: Uuid,
+}
+
+/// Parameters of `addax_vhost_attach_controller` and `vhost_create_blk_controller`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VhostAttach {
+    /// The name of the controller, which is also the path of its socket.
+    pub ctrlr: String,
+    pub dev_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpumask: Option<String>,
+    #[serde(default)]
+    pub readonly: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transport: Option<String>,
+    /// Accepted but ignored. Packed rings are not offered, so guests use split rings.
+    #[serde(default, skip_serializing)]
+    pub packed_ring: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
+}
+
+/// The result of `addax_vhost_attach_controller`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VhostSocket {
+    pub socket: PathBuf,
+}
+
+/// Parameters of `addax_vhost_detach_controller` and `vhost_delete_controller`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VhostDetach {
+    pub ctrlr: String,
+}

@@ -1,0 +1,100 @@
+//! Parameters and results of the methods of the NVMe-oF target (`addax_nvmf_*`) and initiator (`addax_nvme_*`).
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// Parameters of `addax_nvme_set_psk`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetControllerPsk {
+    pub name: String,
+    /// The keyring name of the key. Absent to connect without TLS.
+    pub psk: Option<String>,
+}
+
+/// Parameters of `addax_nvmf_set_psk`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetHostPsk {
+    pub nqn: String,
+    pub host: String,
+    /// The keyring name of the key. Absent to remove the host's key.
+    pub psk: Option<String>,
+}
+
+/// Parameters of `addax_nvmf_get_idle_ns`, which returns a number, and of SPDK's methods that report on a subsystem.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SubsystemName {
+    pub nqn: String,
+    pub tgt_name: Option<String>,
+}
+
+/// Parameters of `addax_nvmf_set_limits`, and the result of `addax_nvmf_get_limits`. 0 means unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConnectionLimits {
+    /// Maximum number of admin and I/O queues of one host in one subsystem.
+    pub connections_per_host: u32,
+    /// Maximum number of queues on one listen address, across all hosts and subsystems.
+    pub connections_per_listener: u32,
+    /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched
+    /// accepts.
+    pub unauthenticated_per_sec: u32,
+}
+
+impl Default for ConnectionLimits {
+    fn default() -> Self {
+        Self { connections_per_host: 1024, connections_per_listener: 65_536, unauthenticated_per_sec: 1000 }
+    }
+}
+
+/// Parameters of `addax_nvmf_get_reservations`, and of SPDK's method that removes a namespace.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NamespaceName {
+    pub nqn: String,
+    pub tgt_name: Option<String>,
+    pub nsid: u32,
+}
+
+/// The result of `addax_nvmf_get_reservations`. `R` is [`ReservationsJson`], or the type in which a caller stores it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReservationStatus<R> {
+    #[serde(default)]
+    pub in_force: R,
+    /// The change that waits to be persisted and confirmed.
+    pub proposed: Option<R>,
+}
+
+/// Parameters of `addax_nvmf_confirm_reservations`. `R` is as in [`ReservationStatus`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfirmReservations<R> {
+    pub nqn: String,
+    pub nsid: u32,
+    /// The state that the caller has persisted.
+    pub kept: R,
+}
+
+/// The reservation state of a namespace.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReservationsJson {
+    pub generation: u32,
+    pub persists: bool,
+    /// The reservation type, or 0 while no host holds a reservation.
+    #[serde(rename = "type")]
+    pub kind: u8,
+    pub holder: Option<Uuid>,
+    pub registrants: Vec<RegistrantJson>,
+}
+
+/// A registered host in [`ReservationsJson`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RegistrantJson {
+    pub host: Uuid,
+    /// The key as a hexadecimal string, because some JSON parsers lose 64-bit precision.
+    pub key: String,
+}
