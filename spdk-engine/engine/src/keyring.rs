@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use engine_rpc::request::Name;
 use engine_tls::Suite;
 use nvme_auth::psk::{Psk, TlsKey};
 use nvme_auth::{Algorithms, Concatenation, Hash, Secret, Terms};
@@ -99,14 +100,8 @@ fn check(path: &Path) -> Result<(), i32> {
     Ok(())
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Remove {
-    name: String,
-}
-
 fn remove(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Remove = crate::rpc::params::decode(params, decode_error)?;
+    let request: Name = crate::rpc::params::decode(params, decode_error)?;
     let keyring = app.module(Keyring::default);
     let mut keys = keyring.0.borrow_mut();
     let at = keys.iter().position(|key| bare(&key.name) == bare(&request.name));

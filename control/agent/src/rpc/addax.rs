@@ -133,9 +133,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_mirror_hosts_detached(&self, name: &str) -> Result<(), RpcError> {
-        self.call("addax_mirror_hosts_detached", json!(request::Name { name: name.to_owned() }), CALL_DEADLINE)
-            .await
-            .map(drop)
+        let params = json!(request::Name { name: name.to_owned() });
+        self.call("addax_mirror_hosts_detached", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Sets the number of replicas that the volume should have (consistency rule 27).
@@ -143,13 +142,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_mirror_set_replica_count(&self, name: &str, count: NonZeroU32) -> Result<(), RpcError> {
-        self.call(
-            "addax_mirror_set_replica_count",
-            json!(request::SetReplicaCount { name: name.to_owned(), count }),
-            CALL_DEADLINE,
-        )
-        .await
-        .map(drop)
+        let params = json!(request::SetReplicaCount { name: name.to_owned(), count });
+        self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Starts a scrub of all replicas at byte `position`.
@@ -318,9 +312,8 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_mirror_delete(&self, name: &str) -> Result<(), RpcError> {
-        ignore_not_found(
-            self.call("addax_mirror_delete", json!(request::Name { name: name.to_owned() }), CALL_DEADLINE).await,
-        )
+        let params = json!(request::Name { name: name.to_owned() });
+        ignore_not_found(self.call("addax_mirror_delete", params, CALL_DEADLINE).await)
     }
 
     /// Waits up to `wait` for events after a position. This blocks other responses, so use a dedicated connection.

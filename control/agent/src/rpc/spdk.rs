@@ -312,9 +312,8 @@ impl Client {
 
     /// Undoes [`Self::addax_spdk_export_bdev`], if the bdev is exported. Its subsystem must have been deleted.
     pub(crate) async fn addax_spdk_unexport_bdev(&self, name: &str) -> Result<(), RpcError> {
-        ignore_not_found(
-            self.call("addax_spdk_unexport_bdev", json!(Name { name: name.to_owned() }), CALL_DEADLINE).await,
-        )
+        let params = json!(Name { name: name.to_owned() });
+        ignore_not_found(self.call("addax_spdk_unexport_bdev", params, CALL_DEADLINE).await)
     }
 
     /// Returns the named bdev, if it exists.

@@ -19,9 +19,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_rpc::request::Name;
 use futures::channel::oneshot;
 use futures::future::LocalBoxFuture;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::registry::Entry;
@@ -157,14 +157,8 @@ pub fn register(m: &mut Methods) {
     });
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Examine {
-    name: String,
-}
-
 fn examine_named(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Examine = params::decode(params, params::decode_failed)?;
+    let request: Name = params::decode(params, params::decode_failed)?;
     let state = app.module(Examination::default);
     let entry = app.registry().find(&request.name);
     // SPDK always rejects this call when automatic examination is on. Here it is allowed for bdevs that are never

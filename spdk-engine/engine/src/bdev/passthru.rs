@@ -6,6 +6,7 @@ use std::any::Any;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_rpc::request::Name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -26,7 +27,7 @@ const NAMESPACE: Uuid = Uuid::from_u128(0x7e25_812e_c8c0_4d3f_8599_16d7_9055_5b8
 pub fn register(m: &mut Methods) {
     m.add("bdev_passthru_create", When::Runtime, |app, p| async move { create(&app, p) });
     m.add("bdev_passthru_delete", When::Runtime, |app, p| async move {
-        let request: Delete = decode(p, decode_failed)?;
+        let request: Name = decode(p, decode_failed)?;
         over::delete(&app, MODULE, &request.name).await?;
         Ok(json!(true))
     });
@@ -39,12 +40,6 @@ struct Create {
     name: String,
     base_bdev_name: String,
     uuid: Option<Uuid>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Delete {
-    name: String,
 }
 
 fn create(app: &App, params: Option<Value>) -> RpcResult {

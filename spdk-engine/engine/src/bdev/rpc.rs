@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use engine_rpc::request::Name;
 use nvme_wire::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -64,12 +65,6 @@ pub fn register(m: &mut Methods) {
         entries.extend(app.module(Delays::default).waiting.borrow().values().map(DelayCreate::entry));
         entries
     });
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Name {
-    name: String,
 }
 
 async fn delete(app: &App, params: Option<Value>, module: &'static str) -> RpcResult {

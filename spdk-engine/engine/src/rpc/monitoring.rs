@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use engine_rpc::request::Name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -28,12 +29,6 @@ struct EnableHistogram {
     granularity: Option<u32>,
     min_nsec: Option<Nanos>,
     max_nsec: Option<Nanos>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GetHistogram {
-    name: String,
 }
 
 #[derive(Deserialize)]
@@ -64,7 +59,7 @@ struct GetNotifications {
 pub(super) fn register(m: &mut Methods) {
     m.add("bdev_enable_histogram", When::Runtime, |app, p| async move { enable(&app, &decode(p, decode_failed)?) });
     m.add("bdev_get_histogram", When::Runtime, |app, p| async move {
-        let GetHistogram { name } = decode(p, decode_failed)?;
+        let Name { name } = decode(p, decode_failed)?;
         let histogram = histogram(&app, &name)?;
         let bytes: Vec<u8> = histogram.buckets().iter().flat_map(|count| count.to_le_bytes()).collect();
         Ok(json!({ "histogram": BASE64_STANDARD.encode(bytes), "granularity": histogram.options().granularity,

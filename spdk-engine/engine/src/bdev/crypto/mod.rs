@@ -21,6 +21,7 @@ use std::any::Any;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_rpc::request::Name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -127,14 +128,8 @@ fn key_for(app: &App, request: &Create) -> Result<(Arc<Key>, bool), RpcError> {
     Ok((made.map_err(|_| missing())?, true))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Delete {
-    name: String,
-}
-
 async fn delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Delete = decode(params, invalid_parameters)?;
+    let request: Name = decode(params, invalid_parameters)?;
     over::delete(app, MODULE, &request.name).await?;
     if let Some(key) = app.module(OwnKeys::default).0.borrow_mut().remove(&request.name) {
         keys::forget(app, &key);

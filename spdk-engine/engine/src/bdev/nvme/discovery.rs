@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use engine_rpc::request::Name;
 use futures::future::join_all;
 use nvme_wire::DISCOVERY_NQN;
 use nvme_wire::discovery::{DiscoveryEntry, subtype, treq};
@@ -57,12 +58,6 @@ struct Start {
     fast_io_fail_timeout_sec: Option<u32>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Stop {
-    name: String,
-}
-
 /// A subsystem NQN and an address of that subsystem.
 type Path = (String, SocketAddr);
 
@@ -98,7 +93,7 @@ struct Service {
 pub fn register(m: &mut Methods) {
     m.add(START, When::Runtime, |app, p| async move { start(&app, p).await });
     m.add("bdev_nvme_stop_discovery", When::Runtime, |app, p| async move {
-        let Stop { name } = decode(p, decode_failed)?;
+        let Name { name } = decode(p, decode_failed)?;
         let found = services(&app).into_iter().find(|service| service.template.name == name);
         found.ok_or_else(|| RpcError::errno(libc::ENOENT))?.stop().await;
         Ok(json!(true))

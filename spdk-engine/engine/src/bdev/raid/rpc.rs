@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use blobstore_format::raid::RaidSuperblock;
+use engine_rpc::request::Name;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
@@ -252,14 +253,8 @@ async fn take_new(raid: &Rc<Raid>, name: &str) -> Result<Option<(RaidSuperblock,
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RemoveBase {
-    name: String,
-}
-
 async fn remove_base(app: &App, params: Option<Value>) -> RpcResult {
-    let request: RemoveBase = decode(params, parse_error)?;
+    let request: Name = decode(params, parse_error)?;
     let refused = |errno: i32| RpcError::new(-i64::from(errno), "Failed to remove base bdev from raid bdev");
     let entry = app.registry().find(&request.name).ok_or_else(|| refused(libc::ENODEV))?;
     let (raid, member) = app.module(Raids::default).of_member(&entry).ok_or_else(|| refused(libc::ENODEV))?;

@@ -1,5 +1,6 @@
 //! Listeners of subsystems, their ANA states, and discovery referrals.
 
+use engine_rpc::nvme::SubsystemName;
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
 use serde::Deserialize;
@@ -58,13 +59,6 @@ struct SetState {
     ana_state: State,
     #[serde(default)]
     anagrpid: u32,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Get {
-    nqn: String,
-    tgt_name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -139,7 +133,7 @@ pub fn register(methods: &mut Methods) {
         Ok(json!(true))
     });
     methods.add("nvmf_subsystem_get_listeners", When::Runtime, |app, params| async move {
-        let Get { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         let ana = subsystem.config.ana_reporting;

@@ -1,5 +1,6 @@
 //! Create, delete and list subsystems.
 
+use engine_rpc::nvme::SubsystemName;
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -66,13 +67,6 @@ const NAMESPACES_MAX: u32 = 65_536;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Named {
-    nqn: String,
-    tgt_name: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Get {
     nqn: Option<String>,
     tgt_name: Option<String>,
@@ -108,7 +102,7 @@ pub fn register(methods: &mut Methods) {
         Ok(json!(true))
     });
     methods.add("nvmf_delete_subsystem", When::Runtime, |app, params| async move {
-        let Named { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         if subsystem.is_discovery() {
