@@ -2,8 +2,8 @@
 //!
 //! [`Keys`] are the secrets shared by one host and one subsystem. A data plane accepts keys only as files registered in
 //! its keyring. Each key is therefore written to a temporary file next to the RPC socket, referenced by name in one
-//! call, and removed once it is no longer needed. The bundled data plane reads the files before the call returns.
-//! Upstream SPDK reads them for every connection and counts references to them.
+//! call, and removed once it is no longer needed. Addax's target and initiator read the files before the call returns.
+//! The SPDK inside `addax-spdk` reads them for every connection and counts references to them.
 //!
 //! *Invariants.* Keys never appear in logs, errors, process arguments or RPC parameters. Key files have mode 0600.
 //!
@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 pub use nvme_auth::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -148,7 +147,7 @@ impl Plane {
         self.check_can_enforce(keys)?;
         let params = json!({"nqn": nqn, "host": host});
         let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
-        if self.can(Capability::Tls) {
+        if !self.is_embedded_spdk {
             // Add new requirements before dropping old ones, so that the host NQN alone never grants access between the
             // two calls.
             let at = usize::from(keys.psk.is_none());
@@ -180,10 +179,10 @@ impl Plane {
     /// Checks that the data plane can require a host to use these keys.
     ///
     /// # Errors
-    /// [`AgentError::Forbidden`] for a PSK on upstream SPDK. Its ports serve either TLS or plain connections, never
+    /// [`AgentError::Forbidden`] for a PSK on SPDK's target. Its ports serve either TLS or plain connections, never
     /// both, so it would accept the key but still admit the host without it.
     pub fn check_can_enforce(&self, keys: &Keys) -> Result<(), AgentError> {
-        match keys.psk.is_some() && !self.can(Capability::Tls) {
+        match keys.psk.is_some() && self.is_embedded_spdk {
             true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot enforce TLS", self.version))),
             false => Ok(()),
         }
@@ -208,7 +207,7 @@ impl Plane {
             Ok(self.client.call(method, params, deadline).await?)
         };
         let answer = call.await;
-        if self.can(Capability::CachedKeys) {
+        if !self.is_embedded_spdk {
             for guard in &guards {
                 self.remove_key(&guard.name).await;
             }
@@ -296,12 +295,14 @@ mod tests {
 
     #[tokio::test]
     async fn key_files_exist_only_while_the_data_plane_needs_them() {
-        for (upstream, while_used) in [(false, 0), (true, 2)] {
+        for (is_spdk, while_used) in [(false, 0), (true, 2)] {
             let dir = tempfile::tempdir().unwrap();
-            let fake = FakePlane::serve(dir.path(), upstream, Fabric::default());
+            let fake = FakePlane::serve(dir.path(), Fabric::default());
             std::fs::write(fake.socket.with_added_extension(format!("{PREFIX}left")), "of a call that was given up")
                 .unwrap();
-            let plane = initialize(&fake.socket).await;
+            let mut plane = initialize(&fake.socket).await;
+            plane.is_embedded_spdk = is_spdk;
+            fake.state.lock().unwrap().upstream = is_spdk;
             let files = || {
                 std::fs::read_dir(dir.path())
                     .unwrap()
@@ -317,7 +318,7 @@ mod tests {
                 assert_eq!((files(), fake.state.lock().unwrap().keyring.len()), (while_used, while_used));
                 plane.client.nvmf_subsystem_remove_host("s", "h", CALL_DEADLINE).await.unwrap();
             }
-            assert_eq!(plane.add_host("s", "h", &Keys::generate(true).unwrap()).await.is_err(), upstream);
+            assert_eq!(plane.add_host("s", "h", &Keys::generate(true).unwrap()).await.is_err(), is_spdk);
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!  managers, other agents ──gRPC, mTLS──▶ server ─▶ replica ─┐
-//!                                             └──▶ engine ───┤──▶ rpc ──Unix socket──▶ addax-engine or spdk_tgt
+//!                                             └──▶ engine ───┤──▶ rpc ──Unix socket──▶ addax-engine or addax-spdk
 //!  Kubernetes API ◀── membership store (read, CAS) ─┘        │        ▲
 //!                                     state (files) ◀────────┘   supervise (start, watch, restart, adopt)
 //! ```
@@ -26,8 +26,6 @@
 //! *Invariants.*
 //! - The data plane outlives the agent. Stopping or restarting the agent does not disturb I/O.
 //! - Every requested change is durable before the response, and is restored after a restart of either process.
-//! - On upstream `spdk_tgt`, replica flushes do not reach the disk (rule 28) and engines use its `raid1`. Durability
-//!   and consistency are then best effort.
 //! - Each replica and each engine has one owner task. No lock is held across an await, and every wait has a deadline.
 //!
 //! *Failures.* A crashed data plane is restarted, and its replicas are exported again with empty allow-lists. Its

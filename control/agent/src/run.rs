@@ -10,7 +10,6 @@ use addax_credentials::tls::{TlsError, TlsFiles};
 use addax_listener::http::serve_connection;
 use addax_proto::engine_v1 as pb;
 use axum::middleware::from_fn_with_state;
-use engine_rpc::Capability;
 use pb::event::Object;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -42,7 +41,7 @@ const WAIT_FOR_RPC: &str = "--wait-for-rpc";
 /// Configuration of the data-plane process.
 #[derive(Clone, Debug)]
 pub struct DataPlaneConfig {
-    /// The executable: `addax-engine` or upstream `spdk_tgt`. If `None`, an externally managed process serves
+    /// The executable: `addax-engine` or `addax-spdk`. If `None`, an externally managed process serves
     /// [`Self::rpc_socket`].
     pub program: Option<PathBuf>,
     /// NVMe/TCP listen address: an IP address of this node and a port.
@@ -68,7 +67,7 @@ impl DataPlaneConfig {
         if !self.hugepages {
             args.push("--no-huge".to_owned());
         }
-        // Upstream SPDK accepts some options only before its framework is initialized.
+        // The initiator accepts its options only before the framework is initialized.
         if !self.extra_args.iter().any(|arg| arg == WAIT_FOR_RPC) {
             args.push(WAIT_FOR_RPC.to_owned());
         }
@@ -97,6 +96,9 @@ pub struct AgentConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
+    /// The data plane is not one of Addax.
+    #[error(transparent)]
+    DataPlane(#[from] supervise::UnsupportedProgram),
     /// The runtime directory cannot be used.
     #[error("cannot use runtime directory {path}: {source}")]
     RuntimeDir {
@@ -171,6 +173,7 @@ impl Agent {
         membership_store: Arc<dyn MembershipStore>,
         shutdown: &CancellationToken,
     ) -> Result<Self, RunError> {
+        config.data_plane.program.as_deref().map_or(Ok(()), supervise::check_program)?;
         let runtime_dir = config.runtime_dir.clone();
         let unusable = |source| RunError::RuntimeDir { path: config.runtime_dir.clone(), source };
         let (made, boot) = (runtime_dir.clone(), machine.boot().to_owned());
@@ -339,11 +342,7 @@ async fn publish_info(
 /// Applies the rebuild rate limit whenever the limit changes or the data plane restarts.
 pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
     loop {
-        let target = plane
-            .borrow_and_update()
-            .plane
-            .clone()
-            .filter(|plane| plane.has("addax_set_rebuild_limit") && !plane.client.is_closed());
+        let target = plane.borrow_and_update().plane.clone().filter(|plane| !plane.client.is_closed());
         let bytes_per_second = *limit.borrow_and_update();
         if let Some(target) = target
             && let Err(error) = target.client.addax_set_rebuild_limit(bytes_per_second).await
@@ -367,7 +366,6 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         data_plane: plane.map(|plane| plane.version.clone()).unwrap_or_default(),
         data_plane_incarnation: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
         data_plane_restarts: status.restarts,
-        has_mirror: plane.is_some_and(|plane| plane.can(Capability::Mirror)),
         capabilities: plane.iter().flat_map(|plane| &plane.capabilities).map(ToString::to_string).collect(),
         rebuild_limit,
         image_state: status.program.clone(),

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::access::{AccessPolicy, Frontend};
 use crate::condition::Condition;
 use crate::types::{Address, DesiredState, InstanceState, ReplicaAddress, is_default};
-use crate::volume::{Consistency, ConsistencyReason};
 
 /// Condition: whether the engine could be started.
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
@@ -140,14 +139,6 @@ pub struct EngineStatus {
     /// Epoch with which the engine opened the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u64,
-
-    /// Consistency guarantee for acknowledged writes. Unset while the engine is not running.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consistency: Option<Consistency>,
-
-    /// Reason why the consistency is `bestEffort`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consistency_reason: Option<ConsistencyReason>,
 
     /// State of each replica as seen by the engine, by replica name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -40,8 +40,6 @@ pub enum VerifyPhase {
     Verifying,
     /// The whole volume was verified. `lost` and `undecided` count the bytes that could not be repaired.
     Verified,
-    /// The request was rejected.
-    Rejected,
 }
 
 impl VerifyPhase {
@@ -50,7 +48,6 @@ impl VerifyPhase {
         match self {
             Self::Verifying => "verifying",
             Self::Verified => "verified",
-            Self::Rejected => "rejected",
         }
     }
 }

@@ -397,11 +397,6 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub block_size: u32,
 
-    /// Whether over-provisioning is disabled because the node's data plane cannot distinguish a full disk from a failed
-    /// one.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub no_overcommit: bool,
-
     /// Total capacity of the disk.
     #[serde(default)]
     pub storage_maximum: i64,

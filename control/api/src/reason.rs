@@ -150,8 +150,6 @@ reasons! {
         NoSpace,
         /// The volume is a standby volume, or is being restored from a backup.
         Restoring,
-        /// The volume's data plane cannot create snapshots.
-        NotSupported,
         /// The last attempt failed and will be retried.
         Failed,
         /// No replica has the snapshot any more.

@@ -322,7 +322,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Bool,
         default: "false",
         doc: "Whether traffic to replicas on other nodes is encrypted with TLS. Takes effect at a volume's next \
-         attachment. Nodes that run upstream SPDK cannot hold such replicas.",
+         attachment.",
     },
     SettingInfo {
         name: REPLICA_ZONE_SOFT_ANTI_AFFINITY,

@@ -535,14 +535,6 @@ pub struct VolumeStatus {
     #[serde(default, rename = "currentNodeID", skip_serializing_if = "String::is_empty")]
     pub current_node_id: String,
 
-    /// Consistency guarantee for acknowledged writes. Unset while no engine is running.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consistency: Option<Consistency>,
-
-    /// Reason why the consistency is `bestEffort`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub consistency_reason: Option<ConsistencyReason>,
-
     /// Endpoint to which hosts connect. Set only while the volume is attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Endpoint>,
@@ -637,12 +629,6 @@ pub struct DisplaySizes {
 }
 
 impl VolumeStatus {
-    /// Whether the engine is the raid1 of upstream SPDK, which has no snapshots, checksums or online expansion.
-    #[must_use]
-    pub fn is_served_by_raid1(&self) -> bool {
-        self.consistency_reason == Some(ConsistencyReason::Raid1Engine)
-    }
-
     /// Whether the replica is quarantined.
     pub fn is_discarded(&self, replica: &str) -> bool {
         self.quarantined.iter().any(|quarantined| quarantined.replica == replica)
@@ -696,39 +682,6 @@ pub struct TrimStatus {
     /// Reason why the trim failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-}
-
-/// Consistency guarantee that an engine gives for acknowledged writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub enum Consistency {
-    /// An acknowledged write is never lost, and reads never return stale data. The membership record is updated before
-    /// any acknowledgement that depends on the update.
-    Guaranteed,
-    /// Some failures can lose acknowledged writes. See `consistencyReason`.
-    BestEffort,
-}
-
-/// Why a volume has best-effort consistency.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub enum ConsistencyReason {
-    /// The engine is the raid1 of upstream SPDK, which acknowledges writes before the loss of a replica is recorded. If the
-    /// engine and the remaining replicas fail at that moment, a replica without these writes may count as in sync.
-    Raid1Engine,
-    /// An in-sync replica is on upstream SPDK and on a disk with a volatile cache, which flushes do not reach. Flushed writes can
-    /// be lost if only such replicas are left and all of them lose power.
-    FlushesIgnored,
-}
-
-impl ConsistencyReason {
-    /// Explains the reason in a clause.
-    #[must_use]
-    pub fn explanation(self) -> &'static str {
-        match self {
-            Self::Raid1Engine => "the raid1 of upstream SPDK does not wait for the membership record",
-            Self::FlushesIgnored => "upstream SPDK does not pass flushes to the disk of a replica",
-        }
-    }
 }
 
 /// Lifecycle state of a volume.

@@ -341,10 +341,10 @@ impl<'a> Source<'a> {
 
 /// Why the snapshot is not ready, and whether that takes an operator to correct.
 pub fn snapshot_obstacle(snapshot: &Snapshot) -> Option<(bool, &str)> {
-    use addax_api::reason::SnapshotReason::{LimitReached, Lost, NoSpace, NotSupported};
+    use addax_api::reason::SnapshotReason::{LimitReached, Lost, NoSpace};
     let status = snapshot.status.as_ref().filter(|status| !status.ready)?;
     let ready = condition::get(&status.conditions, snapshot::CONDITION_READY)?;
-    Some(([LimitReached, NoSpace, NotSupported, Lost].iter().any(|reason| ready.reason == *reason), &ready.message))
+    Some(([LimitReached, NoSpace, Lost].iter().any(|reason| ready.reason == *reason), &ready.message))
 }
 
 /// The newest snapshot that the controller took for the target and whose backup was completed.

@@ -213,13 +213,12 @@ impl Observed {
         self.nodes.iter().map(name).filter(|node| self.agent(node).is_some()).collect()
     }
 
-    /// Whether the node is ready and runs one of Addax's data planes. Upstream SPDK cannot back up or restore.
+    /// Whether the node is ready and its data plane is up, which is when it reports an incarnation ID.
     pub fn can_transfer_data(&self, node: &str) -> bool {
         let mut statuses = self.instance_managers.of(node).filter_map(|manager| manager.status.as_ref());
         self.agent(node).is_some()
-            && statuses.any(|status| {
-                status.current_state == InstanceState::Running && status.data_plane.to_lowercase().contains("addax")
-            })
+            && statuses
+                .any(|status| status.current_state == InstanceState::Running && !status.engine_incarnation.is_empty())
     }
 
     /// The in-sync replicas of the volume on nodes that can back up and restore.

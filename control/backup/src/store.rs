@@ -236,8 +236,9 @@ impl Wakes for Node {
 
 impl Wakes for InstanceManager {
     fn wakes(observed: &mut Observed, _: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
-        let data_plane =
-            |manager: &Self| manager.status.as_ref().map(|status| (status.current_state, status.data_plane.clone()));
+        let data_plane = |manager: &Self| {
+            manager.status.as_ref().map(|status| (status.current_state, status.engine_incarnation.is_empty()))
+        };
         if old.and_then(data_plane) == new.and_then(data_plane) { Vec::new() } else { everything(observed) }
     }
 }

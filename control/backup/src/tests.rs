@@ -80,7 +80,7 @@ impl World {
         let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": world.now()}]);
         for node in ["n1", "n2"] {
             world.set("Node", node, json!({"status": {"agentAddress": "127.0.0.1:1", "conditions": ready}}));
-            let status = json!({"currentState": "running", "dataPlane": "addax-engine"});
+            let status = json!({"currentState": "running", "engineIncarnation": "1"});
             world.set("InstanceManager", node, json!({"spec": {"nodeID": node}, "status": status}));
             world.set("Replica", node, json!({"spec": {"volumeName": "v", "nodeID": node, "size": MIB}}));
         }

@@ -123,9 +123,8 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     let cluster = addax_standalone::up(layout, &options).await?;
     let client = addax_standalone::client(layout).await?;
     timeline.print("3 nodes are ready, each with its own address, manager, agent, engine and disk");
-    for node in cluster.nodes.iter().filter(|node| node.data_plane.is_spdk() || node.data_plane.is_upstream()) {
-        let plane = if node.data_plane.is_spdk() { "addax-spdk" } else { "upstream SPDK" };
-        timeline.print(format!("{} runs {plane} as its data plane", node.name));
+    for node in cluster.nodes.iter().filter(|node| node.data_plane.is_spdk()) {
+        timeline.print(format!("{} runs addax-spdk as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
     volume::wait_created(&client, VOLUME, WAIT_TIMEOUT).await?;
@@ -139,7 +138,6 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     let keys = keys.context("the host's keys were not saved")?;
     let target = format!("{}:{}", endpoint.traddr, endpoint.trsvcid);
     timeline.print(format!("attached to {node}, served at {target} with DH-HMAC-CHAP authentication"));
-    print_consistency(&client, timeline).await?;
 
     let log = layout.dir().join("writes.log");
     let size = args.write.to_string();
@@ -164,15 +162,6 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     let copies = copies(&client, layout).await?;
     addax_standalone::down(layout, false, true).await?;
     check_replicas(layout, &copies, keys, &log, timeline).await
-}
-
-/// Prints the reason if the volume has only best-effort consistency.
-async fn print_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
-    let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
-    if let Some(reason) = volume.status.and_then(|status| status.consistency_reason) {
-        timeline.print(format!("consistency: bestEffort, because {}", reason.explanation()));
-    }
-    Ok(())
 }
 
 /// Waits until the log of the load grows. The load does not retry its first connections, so no engine is killed earlier.

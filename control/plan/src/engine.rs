@@ -23,7 +23,6 @@ use addax_api::access::AccessPolicy;
 use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
 use addax_api::nqn::LOCAL_HOST;
-use addax_api::volume::Consistency;
 use addax_api::volume_attachment::Ticket;
 use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use jiff::Timestamp;
@@ -123,9 +122,6 @@ impl<'a> Pass<'a> {
                 status.facts.clone_from(&seen.facts);
                 status.unsupported = seen.unsupported;
                 status.rollbacks.clone_from(&seen.rollbacks);
-                status.consistency_reason = seen.best_effort;
-                status.consistency =
-                    Some(if seen.best_effort.is_some() { Consistency::BestEffort } else { Consistency::Guaranteed });
             }
             None => {
                 // A failed start is irrelevant once the engine is no longer wanted.
@@ -137,7 +133,6 @@ impl<'a> Pass<'a> {
                 status.denied_hosts.clear();
                 status.access_error = String::new();
                 status.path = String::new();
-                (status.consistency, status.consistency_reason) = (None, None);
                 status.stale_record = false;
                 status.facts = None;
                 status.unsupported = false;

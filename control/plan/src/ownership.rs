@@ -39,7 +39,7 @@ pub fn verdict(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     let Some((owner, preferred)) = owner_and_preferred(observed, key) else {
         return verdict_missing(observed, key, now);
     };
-    if desired_owner(observed, key, owner, adopter(observed, key, now).or(preferred), now) != Some(me) {
+    if desired_owner(observed, key, owner, preferred, now) != Some(me) {
         Verdict::NotMine
     } else if owner == me {
         Verdict::Mine
@@ -58,23 +58,6 @@ fn verdict_missing(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
         _ => false,
     };
     if mine { Verdict::Mine } else { Verdict::NotMine }
-}
-
-/// Returns the node that should own a volume while the volume is being adopted. Adoption reads superblocks, which
-/// upstream SPDK cannot do. The node is therefore chosen among those that have a disk without `no_overcommit`, a flag
-/// that marks the disks of upstream SPDK.
-fn adopter<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Option<&'a str> {
-    observed.volumes.get(&key.name).filter(|volume| key.kind == Kind::Volume && volume.is_adopting())?;
-    let reads_superblocks = |node: &&str| {
-        let mut disks = observed
-            .nodes
-            .get(node)
-            .and_then(|node| node.status.as_ref())
-            .into_iter()
-            .flat_map(|s| s.disk_status.values());
-        disks.any(|disk| !disk.disk_uuid.is_empty() && !disk.no_overcommit)
-    };
-    rendezvous(observed.live_nodes(now).filter(reads_superblocks), &[&key.name])
 }
 
 /// Applies the ownership rules in order.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use addax_agent::DataPlaneConfig;
+use addax_agent::supervise::check_program;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use nix::sched::{CpuSet, sched_getaffinity};
@@ -22,8 +23,6 @@ const SPDK_BINARY: &str = "addax-spdk";
 const DEFAULT_VARIABLE: &str = "ADDAX_DATA_PLANE";
 /// Default memory for I/O buffers, in MiB.
 const MEMORY_MIB: u32 = 64;
-/// Default memory of an upstream `spdk_tgt`, in MiB. Its pools need at least this much.
-const UPSTREAM_MEMORY_MIB: u32 = 1024;
 
 /// The executable that a node runs as its data plane.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +33,7 @@ pub enum DataPlane {
     Builtin,
     /// The `addax-spdk` next to this executable.
     Spdk,
-    /// An executable that is treated as upstream SPDK, unless it has one of those two file names.
+    /// One of those two executables at another path.
     #[serde(untagged)]
     Binary(PathBuf),
 }
@@ -46,6 +45,7 @@ impl FromStr for DataPlane {
         match text {
             "builtin" => Ok(Self::Builtin),
             "spdk" => Ok(Self::Spdk),
+            path if let Err(error) = check_program(Path::new(path)) => Err(error.to_string()),
             path => match Path::new(path).canonicalize() {
                 Ok(binary) if binary.is_file() => Ok(Self::Binary(binary)),
                 Ok(_) => bail!("{path} is not a regular file"),
@@ -65,11 +65,6 @@ impl DataPlane {
         self.path().ends_with(SPDK_BINARY)
     }
 
-    /// Whether the executable is not part of Addax.
-    pub fn is_upstream(&self) -> bool {
-        !self.is_spdk() && !self.path().ends_with(BUILTIN_BINARY)
-    }
-
     /// The path of the executable, absolute or relative to the directory of this one.
     fn path(&self) -> &Path {
         match self {
@@ -79,8 +74,9 @@ impl DataPlane {
         }
     }
 
-    /// Returns the absolute path of the executable. Fails if it is `addax-spdk`, which is optional, and is missing.
+    /// Returns the absolute path of the executable. Fails for `spdk_tgt`, and for a missing `addax-spdk`.
     pub fn locate(&self) -> Result<PathBuf> {
+        check_program(self.path())?;
         let path = std::env::current_exe().context("cannot locate the addax binary")?.with_file_name(self.path());
         ensure!(
             *self != Self::Spdk || path.exists(),
@@ -103,8 +99,8 @@ pub enum ReactorMode {
 /// The data-plane options of `addax up` and `addax demo`.
 #[derive(Debug, Clone, Args)]
 pub struct ClusterOptions {
-    /// Data plane of one node or of all nodes: builtin (addax-engine), spdk (addax-spdk), or the path of an executable
-    /// such as an upstream spdk_tgt. A comma-separated list has one value per node. May be repeated. A new cluster
+    /// Data plane of one node or of all nodes: builtin (addax-engine), spdk (addax-spdk), or the path of one of those
+    /// executables. A comma-separated list has one value per node. May be repeated. A new cluster
     /// defaults to $ADDAX_DATA_PLANE, or to builtin.
     #[arg(long, value_name = "[NODE=]PLANE", help_heading = "Data plane")]
     data_plane: Vec<String>,
@@ -173,7 +169,7 @@ fn assign(nodes: &mut [NodeLayout], planes: &[DataPlane]) {
 #[derive(Debug, Default, Args)]
 pub struct AgentOptions {
     /// Data plane to run: builtin (addax-engine) or spdk (addax-spdk) from the directory of this executable, or the
-    /// path of an executable such as an upstream spdk_tgt. Defaults to builtin.
+    /// path of one of those executables. Defaults to builtin.
     #[arg(long, value_name = "PLANE", help_heading = "Data plane")]
     data_plane: Option<DataPlane>,
     /// JSON-RPC socket of an externally managed data plane. The agent uses it, but never starts or stops it.
@@ -189,7 +185,7 @@ pub struct AgentOptions {
     /// to polled, or to interrupt in a local cluster.
     #[arg(long, value_name = "MODE", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     reactor_mode: Option<ReactorMode>,
-    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64, or to 1024 for upstream SPDK.
+    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64.
     #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     memory_mib: Option<u32>,
     /// Allocate the data plane's I/O buffers from hugepages. addax-spdk does so whenever enough are free.
@@ -215,10 +211,6 @@ impl AgentOptions {
     /// Returns the configuration of a data plane that serves hosts at `address`.
     pub fn into_config(self, address: SocketAddr, default_socket: PathBuf) -> Result<DataPlaneConfig> {
         let (plane, mut extra_args) = (self.data_plane.unwrap_or_default(), self.data_plane_arg);
-        if plane.is_upstream() {
-            // Several processes may have to share CPUs.
-            extra_args.push("--disable-cpumask-locks".to_owned());
-        }
         if plane.is_spdk() && self.reactor_mode == Some(ReactorMode::Interrupt) {
             extra_args.push("--interrupt-mode".to_owned());
         }
@@ -227,7 +219,7 @@ impl AgentOptions {
             address,
             rpc_socket: self.data_plane_socket.unwrap_or(default_socket),
             cores: self.cores.unwrap_or_else(|| "[0]".to_owned()),
-            memory_mib: self.memory_mib.unwrap_or(if plane.is_upstream() { UPSTREAM_MEMORY_MIB } else { MEMORY_MIB }),
+            memory_mib: self.memory_mib.unwrap_or(MEMORY_MIB),
             hugepages: self.hugepages || plane.is_spdk(),
             extra_args,
         })
@@ -261,6 +253,7 @@ mod tests {
             ("--data-plane spdk,builtin", "one per node (3)"),
             ("--data-plane node-9=spdk", "node-9"),
             ("--data-plane dpdk", "expected builtin, spdk or the path"),
+            ("--data-plane node-2=/opt/spdk_tgt", "opens its disks unchanged"),
             ("--cores 0x0", "expected a mask"),
         ] {
             assert!(format!("{:#}", apply(&mut cluster, line).unwrap_err()).contains(expected), "{line}");
@@ -271,7 +264,6 @@ mod tests {
     fn each_data_plane_gets_its_own_arguments() {
         for (binary, line, expected) in [
             ("/addax-engine", "", "[0] -s 64 --no-huge --wait-for-rpc"),
-            ("/spdk_tgt", "", "[0] -s 1024 --no-huge --wait-for-rpc --disable-cpumask-locks"),
             ("/addax-spdk", "", "[0] -s 64 --wait-for-rpc --interrupt-mode"),
             ("/addax-spdk", "--reactor-mode polled --cores node-1=[1,2]", "[1,2] -s 64 --wait-for-rpc"),
         ] {
@@ -283,6 +275,12 @@ mod tests {
             assert_eq!(config.args().join(" "), format!("-r s -m {expected}"));
             assert_eq!(config.program, Some(binary.into()));
         }
+    }
+
+    #[test]
+    fn a_stored_choice_of_spdk_tgt_can_be_read_but_not_started() {
+        let stored: DataPlane = serde_json::from_str("\"/opt/spdk_tgt\"").unwrap();
+        assert!(stored.locate().unwrap_err().to_string().contains("--data-plane builtin"));
     }
 
     #[test]

@@ -260,7 +260,7 @@ impl Controller {
                 Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
                     return Err(Status::resource_exhausted(why));
                 }
-                Some(SnapshotReason::NotSupported | SnapshotReason::Restoring) => {
+                Some(SnapshotReason::Restoring) => {
                     return Err(Status::failed_precondition(why));
                 }
                 _ => timeout.pause(format!("snapshot {name} has not been taken yet: {why}")).await?,

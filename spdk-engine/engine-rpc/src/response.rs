@@ -24,7 +24,7 @@ pub struct EngineInfo {
     pub data_plane: DataPlane,
 }
 
-/// A kind of data plane. The default describes `addax-engine`, whose earlier versions did not report it.
+/// A kind of data plane. The default describes `addax-engine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlane {
     /// The name of the binary.
@@ -37,19 +37,7 @@ pub struct DataPlane {
 
 impl Default for DataPlane {
     fn default() -> Self {
-        use Capability::*;
-        let capabilities = vec![
-            Mirror,
-            Lvstore,
-            Qos,
-            LocalFrontends,
-            CachedKeys,
-            Tls,
-            HostTls,
-            Reservations,
-            EngineImages,
-            Sectors512,
-        ];
+        let capabilities = vec![Capability::HostTls, Capability::Reservations, Capability::EngineImages];
         Self { name: "addax-engine".to_owned(), capabilities, embeds_spdk: false }
     }
 }

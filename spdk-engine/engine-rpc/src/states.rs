@@ -225,20 +225,8 @@ impl From<&mirror_core::Event> for StateReason {
 }
 
 wire_enum! {
-    /// A feature that only some data planes have. Upstream SPDK has none of them.
+    /// A feature that only some data planes have.
     Capability {
-        /// Addax's mirror and initiator, which follow the consistency rules.
-        Mirror = "mirror",
-        /// Addax's lvstore on io_uring, which passes flushes on and reports a full disk.
-        Lvstore = "lvstore",
-        /// Separate limits for read and write IOPS, and bursts.
-        Qos = "qos",
-        /// The NBD, ublk and vhost-user frontends. Backups and restores use NBD.
-        LocalFrontends = "localFrontends",
-        /// Key files are read once, so they can be deleted after the call that names them.
-        CachedKeys = "cachedKeys",
-        /// The target on this RPC socket can require TLS from individual initiators.
-        Tls = "tls",
         /// The target that serves hosts can require TLS from individual hosts.
         HostTls = "hostTls",
         /// Reservations are kept when the engine moves.
@@ -249,7 +237,5 @@ wire_enum! {
         Pci = "pci",
         /// Hosts can connect over NVMe/RDMA.
         Rdma = "rdma",
-        /// Volumes can have 512-byte sectors, and replicas on disks with 512-byte blocks.
-        Sectors512 = "sectors512",
     }
 }

@@ -152,7 +152,7 @@ impl Platform for Spdk {
 
     fn register(&self, app: &App, methods: &mut Methods) {
         use Capability::*;
-        let mut capabilities = vec![Mirror, Lvstore, Qos, LocalFrontends, CachedKeys, Tls, Sectors512];
+        let mut capabilities = Vec::new();
         capabilities.extend(self.pci.get().then_some(Pci));
         capabilities.extend(spdk_sys::HAS_RDMA.then_some(Rdma));
         app.module(|| DataPlane { name: self.name().to_owned(), capabilities, embeds_spdk: true });

@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use addax_backup_store::nbd;
-use engine_rpc::Capability;
 
 use crate::error::AgentError;
 use crate::supervise::Plane;
@@ -24,12 +23,11 @@ pub(crate) struct JobExport {
 }
 
 impl JobExport {
-    /// Names an export without creating it. Fails on upstream SPDK.
-    pub(crate) fn new(plane: Arc<Plane>, name: String) -> Result<Self, AgentError> {
-        plane.require(Capability::LocalFrontends)?;
+    /// Names an export without creating it.
+    pub(crate) fn new(plane: Arc<Plane>, name: String) -> Self {
         // The path is no longer than that of the RPC socket, so it fits into a socket address.
         let socket = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone()).with_extension("job");
-        Ok(Self { plane, socket: socket.display().to_string(), name })
+        Self { plane, socket: socket.display().to_string(), name }
     }
 
     /// Creates the export for a bdev.

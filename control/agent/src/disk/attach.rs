@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
-use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::pci::Drive;
@@ -513,11 +512,7 @@ impl Attach<'_> {
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
-        if !self.plane.can(Capability::Lvstore) {
-            let place = PathBuf::from(path);
-            blocking(move || probe::pad_file(&place, block_size)).await??;
-        }
-        let opened = self.plane.client.create_base_bdev(self.plane.has_uring(), &name, path, block_size).await;
+        let opened = self.plane.client.create_base_bdev(&name, path, block_size).await;
         opened.map_err(|error| {
             NotReady::transient(DiskReason::DeviceFailed, format!("cannot open the device: {error}")).into()
         })
@@ -626,10 +621,7 @@ impl Attach<'_> {
             name,
             cluster_bytes: CLUSTER_BYTES,
             md_pages_per_100_clusters,
-            max_bytes: self
-                .plane
-                .can(Capability::Lvstore)
-                .then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
+            max_bytes: md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES,
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
         made.map_err(|error| {
@@ -642,26 +634,23 @@ impl Attach<'_> {
     }
 
     /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe
-    /// that size; in that case, `addax-engine` grows the lvstore as far as possible, whereas upstream SPDK leaves it
-    /// unchanged.
+    /// that size; in that case, the lvstore grows as far as possible.
     pub(super) async fn grow(&self, lvstore: &Uuid) -> Result<bool, RpcError> {
         let client = &self.plane.client;
         if self.local().is_some() {
-            client.rescan_base_bdev(self.plane.has_uring(), &base_bdev(self.record)).await?;
+            client.rescan_base_bdev(&base_bdev(self.record)).await?;
         }
         match client.bdev_lvol_grow_lvstore(lvstore).await {
-            Err(error) if error.is_out_of_space() && self.plane.has("addax_lvol_grow_lvstore_to_limit") => {
+            Err(error) if error.is_out_of_space() => {
                 client.addax_lvol_grow_lvstore_to_limit(lvstore).await.map(|()| false)
             }
-            Err(error) if error.is_out_of_space() => Ok(false),
             grown => grown.map(|()| true),
         }
     }
 
-    /// Reads the first page through the data plane; `None` if the data plane has no method for that.
-    pub(super) async fn read_first_page(&self) -> Option<Result<Vec<u8>, RpcError>> {
-        let bdev = self.plane.has("addax_mirror_read_metadata").then(|| base_bdev(self.record))?;
-        Some(self.plane.client.addax_mirror_read_metadata(&bdev, 0, 1).await)
+    /// Reads the first page through the data plane.
+    pub(super) async fn read_first_page(&self) -> Result<Vec<u8>, RpcError> {
+        self.plane.client.addax_mirror_read_metadata(&base_bdev(self.record), 0, 1).await
     }
 
     /// Closes the device, and with it the lvstore.
@@ -670,7 +659,7 @@ impl Attach<'_> {
         match &self.record.desired.place {
             Place::Nvme { .. } => client.bdev_nvme_detach_controller(&controller(self.record)).await,
             _ if let Some(drive) = self.drive() => drive.close().await,
-            _ => client.delete_base_bdev(self.plane.has_uring(), &base_bdev(self.record)).await,
+            _ => client.delete_base_bdev(&base_bdev(self.record)).await,
         }
     }
 

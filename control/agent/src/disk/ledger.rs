@@ -110,7 +110,7 @@ impl Ledger {
     /// Derives the limit from the disk's reported state, using the scheduler's formula.
     pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
         let limit = disk.spec.as_ref().and_then(|desired| {
-            let percent = desired.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });
+            let percent = desired.over_provisioning_percent?;
             let excluded = signed(desired.reserved_bytes.saturating_add(disk.unmanaged_bytes));
             Some(reservation_limit(signed(disk.size_bytes), excluded, percent.into()))
         });

@@ -590,9 +590,9 @@ impl Owner {
         // A bad result counts only if the second read confirms it.
         for _ in 0..2 {
             health = match attach.read_first_page().await {
-                Some(Ok(page)) if SuperBlock::parse(&page).is_err() => Health::Lost(health::overwritten(place)),
-                Some(Err(error)) => Health::AtRisk(health::failed(place, error)),
-                Some(Ok(_)) | None => Health::Healthy,
+                Ok(page) if SuperBlock::parse(&page).is_err() => Health::Lost(health::overwritten(place)),
+                Err(error) => Health::AtRisk(health::failed(place, error)),
+                Ok(_) => Health::Healthy,
             };
             if health == Health::Healthy {
                 break;
@@ -741,7 +741,6 @@ impl Owner {
                 disk.cluster_bytes = ready.cluster_bytes;
                 disk.block_bytes = ready.block_bytes;
                 disk.lvstore = ready.store_name.clone();
-                disk.no_overcommit = !ready.plane.reports_out_of_space();
                 disk.expansion_error = self.expansion_error.clone();
                 disk.smart = self.smart.clone();
                 if let Some(fault) = &self.fault {

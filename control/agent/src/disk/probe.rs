@@ -7,7 +7,7 @@
 //! the size and the identity, so an erase permission applies only to the contents that were observed. The lvstore's
 //! identity is also read here, because a data plane writes to an lvstore when it opens it.
 //!
-//! *Failures.* [`ProbeError`] reports what cannot be read. Only [`wipe`], [`make_file`] and [`pad_file`] write.
+//! *Failures.* [`ProbeError`] reports what cannot be read. Only [`wipe`] and [`make_file`] write.
 
 use std::fs::{self, File};
 use std::io;
@@ -309,20 +309,6 @@ pub fn make_file(path: &Path, size: u64) -> Result<(), ProbeError> {
     // Unlike a rename, a hard link never replaces an existing file.
     let linked = file.set_len(size).and_then(|()| file.sync_all()).and_then(|()| fs::hard_link(&new, path));
     fs::remove_file(&new).and(linked).and_then(|()| File::open(parent)?.sync_all()).map_err(io)
-}
-
-/// Extends a file to a whole number of blocks, which upstream SPDK requires. Block devices are left as they are.
-///
-/// # Errors
-/// See [`ProbeError`].
-pub fn pad_file(path: &Path, block_size: u32) -> Result<(), ProbeError> {
-    let meta = metadata(path)?;
-    let padded = meta.len().next_multiple_of(u64::from(block_size));
-    if !meta.is_file() || padded == meta.len() {
-        return Ok(());
-    }
-    let extended = File::options().write(true).open(path).and_then(|file| file.set_len(padded));
-    extended.map_err(|source| ProbeError::Io { path: path.to_owned(), source })
 }
 
 /// The sysfs directory of a block device.

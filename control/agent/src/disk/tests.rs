@@ -29,7 +29,7 @@ fn open(dir: &Path, plane: watch::Receiver<PlaneStatus>, hub: &Hub, shutdown: &C
 
 async fn node() -> Node {
     let (dir, fabric, hub) = (tempfile::tempdir().unwrap(), Fabric::default(), Hub::default());
-    let plane = FakePlane::serve(dir.path(), false, fabric.clone());
+    let plane = FakePlane::serve(dir.path(), fabric.clone());
     let (status, receiver) = watch::channel(connect(&plane).await);
     let shutdown = CancellationToken::new();
     let disks = open(dir.path(), receiver, &hub, &shutdown);
@@ -68,7 +68,7 @@ impl Node {
 
     /// Starts a new data plane with nothing open.
     async fn restart(&self) {
-        let plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
+        let plane = FakePlane::serve(self.dir.path(), self.fabric.clone());
         let status = connect(&plane).await;
         *self.plane.lock().unwrap() = plane;
         self.status.send_replace(status);
@@ -439,7 +439,7 @@ async fn the_connection_of_a_disk_is_that_of_its_data_plane() {
     let old = node.plane.lock().unwrap().clone();
     let instance = old.state.lock().unwrap().instance.clone();
     old.kill();
-    let plane = FakePlane::serve(node.dir.path(), false, node.fabric.clone());
+    let plane = FakePlane::serve(node.dir.path(), node.fabric.clone());
     plane.state.lock().unwrap().instance = instance;
     node.status.send_replace(connect(&plane).await);
     let mut state = node.disks.state("d");
@@ -488,7 +488,7 @@ async fn remote_disk_is_unusable_while_its_target_is_down() {
     node.until("d", "").await;
     node.disks.remove("d").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let target = FakePlane::serve(dir.path(), true, Fabric::default());
+    let target = FakePlane::serve(dir.path(), Fabric::default());
     node.plane.lock().unwrap().reach(&target, "127.0.0.1", 4420);
     let mut subsystem = crate::testing::data_plane::FakeSubsystem::default();
     subsystem.hosts.insert(addax_api::nqn::disk_host_nqn("n", "far"));

@@ -1,22 +1,20 @@
-//! The data-plane objects of an engine: NVMe controllers for the replicas, and the mirror or array. Host access is in
+//! The data-plane objects of an engine: NVMe controllers for the replicas, and the mirror. Host access is in
 //! `frontend`.
 //!
 //! This module names, creates and deletes these objects.
 //!
 //! *Invariants.* A controller's name includes the epoch, so a new engine never uses an older engine's connection. A
-//! mirror's controller reconnects automatically only to a data plane that drains the old session first. With upstream
-//! `spdk_tgt`, the replica is fenced before every new session (session rules 13 and 14). An array's controller
-//! reconnects automatically for a short time; `raid` describes the consequences.
+//! controller reconnects automatically, because the replica's data plane drains the old session first (session rules
+//! 13 and 14).
 //!
 //! *Failures.* All steps are idempotent. [`sweep`] removes anything left by an earlier engine.
 
 use std::time::Duration;
 
 use addax_api::nqn::{engine_host_nqn, volume_nqn};
-use engine_rpc::Capability;
 use uuid::Uuid;
 
-use super::{Peers, device};
+use super::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::Promotion;
@@ -93,30 +91,17 @@ pub(super) fn parse_leg(bdev: &str) -> Option<(&str, &str, u64)> {
     parse_controller(bdev.strip_suffix("n1")?)
 }
 
-/// Returns whether a replica's data plane is upstream SPDK, which must be fenced before every new session. Such a
-/// process has no incarnation ID of its own, so the supervisor gives it one that starts with `pid-`.
-pub(super) fn is_upstream(plane_instance: &str) -> bool {
-    plane_instance.starts_with("pid-")
-}
-
-/// Connects to a replica that has admitted this engine and whose data plane is `plane_instance`. Any earlier connection
-/// of this epoch is closed first. Returns whether the replica has a metadata area (its second namespace).
+/// Connects to a replica that has admitted this engine. Any earlier connection of this epoch is closed first.
+/// Returns whether the replica has a metadata area (its second namespace).
 pub(super) async fn attach(
     plane: &Plane,
     identity: &Identity,
     member: &DesiredMember,
-    plane_instance: &str,
     peers: &Peers,
 ) -> Result<bool, AgentError> {
     let client = &plane.client;
     let name = controller_name(identity, &member.replica);
     client.bdev_nvme_detach_controller(&name).await?;
-    let (loss, delay) = match (plane.can(Capability::Mirror), is_upstream(plane_instance)) {
-        (true, false) => (-1, 1),
-        (true, true) => (0, 0),
-        // An array has no grace period, so it drops a device that does not return quickly.
-        (false, _) => (2, 1),
-    };
     let is_ipv6 = member.traddr.contains(':');
     let params = AttachParams {
         name,
@@ -126,12 +111,12 @@ pub(super) async fn attach(
         trsvcid: member.trsvcid.to_string(),
         subnqn: member.nqn.clone(),
         hostnqn: identity.host_nqn(),
-        ctrlr_loss_timeout_sec: loss,
-        reconnect_delay_sec: delay,
+        ctrlr_loss_timeout_sec: -1,
+        reconnect_delay_sec: 1,
         fast_io_fail_timeout_sec: 0,
         // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write: a
         // stale write that may overwrite newer data.
-        addax_no_replay: plane.can(Capability::Mirror),
+        addax_no_replay: true,
     };
     let keys = identity.keys.towards(peers.is_local(&member.replica));
     let devices = plane.attach(&params, &keys, ATTACH_DEADLINE).await?;
@@ -171,7 +156,7 @@ pub(super) async fn detach_others(
 pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
     let client = &plane.client;
     // Delete the device first, because host I/O stuck in it would keep the hosts' sessions from ending.
-    device::sweep(plane, volume).await?;
+    client.addax_mirror_delete(&mirror_name(volume)).await?;
     plane.host_target().client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
     if let Some(spdk) = &plane.spdk {
         client.addax_spdk_unexport_bdev(&mirror_name(volume)).await?;

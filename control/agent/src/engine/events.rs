@@ -1,6 +1,6 @@
 //! Dispatches the data plane's events to the engines that they concern.
 //!
-//! One task runs per agent. While a data plane with mirror support is up, the task long-polls `addax_wait_events` on a
+//! One task runs per agent. While a data plane is up, the task long-polls `addax_wait_events` on a
 //! dedicated connection and wakes the engines.
 //!
 //! *Invariants.* Events only wake an engine, which then reads the current state. Lost, duplicate and late events are
@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::nqn::volume_nqn;
-use engine_rpc::Capability;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(engines: Engines, mut status: watch::Receiver<PlaneStatus>, shutdown: CancellationToken) {
     loop {
-        let plane = status.borrow_and_update().plane.clone().filter(|plane| plane.can(Capability::Mirror));
+        let plane = status.borrow_and_update().plane.clone();
         let pump = async {
             match plane {
                 Some(plane) => pump(&engines, &plane).await,

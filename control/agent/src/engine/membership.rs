@@ -20,13 +20,12 @@ use super::Signals;
 use super::build::Identity;
 use super::device::Device;
 use crate::membership_store::{MembershipStore, RecordParseError, config_to_mirror, mirror_to_config};
-use crate::rpc::{Client, MirrorStatus, PendingUpdate, UpdateOutcome};
+use crate::rpc::{MirrorStatus, PendingUpdate, UpdateOutcome};
 
 /// Delay before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) struct MembershipUpdater {
-    pub(super) client: Client,
     pub(super) device: Device,
     pub(super) membership_store: Arc<dyn MembershipStore>,
     pub(super) identity: Identity,
@@ -36,7 +35,7 @@ pub(super) struct MembershipUpdater {
 
 impl MembershipUpdater {
     pub(super) async fn run(self) {
-        while !self.client.is_closed() {
+        while !self.device.client.is_closed() {
             let mut pause = None;
             match self.device.get().await {
                 Ok(Some(MirrorStatus { config, pending_update: Some(pending), .. })) => {
@@ -62,7 +61,7 @@ impl MembershipUpdater {
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.client.closed() => return,
+                () = self.device.client.closed() => return,
                 () = wait => {}
             }
         }
@@ -85,7 +84,11 @@ impl MembershipUpdater {
         tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = ?result,
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,
             "swap");
-        let answered = self.device.swap_answer(pending.update, result, config.as_ref()).await;
+        let answered = self
+            .device
+            .client
+            .addax_mirror_complete_update(&self.device.name, pending.update, result, config.as_ref())
+            .await;
         self.signals.stale();
         answered.map_err(|error| error.to_string())
     }

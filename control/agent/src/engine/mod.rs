@@ -13,7 +13,6 @@
 //!
 //! *Failures.* Calls return [`AgentError`]. An engine's status message gives the reason for its state.
 
-mod array;
 mod build;
 mod checkpoints;
 mod device;
@@ -24,7 +23,6 @@ mod membership;
 mod open;
 mod owner;
 mod peers;
-mod raid;
 mod recover;
 mod stats;
 mod trim;
@@ -288,12 +286,6 @@ impl Engines {
             .transpose()?;
         let mut desired = parse_desired(request)?;
         isolator.map_or(Ok(()), |isolator| isolator.images.require(&desired.image))?;
-        let status = self.context.plane.borrow().plane.clone();
-        if status.is_some_and(|plane| !plane.can_serve()) {
-            let text = "the data plane of this node has neither a mirror nor a raid1, so it can host replicas but not \
-             engines";
-            return Err(AgentError::Forbidden(text.to_owned()));
-        }
         let volume = desired.volume.clone();
         let known = self.handle(&volume);
         let handle = match known {

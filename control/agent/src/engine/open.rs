@@ -7,8 +7,7 @@
 //! - A replica counts as fenced only when it is also connected. An in-sync replica that the data plane cannot reach
 //!   therefore leaves the in-sync set, like one that cannot be fenced.
 //! - A replica counts as having a metadata area if the mirror's data plane finds that namespace in this epoch's
-//!   session. A data plane without mirror support keeps no write-intent bitmap, so no metadata areas are reported for
-//!   it, and the next engine does not trust the bitmaps on those replicas.
+//!   session.
 //! - The opener does not wait for the read lease (rule 16) of a *dead* engine, so the agent declares an engine dead
 //!   only if it can verify this on its own node. The engine that last served on this node is dead if it has ended, or
 //!   if this attempt removes it first. If that engine is dead, so are the engines of any failed attempts that this
@@ -20,8 +19,7 @@
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
 //!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no in-sync
 //!   replica has admitted an engine, which means that the first open failed. This check is skipped if the record has a
-//!   checkpoint for the replica and the data plane supports mirrors, because the opener then detects the replica as
-//!   rolled back (rule 24).
+//!   checkpoint for the replica, because the opener then detects the replica as rolled back (rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
 //! failed attempt leaves a raised epoch, which is harmless.
@@ -35,25 +33,22 @@ use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use engine_rpc::Capability;
 use engine_rpc::RequestConfig;
 use engine_rpc::request::CreateOptions;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
     Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch, UpdateOutcome,
-    VolumeId,
+    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch, VolumeId,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Signals;
 use super::build::{self, Identity};
 use super::device::Device;
 use super::peers::Peers;
 use crate::error::AgentError;
-use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror, mirror_to_config};
+use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror};
 use crate::replica::{DesiredHead, Promotion};
 use crate::rpc::{CreateMirror, LegParams};
 use crate::state::{DesiredEngine, DesiredMember};
@@ -68,7 +63,6 @@ pub(super) struct Attempt {
     /// The current desired state. Replica addresses may arrive while the attempt runs.
     pub(super) desired: watch::Receiver<DesiredEngine>,
     pub(super) instance: String,
-    pub(super) signals: Arc<Signals>,
     /// Epochs that earlier attempts raised but did not use. This attempt updates the value.
     pub(super) unserved: FailedAttempts,
     /// The record of the last mirror that stopped on its own.
@@ -369,9 +363,8 @@ async fn promote_and_attach(
     // while this attempt runs.
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
     // The check for an emptied replica is skipped in two cases. In epoch 1, no replica can have held data yet. With a
-    // confirmed checkpoint, a mirror's opener detects the rollback itself (rule 24).
-    let opener_verifies = confirmed.is_some() && attempt.plane.can(Capability::Mirror);
-    if identity.epoch > 1 && members.iter().any(|name| name == replica) && !opener_verifies {
+    // confirmed checkpoint, the opener detects the rollback itself (rule 24).
+    if identity.epoch > 1 && members.iter().any(|name| name == replica) && confirmed.is_none() {
         check_not_emptied(attempt, &member, members, known).await?;
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
@@ -381,25 +374,18 @@ async fn promote_and_attach(
         lock(known).facts.extend(VolumeFacts::parse(&promoted.facts));
     }
     let plane = promoted.data_plane_incarnation;
-    let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
+    let attached = build::attach(&attempt.plane, identity, &member, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
         tracing::warn!(volume = %identity.volume, replica, %error, "the replica was fenced but cannot be connected");
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
-    Ok(ReplicaFacts { meta: has_meta && attempt.plane.can(Capability::Mirror), volatile, instance, idle_ns })
+    Ok(ReplicaFacts { meta: has_meta, volatile, instance, idle_ns })
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
 pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
-    match replica.volatile {
-        false => String::new(),
-        // An lvol of upstream SPDK acknowledges a flush without passing it to the device (rule 28).
-        true if build::is_upstream(&replica.data_plane_incarnation) => {
-            mirror_core::instance_ignoring_flushes(&replica.boot_id)
-        }
-        true => replica.boot_id.clone(),
-    }
+    if replica.volatile { replica.boot_id.clone() } else { String::new() }
 }
 
 /// Rejects an in-sync replica that has never admitted an engine, unless the same is true of all in-sync replicas. See
@@ -456,12 +442,11 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     };
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
     // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
-    // Upstream SPDK does not guarantee forced unit access.
-    let was_durable = desired.options.write_through && !known.planes.values().any(|plane| build::is_upstream(plane));
+    let was_durable = desired.options.write_through;
     // A write-intent bit is durable before the data, and is cleared only after a flush. Without one, no write was lost.
     let was_flushed = params.meta.as_ref().is_some_and(|meta| meta.inherited.count() == 0);
     let hosts_must_detach = params.hosts_must_detach && !was_durable && !was_flushed;
-    let mut mirror = CreateMirror {
+    let mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),
         uuid: build::mirror_uuid(&desired.uuid),
         block_size: params.block_size,
@@ -483,56 +468,21 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             ..CreateOptions::default()
         },
     };
-    if !attempt.plane.can(Capability::Mirror)
-        && let Some(source) = mirror.resync_from.take()
-    {
-        let next = rebuild_all_but_source(config, &source);
-        // Commit this before the array exists, so that replicas that may differ are out of the in-sync set before any
-        // host I/O.
-        update_record(attempt, config, &next).await?;
-        mirror.config.0 = config_to_mirror(&next);
-    }
-    let config = mirror_to_config(&mirror.config.0).map_err(|error| AgentError::Internal(error.to_string()))?;
-    let device = Device::create(&attempt.plane, &mirror, attempt.signals.clone()).await?;
+    attempt.plane.client.addax_mirror_create(&mirror).await?;
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);
-    let detached = build::detach_others(&attempt.plane.client, &identity.volume, wanted).await;
-    detached.inspect_err(|_| device.stop_tasks())?;
+    build::detach_others(&attempt.plane.client, &identity.volume, wanted).await?;
     Ok(Opened {
         plane: attempt.plane.clone(),
-        device,
+        device: Device::of(&attempt.plane, &desired.volume),
         identity: identity.clone(),
-        config,
+        config: config.clone(),
         planes: known.planes.clone(),
         hosts_must_detach,
         facts,
         closing: false,
     })
-}
-
-/// Moves all in-sync replicas except the source to the rebuilding set, because an array cannot resynchronize them
-/// before it serves hosts.
-fn rebuild_all_but_source(config: &Config, source: &str) -> Config {
-    let mut next = config.clone();
-    let (stay, leave) = next.in_sync.into_iter().partition(|member| member.as_str() == source);
-    next.in_sync = stay;
-    next.rebuilding.extend(leave);
-    next.config_number.0 += 1;
-    next
-}
-
-/// Updates the membership record, or fails the attempt.
-async fn update_record(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
-    match attempt.membership_store.swap(&attempt.volume(), &now.version(), next).await {
-        UpdateOutcome::Committed => Ok(()),
-        UpdateOutcome::Refused { .. } => {
-            Err(AgentError::Superseded("the membership record has changed concurrently".to_owned()))
-        }
-        UpdateOutcome::Unknown => {
-            Err(AgentError::Unavailable("the outcome of the membership update is unknown".to_owned()))
-        }
-    }
 }
 
 fn lock(known: &Mutex<Known>) -> std::sync::MutexGuard<'_, Known> {

@@ -114,11 +114,7 @@ impl Peers {
         }
         let request = pb::RecordFactsRequest { name: member.replica.clone(), engine_incarnation, facts };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        match tokio::time::timeout(CALL_DEADLINE, client.record_facts(request)).await {
-            // During an upgrade, an older agent cannot store facts. Its replica receives them at a later open.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(()),
-            call => call_result(call),
-        }
+        call_result(tokio::time::timeout(CALL_DEADLINE, client.record_facts(request)).await)
     }
 
     /// Takes a snapshot on a replica.

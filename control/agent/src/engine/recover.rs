@@ -32,7 +32,6 @@ use addax_api::facts::VolumeFacts;
 use addax_api::name;
 use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use futures::future::join_all;
 use jiff::Timestamp;
 use mirror_core::format::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
@@ -191,13 +190,6 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     request.check_time()?;
     let plane = context.plane.borrow().plane.clone();
     let plane = plane.ok_or_else(|| AgentError::Unavailable("the data plane of this node is down".to_owned()))?;
-    if !plane.can(Capability::Mirror) {
-        let text = format!(
-            "the data plane of this node ({}) cannot read superblocks; use a node that runs addax-engine",
-            plane.version
-        );
-        return Err(AgentError::Forbidden(text));
-    }
     let history = context.membership_store.read_history(&request.volume).await.map_err(|error| match error {
         RecordError::NotFound => AgentError::NotFound { kind: "volume", name: request.volume.clone() },
         RecordError::Unavailable => AgentError::Unavailable("the API server does not respond".to_owned()),
@@ -397,7 +389,7 @@ impl Work<'_> {
 
     /// Returns whether the record is ahead of the replicas: an in-sync replica exists and has been used, but every
     /// replica counts as empty. This happens if a recovery created the record and no engine has opened the volume
-    /// since, or if replicas without superblocks (upstream SPDK engines write none) were declared lost.
+    /// since, or if replicas without superblocks were declared lost.
     fn is_ahead(
         &self,
         record: &Config,

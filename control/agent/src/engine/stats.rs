@@ -1,6 +1,6 @@
 //! I/O statistics of volumes and their replicas, collected from the data planes on demand.
 //!
-//! *Failures.* A process that does not respond in time, or keeps no histograms, is omitted.
+//! *Failures.* A process that does not respond in time is omitted.
 
 use std::time::Duration;
 
@@ -22,12 +22,8 @@ impl Engines {
     /// The counters of all volumes that are served here.
     pub async fn io_stats(&self) -> pb::GetIoStatsResponse {
         let own: Vec<_> = self.lock().values().filter_map(|handle| handle.own.clone()).collect();
-        let planes: Vec<_> = own
-            .iter()
-            .chain([&self.context.plane])
-            .filter_map(|status| status.borrow().plane.clone())
-            .filter(|plane| plane.has(METHOD))
-            .collect();
+        let planes: Vec<_> =
+            own.iter().chain([&self.context.plane]).filter_map(|status| status.borrow().plane.clone()).collect();
         let asked: Vec<_> =
             planes.iter().map(|plane| plane.client.call_as::<Latencies>(METHOD, Value::Null, DEADLINE)).collect();
         let mut all = pb::GetIoStatsResponse::default();

@@ -14,9 +14,7 @@
 //! - Progress is recorded only after the data is durable. Unrecorded progress is copied again.
 //!
 //! *Failures.* Leftovers of an attempt are identified by the record or by name, and are reused or deleted. The caller
-//! sees that no copy is running and retries. Upstream SPDK cannot rebase an lvol, so the copied snapshot and its
-//! sibling both remain children of the parent. The parent can then be deleted only after one of its two children has
-//! been deleted.
+//! sees that no copy is running and retries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +22,6 @@ use std::time::{Duration, Instant};
 
 use addax_api::backing_image::image_of_copy;
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
@@ -219,9 +216,6 @@ impl Owner {
     /// Queues a rebase of the other children of `base` onto the copied snapshot. This makes the chain linear again,
     /// which matters because a snapshot with more than one child cannot be deleted.
     async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
-        if !disk.plane.can(Capability::Mirror) {
-            return Ok(());
-        }
         let record = self.known_record()?;
         let is_own = |lvol: &String| {
             let other = snapshot_of_lvol(&self.name, lvol).is_some() || head_of_lvol(&self.name, lvol).is_some();

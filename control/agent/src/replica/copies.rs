@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use engine_rpc::lvol::CopyDifference;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -298,7 +297,7 @@ pub(super) async fn send(
         ctrlr_loss_timeout_sec: 0,
         reconnect_delay_sec: 0,
         fast_io_fail_timeout_sec: 0,
-        addax_no_replay: disk.plane.can(Capability::Mirror),
+        addax_no_replay: true,
     };
     let cluster = disk.cluster_bytes.max(1);
     let part = CopyDifference {

@@ -5,7 +5,8 @@
 //!
 //! *Invariants.* A subsystem is created without hosts. [`drain`] returns only when the subsystem has no session or
 //! queue pair left, so no I/O of an older engine can still reach the disk (one session per replica, rule 13). It polls
-//! the data plane instead of relying on `nvmf_subsystem_remove_host`, which does not wait in every `spdk_tgt` version.
+//! the data plane instead of relying on `nvmf_subsystem_remove_host`, because a killed agent may have left that
+//! call unfinished.
 //!
 //! *Failures.* Every step can be repeated from any intermediate state.
 
@@ -101,9 +102,6 @@ pub(super) async fn drain_all(plane: &Plane, replica: &str) -> Result<(), AgentE
 /// Returns the nanoseconds for which a drained replica has completed no command. Returns 0 if the data plane cannot
 /// tell, in which case the new engine waits for a full read lease (rule 16).
 pub(super) async fn idle_ns(plane: &Plane, replica: &str) -> u64 {
-    if !plane.has("addax_nvmf_get_idle_ns") {
-        return 0;
-    }
     plane.client.addax_nvmf_get_idle_ns(&replica_nqn(replica)).await.unwrap_or_else(|error| {
         tracing::warn!(replica, %error, "cannot read the replica's idle time; a failover waits for the full read lease");
         0

@@ -188,13 +188,6 @@ impl Owner {
             if !self.is_root(disk, &lvol.name).await? {
                 continue;
             }
-            if !disk.plane.has("addax_lvol_flatten") {
-                return Err(AgentError::Forbidden(format!(
-                    "the data plane of node {} cannot flatten replicas; run a current addax-engine or addax-spdk on \
-                     the node, or replace the replica",
-                    self.context.node
-                )));
-            }
             let shared = client.addax_lvol_get_shared_clusters(&disk.lvol_alias(&lvol.name)).await?;
             let remaining_bytes = shared.saturating_mul(disk.cluster_bytes);
             return Ok(Some(Root { lvol: lvol.name, next: None, remaining_bytes }));

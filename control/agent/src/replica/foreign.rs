@@ -2,7 +2,6 @@
 //!
 //! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if the adopted lvol
 //! is the only writable lvol that depends on it. Any other snapshot stays unmanaged and continues to back the replica.
-//! On upstream SPDK, which cannot rename snapshots, all snapshots stay unmanaged.
 //!
 //! *Invariants.* The record names the lvol and its snapshots before anything is renamed, and every step can be
 //! repeated. The writable lvol is renamed first, and the rename addresses it by its original name, so only one replica
@@ -40,7 +39,7 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     // An lvol whose external snapshot is missing has no bdev.
     client.find_bdev(&lvol.uuid.to_string()).await?.ok_or_else(external)?;
     let head = client.relatives_of(&lvol.uuid.to_string()).await?;
-    let (mut tree, mut is_exclusive) = (SnapshotTree::new(), disk.plane.has("addax_lvol_rename_snapshot"));
+    let (mut tree, mut is_exclusive) = (SnapshotTree::new(), true);
     let mut relatives = head.clone();
     while let Some(parent) = relatives.base_snapshot.clone() {
         relatives = client.relatives_of(&disk.lvol_alias(&parent)).await?;

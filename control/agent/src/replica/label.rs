@@ -1,8 +1,8 @@
 //! Reads and writes a replica's record, and checks a restored record before an engine is admitted (rule 25).
 //!
 //! The record is stored as the label of the replica's meta lvol (the lvol that holds its metadata area), and cached in
-//! the agent's state directory. Upstream SPDK cannot write labels, and a replica has no meta lvol while it is being
-//! created; in both cases, only the cache has the record.
+//! the agent's state directory. A replica has no meta lvol while it is being created, and then only the cache has the
+//! record.
 //!
 //! *Invariants.*
 //! - A saved record is durable in the label or in the cache. A failed label write is retried until it succeeds.
@@ -68,7 +68,7 @@ impl Owner {
             Some(meta) => restore::was_opened(disk, meta).await?,
             None => false,
         };
-        let label = match meta.filter(|_| disk.plane.has_labels()) {
+        let label = match meta {
             Some(meta) => client.addax_lvol_get_label(&meta.uuid).await?,
             None => String::new(),
         };
@@ -88,10 +88,10 @@ impl Owner {
         Ok(Some(record))
     }
 
-    /// Returns whether the label is older than the record and the data plane is able to write it.
+    /// Returns whether the label is older than the record and the disk is open.
     pub(super) fn lacks_label(&self) -> bool {
         let lacks = |record: &ReplicaRecord| !record.labeled && record.meta_lvol().is_some() && !record.deleted;
-        self.record.as_ref().is_some_and(lacks) && self.require_disk().is_ok_and(|disk| disk.plane.has_labels())
+        self.record.as_ref().is_some_and(lacks) && self.require_disk().is_ok()
     }
 
     /// Makes a record durable. After a failure the disk is read again, because it may hold either version.
@@ -120,7 +120,7 @@ impl Owner {
 
     /// Returns whether the label was written.
     async fn write_label(&self, record: &ReplicaRecord) -> bool {
-        let disk = self.require_disk().ok().filter(|disk| disk.plane.has_labels());
+        let disk = self.require_disk().ok();
         let Some((disk, meta)) = disk.zip(record.meta_lvol()) else { return false };
         let label = ReplicaRecord { labeled: true, ..record.clone() }.to_json();
         let written = disk.plane.client.addax_lvol_set_label(&meta, &label).await;

@@ -36,7 +36,6 @@ use addax_api::description::DESCRIPTION_BYTES_MAX;
 use addax_api::facts::VolumeFacts;
 use addax_api::{name, nqn};
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use mirror_core::{HeadId, SnapshotId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -447,11 +446,6 @@ impl Replicas {
         let handle = self.owner(name)?;
         let Located { disk, lvol, base } =
             call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
-        if !disk.plane.can(Capability::Mirror) {
-            return Err(AgentError::Forbidden(format!(
-                "replica '{name}' is on upstream SPDK, which cannot compare snapshots"
-            )));
-        }
         let cluster_bytes = disk.cluster_bytes.max(1);
         let found = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first / cluster_bytes).await?;
         Ok(pb::CompareSnapshotsResponse {
@@ -470,7 +464,7 @@ impl Replicas {
             Some(snapshot) => call_owner(&handle, |reply| Command::Locate { snapshot, base: None, reply }).await?,
             None => call_owner(&handle, |reply| Command::LocateHead { reply }).await?,
         };
-        let export = JobExport::new(disk.plane.clone(), Uuid::new_v4().to_string())?;
+        let export = JobExport::new(disk.plane.clone(), Uuid::new_v4().to_string());
         export.add(&lvol, true).await?;
         Ok(export)
     }

@@ -823,9 +823,7 @@ impl Owner {
         let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(CLUSTER_BYTES)).await?;
         // Preallocate the metadata area. Opening, closing and deallocating all write metadata, and must succeed on a
         // full disk (space, rule 27).
-        if disk.plane.has("addax_lvol_preallocate") {
-            client.addax_lvol_preallocate(&lvol, least).await?;
-        }
+        client.addax_lvol_preallocate(&lvol, least).await?;
         self.save_meta(Some(lvol)).await?;
         self.disks.look(&self.disk);
         Ok(lvol)

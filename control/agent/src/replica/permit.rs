@@ -6,14 +6,12 @@
 //! makes the decision.
 //!
 //! *Failures.* If reading the superblock fails, the data is kept. If no superblock is available, only the admitted
-//! epoch is compared. That is the case if only engines on upstream SPDK have used the replica, or if its data plane
-//! cannot read superblocks.
+//! epoch is compared. That is the case if no mirror has used the replica's metadata area.
 
 use std::collections::BTreeSet;
 
 use addax_api::VolumeConfig;
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use mirror_core::opener::recover::{ReplicaView, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
@@ -105,15 +103,13 @@ impl Permit {
     }
 }
 
-/// Reads the superblock in a replica's metadata area through the local data plane. Returns `None` if there is none that
-/// the data plane can read.
+/// Reads the superblock in a replica's metadata area through the local data plane. Returns `None` if there is none.
 pub(super) async fn read_superblock(
     disk: &ReadyDisk,
     replica: &ReplicaRecord,
 ) -> Result<Option<Superblock>, AgentError> {
     let plane = &disk.plane;
-    let lvol = replica.meta_lvol().filter(|_| plane.can(Capability::Mirror));
-    let Some(lvol) = lvol else { return Ok(None) };
+    let Some(lvol) = replica.meta_lvol() else { return Ok(None) };
     let found = plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(&replica.replica))).await?;
     if found.is_none_or(|bdev| bdev.uuid != lvol.to_string()) {
         return Ok(None);
@@ -122,7 +118,7 @@ pub(super) async fn read_superblock(
     Ok(superblock_of(disk, lvol).await?.filter(own))
 }
 
-/// The newest superblock in a meta lvol. Only `addax-engine` can read it.
+/// The newest superblock in a meta lvol.
 pub(super) async fn superblock_of(disk: &ReadyDisk, meta: Uuid) -> Result<Option<Superblock>, AgentError> {
     let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
     Ok(newest_superblock(&disk.plane.client.addax_mirror_read_metadata(&meta.to_string(), 0, slots).await?))

@@ -1,8 +1,8 @@
 //! Recognizes replicas among the lvols of a disk, and decides which record describes them (rule 25).
 //!
 //! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the
-//! label, the cached record, or one that is derived from the names of its lvols. The last two are used for replicas on
-//! upstream SPDK and for replicas that predate labels.
+//! label, the cached record, or one that is derived from the names of its lvols. The last two are used for replicas
+//! without a label, such as those that `spdk_tgt` wrote (ADR 59).
 //!
 //! *Invariants.* Nothing here changes the disk. A record that the lvols show to be outdated is never used, because the
 //! owner would recreate or delete lvols based on it. The activated epoch never falls below the cached one.
@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{SnapshotDescription, VolumeDescription};
 use addax_api::name;
-use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::permit::superblock_of;
@@ -75,9 +74,9 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool
 /// # Errors
 /// Fails if the meta lvol cannot be read.
 pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, AgentError> {
-    // On `addax-engine`, a meta lvol is preallocated, so only a superblock shows that an engine has written to it.
-    if meta.num_allocated_clusters == 0 || !disk.plane.can(Capability::Mirror) {
-        return Ok(meta.num_allocated_clusters > 0);
+    // A meta lvol is usually preallocated, so only a superblock shows that an engine has written to it.
+    if meta.num_allocated_clusters == 0 {
+        return Ok(false);
     }
     Ok(superblock_of(disk, meta.uuid).await?.is_some())
 }

@@ -9,12 +9,11 @@
 //! than the record, regardless of what an engine does in between.
 //!
 //! *Failures.* The comparison is retried until it succeeds. It runs in the background, so no command waits for the API
-//! server. It is skipped on upstream SPDK, which cannot read a superblock.
+//! server.
 
 use std::time::Duration;
 
 use addax_api::volume::Rollback;
-use engine_rpc::Capability;
 use mirror_core::{Checkpoint, RecordError, ReplicaId};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -32,7 +31,7 @@ impl Owner {
     /// Starts the comparison for a disk that has just been opened.
     pub(super) fn start_check(&self) -> Option<Check> {
         let (record, disk) = (self.record.clone()?, self.require_disk().ok()?);
-        let id = ReplicaId::new(&self.name).ok().filter(|_| disk.plane.can(Capability::Mirror))?;
+        let id = ReplicaId::new(&self.name).ok()?;
         let membership_store = self.context.membership_store.clone();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {

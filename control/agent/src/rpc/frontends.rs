@@ -21,13 +21,6 @@ use super::{CALL_DEADLINE, Client, RpcError};
 const SETTLE_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Client {
-    /// Sets the QoS limits that upstream SPDK supports.
-    pub(crate) async fn bdev_set_qos_limit(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
-        let params = json!({"name": device, "rw_ios_per_sec": limits.iops, "rw_mbytes_per_sec": limits.mib_per_second,
-            "r_mbytes_per_sec": limits.read_mib_per_second, "w_mbytes_per_sec": limits.write_mib_per_second});
-        self.call("bdev_set_qos_limit", params, CALL_DEADLINE).await.map(drop)
-    }
-
     /// Sets all limits of a device.
     pub(crate) async fn addax_set_qos(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
         let limits = Limits {

@@ -76,8 +76,8 @@ pub struct NewLvstore<'a> {
     pub cluster_bytes: u64,
     /// Pages of metadata for every hundred clusters.
     pub md_pages_per_100_clusters: u32,
-    /// Size in bytes to which the lvstore must be able to grow. Only `addax-engine` accepts this.
-    pub max_bytes: Option<u64>,
+    /// Size in bytes to which the lvstore must be able to grow.
+    pub max_bytes: u64,
 }
 
 /// The parent and children of an lvol, by name.
@@ -210,23 +210,17 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn create_base_bdev(&self, uring: bool, name: &str, path: &str, block_size: u32) -> Result<(), RpcError> {
-        let mut params = json!({"name": name, "filename": path, "block_size": block_size});
-        let method = if uring { "bdev_uring_create" } else { "bdev_aio_create" };
-        if !uring {
-            // Without this, the bdev can neither unmap nor zero, and reused clusters would expose old data.
-            params["fallocate"] = json!(true);
-        }
-        self.call(method, params, CALL_DEADLINE).await.map(drop)
+    pub async fn create_base_bdev(&self, name: &str, path: &str, block_size: u32) -> Result<(), RpcError> {
+        let params = json!({"name": name, "filename": path, "block_size": block_size});
+        self.call("bdev_uring_create", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Closes the base bdev of a disk and its lvstore, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn delete_base_bdev(&self, uring: bool, name: &str) -> Result<(), RpcError> {
-        let method = if uring { "bdev_uring_delete" } else { "bdev_aio_delete" };
-        ignore_not_found(self.call(method, json!({"name": name}), SLOW_DEADLINE).await)
+    pub async fn delete_base_bdev(&self, name: &str) -> Result<(), RpcError> {
+        ignore_not_found(self.call("bdev_uring_delete", json!({"name": name}), SLOW_DEADLINE).await)
     }
 
     /// Examines a device for lvstores, now and whenever it reappears. Does nothing if automatic examination is enabled.
@@ -271,16 +265,14 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_create_lvstore(&self, new: &NewLvstore<'_>) -> Result<Uuid, RpcError> {
-        let mut params = json!({
+        let params = json!({
             "bdev_name": new.base_bdev,
             "lvs_name": new.name,
             "cluster_sz": new.cluster_bytes,
             "clear_method": "unmap",
             "num_md_pages_per_cluster_ratio": new.md_pages_per_100_clusters,
+            "addax_max_size": new.max_bytes,
         });
-        if let Some(bytes) = new.max_bytes {
-            params["addax_max_size"] = json!(bytes);
-        }
         self.call_as("bdev_lvol_create_lvstore", params, FORMAT_DEADLINE).await
     }
 
@@ -288,9 +280,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn rescan_base_bdev(&self, uring: bool, name: &str) -> Result<(), RpcError> {
-        let method = if uring { "bdev_uring_rescan" } else { "bdev_aio_rescan" };
-        self.call(method, json!({"name": name}), CALL_DEADLINE).await.map(drop)
+    pub async fn rescan_base_bdev(&self, name: &str) -> Result<(), RpcError> {
+        self.call("bdev_uring_rescan", json!({"name": name}), CALL_DEADLINE).await.map(drop)
     }
 
     /// Grows an lvstore to the size of its device.
@@ -301,7 +292,7 @@ impl Client {
         self.call("bdev_lvol_grow_lvstore", json!({"uuid": store}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Grows an lvstore as far as its device and its metadata allow. Only `addax-engine` can.
+    /// Grows an lvstore as far as its device and its metadata allow.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -329,7 +320,7 @@ impl Client {
         self.call_as("bdev_lvol_create", params, CALL_DEADLINE).await
     }
 
-    /// Allocates the first `bytes` of a new lvol on the medium, as zeroes. Only `addax-engine` can.
+    /// Allocates the first `bytes` of a new lvol on the medium, as zeroes.
     ///
     /// # Errors
     /// See [`RpcError`].

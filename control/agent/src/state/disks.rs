@@ -103,7 +103,6 @@ pub struct PendingFormat {
 #[serde(rename_all = "camelCase")]
 pub struct DiskRecord {
     /// The desired state.
-    #[serde(rename = "wish")]
     pub desired: DesiredDisk,
     /// The identity, once the disk has been opened.
     #[serde(default)]

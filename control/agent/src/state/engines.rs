@@ -56,7 +56,6 @@ pub struct DesiredEngine {
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
     /// Access policy for the hosts.
-    #[serde(default, rename = "terms")]
     pub access_policy: AccessPolicy,
     /// The frontend through which hosts reach the volume.
     #[serde(default)]

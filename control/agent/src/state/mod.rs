@@ -443,11 +443,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn renamed_fields_keep_their_stored_keys() {
+    fn labels_keep_their_on_disk_keys() {
         let replica = serde_json::to_value(record("r1")).unwrap();
         let stored_keys = ["promotedEpoch", "promotedInstance", "headOf"];
         assert!(stored_keys.iter().all(|key| replica.get(key).is_some()), "{replica}");
-        let engine = serde_json::to_value(DesiredEngine::default()).unwrap();
-        assert!(engine.get("terms").is_some(), "{engine}");
     }
 }

@@ -25,8 +25,7 @@ pub(super) struct ImageChoice {
     failures: u32,
     /// The image that is running, or that ran last.
     pub(super) running: String,
-    /// Whether the running process is SPDK or `addax-spdk`, which no image can replace.
-    #[serde(rename = "is_stock")]
+    /// Whether the running process is `addax-spdk`, which no image can replace.
     pub(super) ignores_images: bool,
 }
 

@@ -14,11 +14,12 @@
 //! *Invariants.*
 //! - The data plane outlives the agent. It is not stopped when the agent exits, except on request, and a running one is
 //!   adopted rather than replaced.
-//! - `instance` changes exactly when the process does. It is the incarnation ID of `addax-engine`, or the PID and start
-//!   time of upstream `spdk_tgt`.
+//! - `instance` changes exactly when the process does. It is the incarnation ID that the process reports.
 //! - An externally managed data plane is never started or signaled. If it hangs, it only counts as down.
 //! - The supervisor initializes a data plane that is still waiting because of `--wait-for-rpc`, which the agent always
-//!   passes. Upstream SPDK first gets the options of [`Client::set_upstream_options`].
+//!   passes.
+//! - A process without the `addax_*` methods, such as `spdk_tgt`, is never initialized or published, so it gets no disk
+//!   (ADR 59). It is not stopped either, because it may still serve hosts.
 //!
 //! *Failures.* A process that misses [`Supervision::ping_misses`] pings, each with a timeout of
 //! [`Supervision::ping_deadline`], is killed with SIGKILL and restarted. A binary that cannot start is retried
@@ -32,7 +33,6 @@ pub mod images;
 pub mod isolated;
 pub mod process;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ const TRIAL: Duration = Duration::from_secs(10);
 /// Configuration of the supervisor.
 #[derive(Clone, Debug)]
 pub struct Supervision {
-    /// The binary: `addax-engine`, `addax-spdk` or `spdk_tgt`. If `None`, the process is managed externally and only
+    /// The binary: `addax-engine` or `addax-spdk`. If `None`, the process is managed externally and only
     /// used through its socket.
     pub program: Option<PathBuf>,
     /// Directory of the engine images.
@@ -124,22 +124,18 @@ pub struct Plane {
     pub version: String,
     /// The process.
     pub process: ProcessId,
-    /// The features that the process has reported. Upstream SPDK reports none.
+    /// The features that the process has reported.
     pub capabilities: Vec<Capability>,
-    /// In `addax-spdk`, the embedded SPDK, which is controlled like upstream SPDK through a socket of its own.
+    /// In `addax-spdk`, the embedded SPDK, which is controlled through a socket of its own.
     pub spdk: Option<Arc<Plane>>,
     /// The directory of its pid file, in or below the agent's state directory.
     pub(crate) runtime_dir: PathBuf,
-    methods: BTreeSet<String>,
+    /// Whether this is the [`Self::spdk`] of another data plane.
+    pub(crate) is_embedded_spdk: bool,
     pub(crate) lent: KeysInUse,
 }
 
 impl Plane {
-    /// Whether it has a method.
-    pub fn has(&self, method: &str) -> bool {
-        self.methods.contains(method)
-    }
-
     /// Whether the data plane has reported a capability.
     pub fn can(&self, capability: Capability) -> bool {
         self.capabilities.contains(&capability)
@@ -159,12 +155,6 @@ impl Plane {
                 ("PCIe disks", "addax-spdk, started with hugepages, an IOMMU and vfio-pci (see `addax doctor`)")
             }
             Capability::Reservations => ("reservations that survive a move of the engine", "addax-engine"),
-            Capability::LocalFrontends => {
-                ("backups, restores or the nbd, ublk and vhost frontends", "addax-engine or addax-spdk")
-            }
-            Capability::Sectors512 => {
-                ("512-byte sectors or replicas with 512-byte blocks", "a current addax-engine or addax-spdk")
-            }
             _ => ("this operation", "addax-engine"),
         };
         Err(AgentError::Forbidden(format!(
@@ -176,28 +166,6 @@ impl Plane {
     /// Returns the part of the process whose NVMe-oF target serves hosts.
     pub fn host_target(&self) -> &Self {
         self.spdk.as_deref().unwrap_or(self)
-    }
-
-    /// Whether it can store replica labels on a disk.
-    pub fn has_labels(&self) -> bool {
-        self.has("addax_lvol_set_label")
-    }
-
-    /// Returns whether this data plane can run engines, either with the mirror or, as best effort, with `raid1`.
-    pub fn can_serve(&self) -> bool {
-        self.can(Capability::Mirror) || self.has("bdev_raid_create")
-    }
-
-    /// Returns whether files are opened with io_uring instead of Linux AIO. SPDK's io_uring bdev cannot punch holes in
-    /// a file.
-    pub fn has_uring(&self) -> bool {
-        self.can(Capability::Lvstore) && self.has("bdev_uring_create")
-    }
-
-    /// Returns whether a write that finds no free cluster is reported as out of space. SPDK reports a device error
-    /// instead.
-    pub fn reports_out_of_space(&self) -> bool {
-        self.can(Capability::Lvstore)
     }
 }
 
@@ -213,7 +181,7 @@ pub struct PlaneStatus {
     pub ended: bool,
     /// Number of restarts.
     pub restarts: u32,
-    /// Engine image status. `None` for upstream SPDK or an externally managed process.
+    /// Engine image status. `None` for `addax-spdk` or an externally managed process.
     pub program: Option<pb::ImageState>,
     /// Whether the current or most recent process is `addax-spdk`.
     pub embeds_spdk: bool,
@@ -225,6 +193,23 @@ impl PlaneStatus {
     pub fn replica_address(&self, data_address: SocketAddr) -> SocketAddr {
         SocketAddr::new(data_address.ip(), data_address.port().saturating_sub(self.embeds_spdk.into()))
     }
+}
+
+/// The configured executable is SPDK's own target, on which a node cannot run (ADR 59).
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} is not supported as a data plane; select `--data-plane builtin` or `--data-plane spdk` (addax-spdk) for the \
+     node, either of which opens its disks unchanged",
+    .0.display()
+)]
+pub struct UnsupportedProgram(PathBuf);
+
+/// Rejects an executable named `spdk_tgt`. Under another name, it is rejected once it responds on its socket.
+///
+/// # Errors
+/// [`UnsupportedProgram`].
+pub fn check_program(program: &Path) -> Result<(), UnsupportedProgram> {
+    if program.ends_with("spdk_tgt") { Err(UnsupportedProgram(program.to_owned())) } else { Ok(()) }
 }
 
 /// Why a data plane did not come up.
@@ -264,6 +249,18 @@ pub enum SuperviseError {
     /// A killed process has not exited.
     #[error("the data plane (pid {pid}) was killed but has not exited, so no new one can start; check for a hung disk")]
     StillAlive {
+        /// Its pid.
+        pid: i32,
+    },
+    /// The process lacks the `addax_*` methods.
+    #[error(
+        "the process at {socket} (pid {pid}) is neither addax-engine nor addax-spdk, and spdk_tgt is not supported as a \
+         data plane; stop the process and select `--data-plane builtin` or `--data-plane spdk` for the node, either of \
+         which opens its disks unchanged"
+    )]
+    Unsupported {
+        /// The socket.
+        socket: PathBuf,
         /// Its pid.
         pid: i32,
     },
@@ -356,6 +353,8 @@ impl Supervisor {
         self.choice.want(&self.config.image.borrow_and_update());
         let plane = match self.bring_up().await {
             Ok(plane) => Arc::new(plane),
+            // The process runs no image, so it does not count against one.
+            Err(error @ SuperviseError::Unsupported { .. }) => return error.to_string(),
             Err(error) => {
                 let reason = self.count_exit(error.to_string()).await;
                 // Kill the process if it runs the wrong image. Otherwise, a process that fails to initialize would be
@@ -483,52 +482,37 @@ impl Supervisor {
     /// Initializes the data plane, queries its capabilities, and creates its transport.
     async fn initialize(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
         let setup = async {
-            let methods = client.rpc_get_methods().await?;
-            let is_upstream = !methods.contains("addax_get_info");
+            if !client.rpc_get_methods().await?.contains("addax_get_info") {
+                return Ok(None);
+            }
             if client.rpc_get_current_methods().await?.contains("framework_start_init") {
-                if is_upstream {
-                    client.set_upstream_options().await?;
-                } else {
-                    client.set_own_options().await?;
-                }
+                client.set_own_options().await?;
                 client.framework_start_init().await?;
             }
-            if methods.contains("framework_wait_init") {
-                client.framework_wait_init().await?;
-            }
+            client.framework_wait_init().await?;
             client.ensure_tcp_transport().await?;
-            let mut version = client.spdk_get_version(self.config.ping_deadline).await?;
-            let mut instance = format!("pid-{}-{}", process.pid, process.start_time);
-            let (mut capabilities, mut embeds_spdk) = (Vec::new(), false);
-            if !is_upstream {
-                let info = client.addax_get_info().await?;
-                instance = info.engine_incarnation;
-                version = format!("{} {}", info.data_plane.name, info.version);
-                (capabilities, embeds_spdk) = (info.data_plane.capabilities, info.data_plane.embeds_spdk);
-            } else {
-                tracing::warn!(%version, "this data plane has no mirror: its engines use raid1, as best effort");
-                // The options are missing if the process predates this agent or was started externally.
-                if !client.has_upstream_options().await.unwrap_or(false) {
-                    tracing::warn!(
-                        "this data plane was started without one of bdev_auto_examine=false, \
-                         bdev_retry_count=0 and enable_flush=true: guest data may be mistaken for an \
-                         lvstore or an array, writes may be sent twice, and flushes may be dropped"
-                    );
-                }
-            }
-            let socket = self.config.socket.clone();
-            let runtime_dir = self.config.runtime_dir.clone();
-            let (spdk, lent) = (None, KeysInUse::default());
-            let mut plane =
-                Plane { client, socket, instance, version, process, capabilities, spdk, runtime_dir, methods, lent };
-            if embeds_spdk {
+            let info = client.addax_get_info().await?;
+            let mut plane = Plane {
+                client,
+                socket: self.config.socket.clone(),
+                instance: info.engine_incarnation,
+                version: format!("{} {}", info.data_plane.name, info.version),
+                process,
+                capabilities: info.data_plane.capabilities,
+                spdk: None,
+                runtime_dir: self.config.runtime_dir.clone(),
+                is_embedded_spdk: false,
+                lent: KeysInUse::default(),
+            };
+            if info.data_plane.embeds_spdk {
                 plane.spdk = Some(Arc::new(connect_embedded_spdk(&plane).await?));
             }
             plane.sweep_keys().await;
-            Ok(plane)
+            Ok(Some(plane))
         };
         match timeout(self.config.start_deadline, setup).await {
-            Ok(Ok(plane)) => Ok(plane),
+            Ok(Ok(Some(plane))) => Ok(plane),
+            Ok(Ok(None)) => Err(SuperviseError::Unsupported { socket: self.config.socket.clone(), pid: process.pid }),
             Ok(Err(RpcError::Disconnected { .. })) if process.wait_gone(Duration::from_secs(1)).await => {
                 let log = process::log_tail(&self.config.runtime_dir);
                 Err(SuperviseError::Ended { pid: process.pid, log })
@@ -614,8 +598,7 @@ async fn connect_embedded_spdk(plane: &Plane) -> Result<Plane, RpcError> {
     let socket = engine_rpc::spdk_socket(&plane.socket);
     let client = Client::connect(&socket).await?;
     client.ensure_host_transport(Transport::Tcp).await?;
-    let methods = client.rpc_get_methods().await?;
-    let spdk = Plane { client, socket, methods, capabilities: Vec::new(), ..plane.clone() };
+    let spdk = Plane { client, socket, is_embedded_spdk: true, capabilities: Vec::new(), ..plane.clone() };
     spdk.sweep_keys().await;
     Ok(spdk)
 }

@@ -16,34 +16,34 @@ pub(crate) async fn initialize(socket: &Path) -> Plane {
     supervisor.initialize(client, process).await.unwrap()
 }
 
-/// Guest data must never be mistaken for an lvstore, and no write may be sent twice.
 #[tokio::test]
-async fn an_upstream_data_plane_is_told_its_options_before_it_starts() {
-    for upstream in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let plane = FakePlane::serve(dir.path(), upstream, Fabric::default());
-        plane.state.lock().unwrap().starting = true;
-        initialize(&plane.socket).await;
-        let state = plane.state.lock().unwrap();
-        assert!(!state.starting);
-        let to_message = ["_options", "set_max", "start_init"].map(|part| state.called(part)).concat();
-        let calls = state.calls.iter().filter(|(method, _)| to_message.contains(method));
-        let calls: Vec<String> = calls.map(|(method, params)| format!("{method} {params}")).collect();
-        let start = "framework_start_init null";
-        match upstream {
-            true => assert_eq!(
-                calls,
-                [
-                    "bdev_set_options {\"bdev_auto_examine\":false}",
-                    "bdev_nvme_set_options {\"bdev_retry_count\":0,\"dhchap_dhgroups\":[\"null\"],\"enable_flush\":true}",
-                    "nvmf_set_max_subsystems {\"max_subsystems\":16384}",
-                    start
-                ]
-            ),
-            // The bundled data plane never examines guest devices.
-            false => assert_eq!(calls, ["bdev_nvme_set_options {\"dhchap_dhgroups\":[\"null\"]}", start]),
-        }
-    }
+async fn a_data_plane_gets_its_options_before_it_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    let plane = FakePlane::serve(dir.path(), Fabric::default());
+    plane.state.lock().unwrap().starting = true;
+    initialize(&plane.socket).await;
+    let state = plane.state.lock().unwrap();
+    assert!(!state.starting);
+    let calls = state.calls.iter().filter(|(method, _)| method.contains("_options") || method.contains("start_init"));
+    let calls: Vec<String> = calls.map(|(method, params)| format!("{method} {params}")).collect();
+    assert_eq!(calls, ["bdev_nvme_set_options {\"dhchap_dhgroups\":[\"null\"]}", "framework_start_init null"]);
+}
+
+#[tokio::test]
+async fn spdk_tgt_is_rejected_before_it_is_initialized() {
+    let error = check_program(Path::new("/opt/bin/spdk_tgt")).unwrap_err().to_string();
+    assert!(error.contains("/opt/bin/spdk_tgt") && error.contains("--data-plane builtin"), "{error}");
+    check_program(Path::new("/opt/bin/addax-spdk")).unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let plane = FakePlane::serve(dir.path(), Fabric::default());
+    plane.state.lock().unwrap().upstream = true;
+    let shutdown = CancellationToken::new();
+    let mut status = start(Supervision { program: None, ..supervision(dir.path()) }, shutdown.clone());
+    let is_rejected = |status: &PlaneStatus| status.plane.is_none() && status.reason.contains("--data-plane builtin");
+    timeout(LONG, status.wait_for(is_rejected)).await.unwrap().unwrap();
+    shutdown.cancel();
+    assert!(plane.state.lock().unwrap().calls.iter().all(|(method, _)| method == "rpc_get_methods"));
 }
 
 #[tokio::test]
@@ -76,7 +76,7 @@ fn fake_plane_main() {
     let Ok(dir) = std::env::var("ADDAX_FAKE_PLANE_DIR") else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let _plane = FakePlane::serve(Path::new(&dir), false, Fabric::default());
+        let _plane = FakePlane::serve(Path::new(&dir), Fabric::default());
         tokio::time::sleep(Duration::from_secs(120)).await;
     });
 }
@@ -110,7 +110,7 @@ async fn a_killed_or_hung_data_plane_is_restarted_and_a_living_one_adopted() {
     let shutdown = CancellationToken::new();
     let mut status = start(supervision(dir.path()), shutdown.clone());
     let first = up(&mut status, "").await;
-    assert!(first.can(Capability::Mirror) && first.has_uring());
+    assert!(first.can(Capability::EngineImages));
     assert_eq!(status.borrow().restarts, 0);
 
     first.process.signal(Signal::SIGKILL);
@@ -164,12 +164,12 @@ async fn external_data_plane_is_used_but_never_started_or_stopped() {
     let mut status = start(config, shutdown.clone());
     let down = |status: &PlaneStatus| status.plane.is_none() && status.reason.contains("externally managed");
     timeout(LONG, status.wait_for(down)).await.unwrap().unwrap();
-    let plane = FakePlane::serve(dir.path(), false, Fabric::default());
+    let plane = FakePlane::serve(dir.path(), Fabric::default());
     timeout(LONG, status.wait_for(|status| status.plane.is_some())).await.unwrap().unwrap();
     assert!(process::read_pid_file(dir.path()).is_none());
     plane.kill();
     timeout(LONG, status.wait_for(|status| status.plane.is_none())).await.unwrap().unwrap();
-    let _again = FakePlane::serve(dir.path(), false, Fabric::default());
+    let _again = FakePlane::serve(dir.path(), Fabric::default());
     status.wait_for(|status| status.plane.is_some()).await.unwrap();
     shutdown.cancel();
 }

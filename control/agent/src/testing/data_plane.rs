@@ -147,14 +147,13 @@ pub(crate) struct FakeState {
     pub(crate) failing: BTreeMap<String, (i64, String)>,
     /// Methods whose next call fails.
     pub(crate) failing_once: BTreeSet<String>,
-    /// Whether removing a host returns immediately and leaves its sessions to drain later, as in some versions of
-    /// `spdk_tgt`.
+    /// Whether removing a host returns immediately and leaves its sessions to drain later.
     pub(crate) lingering: bool,
     /// Whether its initiators have lost their targets.
     pub(crate) lost: bool,
     /// Whether the data plane is waiting for `framework_start_init`.
     pub(crate) starting: bool,
-    /// Whether it lacks the `addax_*` methods.
+    /// Whether it behaves like SPDK's target, which lacks the `addax_*` methods.
     pub(crate) upstream: bool,
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
@@ -187,12 +186,12 @@ pub(crate) struct FakePlane {
 
 impl FakePlane {
     /// Serves on a socket in `dir`.
-    pub(crate) fn serve(dir: &Path, upstream: bool, fabric: Fabric) -> Self {
+    pub(crate) fn serve(dir: &Path, fabric: Fabric) -> Self {
         let socket = dir.join("rpc.sock");
         let _ = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
         let instance = uuid::Uuid::new_v4().to_string();
-        let state = FakeState { instance, upstream, disks: fabric.disks.clone(), ..FakeState::default() };
+        let state = FakeState { instance, disks: fabric.disks.clone(), ..FakeState::default() };
         let plane = Self {
             state: Arc::new(Mutex::new(state)),
             changed: Arc::default(),
@@ -476,58 +475,6 @@ fn address_key(traddr: &Value, trsvcid: &Value) -> String {
     format!("{}:{}", traddr.as_str().unwrap(), trsvcid.as_str().unwrap())
 }
 
-const METHODS: &[&str] = &[
-    "rpc_get_methods",
-    "spdk_get_version",
-    "framework_wait_init",
-    "nvmf_get_transports",
-    "nvmf_create_transport",
-    "bdev_get_bdevs",
-    "bdev_aio_create",
-    "bdev_aio_delete",
-    "bdev_wait_for_examine",
-    "bdev_lvol_get_lvstores",
-    "bdev_lvol_create_lvstore",
-    "bdev_lvol_get_lvols",
-    "bdev_lvol_create",
-    "bdev_lvol_delete",
-    "bdev_lvol_snapshot",
-    "bdev_lvol_clone",
-    "bdev_lvol_resize",
-    "nvmf_get_subsystems",
-    "nvmf_create_subsystem",
-    "nvmf_delete_subsystem",
-    "nvmf_subsystem_add_ns",
-    "nvmf_subsystem_add_listener",
-    "nvmf_subsystem_listener_set_ana_state",
-    "nvmf_subsystem_add_host",
-    "nvmf_subsystem_remove_host",
-    "nvmf_subsystem_get_controllers",
-    "nvmf_subsystem_get_qpairs",
-    "bdev_nvme_attach_controller",
-    "bdev_nvme_detach_controller",
-    "bdev_nvme_get_controllers",
-    "bdev_nvme_reset_controller",
-];
-const STARTUP_METHODS: &[&str] = &[
-    "rpc_get_methods",
-    "spdk_get_version",
-    "framework_start_init",
-    "framework_wait_init",
-    "bdev_set_options",
-    "bdev_nvme_set_options",
-    "nvmf_set_max_subsystems",
-];
-const OWN_METHODS: &[&str] = &[
-    "bdev_uring_create",
-    "bdev_uring_delete",
-    "addax_get_info",
-    "addax_mirror_create",
-    "addax_wait_events",
-    "addax_lvol_set_label",
-    "addax_nvmf_get_idle_ns",
-];
-
 impl FakeState {
     /// Queues a mirror's request for a membership update.
     fn propose(&mut self, name: &str, next: Value) {
@@ -559,7 +506,7 @@ impl FakeState {
         ["dhchap_key", "dhchap_ctrlr_key", "psk"].into_iter().filter_map(key).collect()
     }
 
-    /// Counts references to a key. Upstream SPDK keeps a reference to the keys of its hosts.
+    /// Counts references to a key. SPDK's target keeps a reference to the keys of its hosts.
     fn uses_of(&self, key: &str) -> usize {
         let all = self.subsystems.values().flat_map(|subsystem| subsystem.keys.values()).flat_map(FakeKeys::values);
         all.filter(|(name, _)| self.upstream && name == key).count()
@@ -575,18 +522,20 @@ impl FakeState {
         let yes = Ok(json!(true));
         let name = params["name"].as_str().unwrap_or_default().to_owned();
         match method {
-            "rpc_get_methods" if params["current"] == json!(true) && self.starting => Ok(json!(STARTUP_METHODS)),
-            "rpc_get_methods" => {
-                let own: &[&str] = if self.upstream { &[] } else { OWN_METHODS };
-                Ok(json!([METHODS, own].concat()))
+            "rpc_get_methods" if params["current"] == json!(true) && self.starting => {
+                Ok(json!(["framework_start_init"]))
             }
-            "bdev_set_options" | "bdev_nvme_set_options" | "nvmf_set_max_subsystems" if self.starting => yes,
+            "rpc_get_methods" if self.upstream => Ok(json!(["spdk_get_version"])),
+            "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
+            "bdev_nvme_set_options" if self.starting => yes,
             "framework_start_init" if self.starting => {
                 self.starting = false;
                 yes
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
-            "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
+            "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
+            "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,
+            "addax_mirror_set_replica_count" | "addax_set_rebuild_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
             "addax_ublk_detach_disk" => yes,
             "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),
@@ -613,7 +562,7 @@ impl FakeState {
                 Some(bdev) => Ok(json!([bdev])),
                 None => Err((-19, "No such device".to_owned())),
             },
-            "bdev_uring_create" | "bdev_aio_create" => {
+            "bdev_uring_create" => {
                 let path = params["filename"].as_str().unwrap();
                 let length = std::fs::metadata(path).unwrap().len();
                 let bdev =
@@ -624,14 +573,14 @@ impl FakeState {
                 self.bases.insert(name.clone(), target.trim_end_matches(" (deleted)").to_owned());
                 Ok(json!(name))
             }
-            "bdev_uring_delete" | "bdev_aio_delete" => match self.bdevs.remove(&name) {
+            "bdev_uring_delete" => match self.bdevs.remove(&name) {
                 Some(_) => {
                     self.bases.remove(&name);
                     yes
                 }
                 None => Err((-19, "No such device".to_owned())),
             },
-            "bdev_wait_for_examine" | "bdev_uring_rescan" | "bdev_aio_rescan" => yes,
+            "bdev_wait_for_examine" | "bdev_uring_rescan" => yes,
             _ if method.starts_with("bdev_lvol_") || method.starts_with("addax_lvol_") => {
                 self.call_lvol(method, params)
             }
@@ -911,6 +860,10 @@ impl FakeState {
                 let held = self.metas.iter().find(|(of, _)| is_of(of));
                 // Default to zeroes, as on a replica whose metadata area was never written.
                 let mut held = held.map(|(_, held)| held.clone()).unwrap_or_default();
+                if let Some(path) = self.bases.get(device) {
+                    held.resize(bytes, 0);
+                    std::io::Read::read_exact(&mut std::fs::File::open(path).unwrap(), &mut held).unwrap();
+                }
                 held.resize(bytes, 0);
                 Ok(json!({"data": base64::Engine::encode(&base64::engine::general_purpose::STANDARD, held)}))
             }

@@ -153,7 +153,7 @@ async fn watchers_see_what_is_there_and_then_what_changes() {
     };
     tokio::time::timeout(Duration::from_secs(30), gone).await.unwrap();
     let info = events.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
-    assert!(info.data_plane_incarnation.is_empty() && !info.has_mirror);
+    assert!(info.data_plane_incarnation.is_empty());
     // Stopping the agent ends the stream.
     running.shutdown.cancel();
     running.served.await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! The binaries that these tests start.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// A binary of this workspace, from the build that this test binary belongs to.
@@ -13,12 +13,6 @@ pub fn built(name: &str) -> PathBuf {
 
 pub fn engine() -> PathBuf {
     built("addax-engine")
-}
-
-/// The target of upstream SPDK.
-pub fn spdk_tgt() -> PathBuf {
-    let tree = std::env::var_os("SPDK_DIR").expect("this test needs SPDK_DIR to name a built SPDK tree");
-    Path::new(&tree).join("build/bin/spdk_tgt")
 }
 
 /// Writes to subsystem `nqn` for a second as `host`, with `depth` writes in flight. Returns whether the target allowed it.

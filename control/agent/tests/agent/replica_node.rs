@@ -1,5 +1,4 @@
-//! A replica node on real processes: the agent drives upstream `spdk_tgt` or `addax-engine`, and `addax-perf` checks which
-//! hosts are allowed.
+//! A replica node on real processes: the agent drives `addax-engine`, and `addax-perf` checks which hosts are allowed.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::programs::{can_write, engine, spdk_tgt};
+use crate::programs::{can_write, engine};
 
 fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
@@ -141,7 +140,6 @@ fn pid(dir: &Path) -> Option<nix::unistd::Pid> {
 }
 
 async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (CancellationToken, Channel) {
-    let is_upstream = program.ends_with("spdk_tgt");
     let config = AgentConfig {
         node: "n1".to_owned(),
         listen: "127.0.0.1:0".parse().unwrap(),
@@ -150,11 +148,9 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
             address,
             rpc_socket: dir.join("rpc.sock"),
             cores: "0x1".to_owned(),
-            // The iSCSI pools of spdk_tgt need this much memory.
-            memory_mib: 1024,
+            memory_mib: 256,
             hugepages: false,
-            // Other tests run spdk_tgt on the same core; addax-engine takes no locks on cores.
-            extra_args: if is_upstream { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
+            extra_args: Vec::new(),
         },
         runtime_dir: dir.join("run"),
         tls: None,
@@ -167,21 +163,10 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs SPDK_DIR"]
-async fn an_upstream_spdk_tgt_is_a_full_replica_node() {
-    let mut node = Node::start(spdk_tgt()).await;
-    let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
-    assert!(info.data_plane.starts_with("SPDK") && !info.has_mirror, "{info:?}");
-    check_replica_rules(&mut node, &info).await;
-
-    finish(node).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn addax_engine_is_a_replica_node_by_the_same_rules() {
+async fn a_replica_admits_only_the_newest_engine_across_restarts() {
     let mut node = Node::start(engine()).await;
     let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
-    assert!(info.data_plane.starts_with("addax-engine") && info.has_mirror, "{info:?}");
+    assert!(info.data_plane.starts_with("addax-engine"), "{info:?}");
     check_replica_rules(&mut node, &info).await;
     finish(node).await;
 }

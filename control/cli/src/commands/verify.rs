@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use addax_api::Volume;
-use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyPhase, VerifyRequest, VerifyStatus};
+use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyRequest, VerifyStatus};
 use addax_api::volume::VolumeState;
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
@@ -64,9 +64,6 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duratio
         .map_err(|error| error.context(format!("{volume}: {last}; the verification continues in the background")))?;
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
-    if verify.phase == VerifyPhase::Rejected {
-        bail!("{volume}: request rejected: {}", verify.message);
-    }
     if cx.format == Format::Table && !outcome.corruptions.is_empty() {
         cx.print(&DAMAGE_HEADER, &outcome.corruptions, place)?;
         println!();

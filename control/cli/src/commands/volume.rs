@@ -844,9 +844,6 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     for line in restore::describe(&found) {
         println!("{}", output::printable(&line));
     }
-    if let Some(reason) = status.consistency_reason {
-        println!("consistency: bestEffort, since {}", reason.explanation());
-    }
     let attachment = tickets::get(&cx.client, volume).await?;
     let hosts = tickets::allowed(&found.spec, &attachment, &found.spec.node_id);
     // A local frontend takes effect only at the next attachment.

@@ -9,7 +9,7 @@ use addax_api::integrity::{Corruption, CorruptionOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
-use addax_api::volume::{Checkpoint, ConsistencyReason, Rollback};
+use addax_api::volume::{Checkpoint, Rollback};
 use addax_api::{Address, InstanceState};
 use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
@@ -114,10 +114,6 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         message: engine.message,
         epoch: engine.epoch,
         engine_incarnation: engine.engine_incarnation,
-        best_effort: match (engine.best_effort, engine.flushes_ignored) {
-            (true, _) => Some(ConsistencyReason::Raid1Engine),
-            (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
-        },
         stale_record: engine.stale_record,
         facts: VolumeFacts::parse(&engine.facts).map(Box::new),
         unsupported: engine.unsupported,
@@ -207,7 +203,6 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
         fingerprint: disk.fingerprint,
         cluster_bytes: bytes(disk.cluster_bytes),
         block_bytes: disk.block_bytes,
-        no_overcommit: disk.no_overcommit,
         size_bytes: bytes(disk.size_bytes),
         available_bytes: bytes(disk.available_bytes),
         used_bytes: bytes(disk.used_bytes),

@@ -115,7 +115,7 @@ impl<'a> FoundVolume<'a> {
         named.filter(|name| self.replica(name).is_none()).collect()
     }
 
-    /// The sector size that the descriptions record. Replicas on upstream SPDK record none.
+    /// The sector size that the descriptions record. Replicas without a label record none.
     pub fn sector_size(&self) -> Option<u32> {
         let mut specs = self.replicas.iter().filter_map(|replica| replica.description.spec.as_ref());
         specs.find_map(|spec| addax_api::volume::valid_sector_size(spec.sector_size))

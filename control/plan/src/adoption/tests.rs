@@ -133,19 +133,6 @@ fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks()
 }
 
 #[test]
-fn a_node_that_can_read_superblocks_adopts_the_volume() {
-    for native in ["n1", "n2", "n3"] {
-        let mut seen = cluster(3);
-        for (node, agent) in &mut seen.agents {
-            agent.disks.get_mut("d").unwrap().no_overcommit = node != native;
-        }
-        disaster(&mut seen, &[]);
-        recovery(&adopt(&mut seen, ALL[0]));
-        assert_eq!(status(&seen).owner_id, native);
-    }
-}
-
-#[test]
 fn rule_21_a_stale_replica_does_not_win_while_a_replica_that_it_knows_is_missing() {
     for epoch in [0, 3] {
         let mut seen = cluster(epoch);

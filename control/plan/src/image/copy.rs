@@ -12,12 +12,11 @@ use addax_api::replica::ReplicaSource;
 use addax_api::{BackingImage, BackingImageSpec, InstanceState, Replica, ResourceExt};
 use jiff::Timestamp;
 
-use super::{can_send, copies, description_of, source_snapshot, users, uuid_of};
+use super::{copies, description_of, source_snapshot, users, uuid_of};
 use crate::model::action::{Action, AgentCall, SnapshotCopying};
 use crate::model::observed::{AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::state_of;
-use crate::scheduler::Place;
 use crate::{chain, health, source};
 
 /// Returns the image copy from which the replica is cloned directly.
@@ -110,7 +109,7 @@ fn holders(observed: &Observed, image: &BackingImage, target: &Replica) -> Vec<(
     copies(observed, &image.name_any())
         .filter(|copy| copy.holds_image() && uuid_of(copy) == uuid && copy.metadata.name != target.metadata.name)
         .chain(original.filter_map(|name| observed.replicas.get(name)))
-        .filter(|holder| state_of(holder) == InstanceState::Running && can_send(observed, &Place::of(holder)))
+        .filter(|holder| state_of(holder) == InstanceState::Running)
         .filter_map(|holder| Some((holder.name_any(), observed.agent_address(&holder.spec.node_id)?.to_owned())))
         .collect()
 }

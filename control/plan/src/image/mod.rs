@@ -234,7 +234,7 @@ impl Pass<'_> {
     fn replenish(&mut self, contents: &ImageCopy, current: &[&Replica]) -> bool {
         let (observed, settings) = (self.observed, self.observed.settings_in_force());
         let mut counted = Vec::new();
-        for copy in current.iter().copied().filter(|copy| is_staying(observed, copy)) {
+        for copy in current.iter().copied().filter(|copy| !is_leaving(observed, copy)) {
             match health::fault(observed, copy, self.now).map(|fault| (fault.cause, fault.since(observed))) {
                 None | Some((Cause::Starting, _) | (Cause::NodeDown, None)) => counted.push(copy),
                 // A node that restarts gets as much time as it does for the replicas of a volume.
@@ -259,7 +259,7 @@ impl Pass<'_> {
         for (node, object) in observed.nodes.entries() {
             eligible.extend(object.spec.disks.keys().map(|disk| Place { node: node.to_owned(), disk: disk.clone() }));
         }
-        eligible.retain(|place| can_send(observed, place) && current.iter().all(|copy| Place::of(copy) != *place));
+        eligible.retain(|place| current.iter().all(|copy| Place::of(copy) != *place));
         let head = VolumeSpec::with_size(MIB);
         let request = Request {
             snapshot_bytes: contents.allocated_bytes,
@@ -287,7 +287,7 @@ impl Pass<'_> {
     fn remove_unused(&mut self, current: &[&Replica], is_replenishing: bool) {
         let (observed, dependents) = (self.observed, copy::dependents(self.observed));
         let is_safe = |copy: &&Replica| {
-            is_staying(observed, copy) && copy::is_available(observed, copy, &self.status.uuid, self.now)
+            !is_leaving(observed, copy) && copy::is_available(observed, copy, &self.status.uuid, self.now)
         };
         let is_unneeded = |copy: &&Replica| {
             let others = current.iter().copied().filter(|other| other.metadata.name != copy.metadata.name);
@@ -356,16 +356,6 @@ fn disk_at<'a>(observed: &'a Observed, place: &Place) -> Option<&'a addax_api::n
     observed.nodes.get(&place.node)?.status.as_ref()?.disk_status.get(&place.disk)
 }
 
-/// Whether the disk's data plane can send snapshots. Upstream SPDK, whose disks have `no_overcommit`, cannot.
-fn can_send(observed: &Observed, place: &Place) -> bool {
-    disk_at(observed, place).is_none_or(|disk| !disk.no_overcommit)
-}
-
-/// Whether the copy's placement allows it to count toward the minimum.
-fn is_staying(observed: &Observed, copy: &Replica) -> bool {
-    !is_leaving(observed, copy) && can_send(observed, &Place::of(copy))
-}
-
 fn description_of(orphan: &Orphan) -> Option<VolumeDescription> {
     Some(VolumeDescription::parse(&orphan.status.as_ref()?.label.as_ref()?.description))
 }
@@ -404,8 +394,7 @@ pub(crate) fn source_for(observed: &Observed, volume: &Volume, place: &Place) ->
     let name = &volume.spec.backing_image;
     let image = observed.backing_images.get(name)?.stored()?;
     let recorded = volume.status.as_ref().and_then(|status| status.config.as_ref());
-    let is_sender = |copy: &Replica| copy.holds_image() && can_send(observed, &Place::of(copy));
-    if recorded.is_some_and(|config| config.size < image.size || !copies(observed, name).any(is_sender)) {
+    if recorded.is_some_and(|config| config.size < image.size || !copies(observed, name).any(Replica::holds_image)) {
         return None;
     }
     Some(ReplicaSource { replica: copy_name(observed, name, &image.uuid, place), snapshot: image.uuid.clone() })

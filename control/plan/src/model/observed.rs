@@ -236,8 +236,6 @@ pub struct AgentDisk {
     pub cluster_bytes: i64,
     /// Block size of its lvols.
     pub block_bytes: u32,
-    /// Whether overcommitment is unsafe, because a full disk cannot be distinguished from a failed one.
-    pub no_overcommit: bool,
     /// Capacity.
     pub size_bytes: i64,
     /// Free space.
@@ -322,8 +320,6 @@ pub struct AgentEngine {
     pub epoch: u64,
     /// Incarnation ID, which changes at every start.
     pub engine_incarnation: String,
-    /// Why its consistency is only best effort, if it is.
-    pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// The engine cannot open the volume because the membership record is stale.
     pub stale_record: bool,
     /// The facts about the volume, while it is open.

@@ -370,7 +370,6 @@ fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.lvstore = seen.lvstore.clone();
     status.cluster_size = seen.cluster_bytes;
     status.block_size = seen.block_bytes;
-    status.no_overcommit = seen.no_overcommit;
     status.storage_maximum = seen.size_bytes;
     status.storage_available = seen.available_bytes;
     status.storage_used = seen.used_bytes;

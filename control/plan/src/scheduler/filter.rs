@@ -94,7 +94,6 @@ fn candidate<'a>(
         available: status.storage_available,
         reserved: spec.storage_reserved.saturating_add(status.storage_unmanaged),
         scheduled: scheduler.scheduled(node, disk, status),
-        no_overcommit: status.no_overcommit,
     }
 }
 
@@ -139,8 +138,7 @@ fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Resul
 
 /// Checks that `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
 fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
-    let most = if disk.no_overcommit { 100 } else { i64::MAX };
-    let percent = scheduler.settings.storage_over_provisioning_percentage.min(most);
+    let percent = scheduler.settings.storage_over_provisioning_percentage;
     let limit = reservation_limit(disk.maximum, disk.reserved, percent);
     if need.saturating_add(disk.scheduled) > limit {
         return Err(Refusal::DiskOverCommitted { scheduled: disk.scheduled, limit });

@@ -142,8 +142,6 @@ pub(crate) struct Candidate<'a> {
     pub(crate) reserved: i64,
     /// The reservations of its replicas plus the space of its snapshots.
     pub(crate) scheduled: i64,
-    /// Whether over-provisioning is forbidden.
-    pub(crate) no_overcommit: bool,
 }
 
 /// Schedules replicas during one reconcile, taking its own earlier placements into account.

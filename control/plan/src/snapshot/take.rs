@@ -233,10 +233,6 @@ impl<'a> Pass<'a> {
             let why = why.or(attachment_obstacle(volume)).unwrap_or("it is being started");
             return Err(wait(SnapshotReason::NotAttached, format!("waiting for the volume's engine: {why}")));
         };
-        if status.is_served_by_raid1() {
-            let message = "upstream SPDK serves the volume as best effort, and cannot take snapshots of it";
-            return Err(wait(SnapshotReason::NotSupported, message));
-        }
         if let Some(revert) = status.reverting() {
             let message = format!("the volume is being reverted to snapshot {}", revert.snapshot);
             return Err(wait(SnapshotReason::Waiting, message));

@@ -4,7 +4,6 @@ use crate::model::observed::AgentView;
 use crate::testing::builders::{agent, at, calls, failure, node, observed, replica, setting, snapshot, volume};
 use addax_api::reason::SnapshotReason;
 use addax_api::snapshot::Attempt;
-use addax_api::volume::ConsistencyReason;
 use proptest::prelude::*;
 
 /// The volume `v` with two replicas, attached to n1.
@@ -140,11 +139,6 @@ fn a_pending_snapshot_reports_why_it_waits() {
     assert_eq!(waits(&silent).0, SnapshotReason::NotAttached.as_str());
     let orphan = observed().with(desired());
     assert_eq!(waits(&orphan).0, "NoVolume");
-    let mut upstream = seen().with(desired());
-    let mut object = upstream.volumes.get("v").unwrap().clone();
-    object.status.as_mut().unwrap().consistency_reason = Some(ConsistencyReason::Raid1Engine);
-    upstream.volumes.put(std::sync::Arc::new(object));
-    assert_eq!(waits(&upstream).0, "NotSupported");
     let second = seen().with(desired()).with(snapshot("older", "v").made(4));
     assert_eq!(
         waits(&second),

@@ -293,7 +293,6 @@ impl AgentBuilder {
             address: Some(Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn::volume_nqn(volume) }),
             epoch,
             engine_incarnation: format!("e{epoch}"),
-            best_effort: None,
             stale_record: false,
             unsupported: false,
             rollbacks: Default::default(),

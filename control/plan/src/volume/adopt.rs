@@ -310,8 +310,8 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
     Stop::Waiting("recovering the membership record from the replicas".to_owned())
 }
 
-/// Forces the volume open from one replica. This function reads no superblocks, because a replica that only upstream
-/// SPDK has served has none.
+/// Forces the volume open from one replica. This function reads no superblocks, because a replica that no mirror
+/// has used has none.
 fn force(
     pass: &mut Pass<'_>,
     found: &FoundVolume<'_>,

@@ -127,7 +127,6 @@ fn detached(pass: &mut Pass<'_>) {
     status.state = VolumeState::Detached;
     status.current_node_id = String::new();
     status.endpoint = None;
-    (status.consistency, status.consistency_reason) = (None, None);
     condition::remove(&mut status.conditions, CONDITION_REPLICAS_READY);
 }
 
@@ -272,7 +271,6 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
     report_engine(pass, config, engine, state);
     let endpoint = hosts::endpoint(engine).filter(|_| !engine.spec.maintenance);
-    let consistency = engine.status.as_ref().and_then(|status| Some((status.consistency?, status.consistency_reason)));
     let was_attached = pass.state() == VolumeState::Attached;
     let hosts_wait = !was_attached && !engine.spec.maintenance && hosts::wait(pass, engine);
     let is_idle = engine.spec.maintenance && !pass.old.is_restoring();
@@ -281,9 +279,6 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     status.current_node_id = engine.spec.node_id.clone();
     status.maintenance = engine.spec.maintenance;
     status.idle_after_epoch = status.idle_after_epoch.filter(|_| is_idle);
-    if let Some((consistency, reason)) = consistency {
-        (status.consistency, status.consistency_reason) = (Some(consistency), reason);
-    }
     match state {
         InstanceState::Running if !hosts_wait => {
             status.state = VolumeState::Attached;

@@ -117,15 +117,13 @@ fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     can_join || (awaited.is_none() && replenish::find_place(pass, config, places).is_some())
 }
 
-/// Chooses the node for the engine. The criteria, in order of priority, are that the node runs `addax-engine`, is not
-/// cordoned, and has an in-sync replica that is not leaving.
+/// Chooses the node for the engine. The criteria, in order of priority, are that the node is not cordoned and
+/// has an in-sync replica that is not leaving.
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let rank = |(name, node): &(&str, &Node)| {
-        let manager = pass.observed.instance_managers.get(name).and_then(|manager| manager.status.as_ref());
-        let is_upstream_spdk = manager.is_some_and(|status| status.data_plane.starts_with("SPDK"));
         let local = pass.in_sync(config).find(|replica| replica.spec.node_id == *name);
         let is_leaving = local.is_some_and(|replica| evict::is_leaving(pass.observed, replica));
-        (is_upstream_spdk, node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
+        (node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
     };
     let able = pass.observed.nodes.entries().filter(|(name, _)| can_serve(pass, name));
     able.min_by_key(rank).map(|(name, _)| name.to_owned())

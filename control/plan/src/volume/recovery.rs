@@ -387,7 +387,6 @@ fn keep_closed(pass: &mut Pass<'_>) {
     // A recovery may change the volume's data, and may fix what kept its engine from opening it.
     status.idle_after_epoch = None;
     condition::remove(&mut status.conditions, CONDITION_ENGINE_READY);
-    (status.consistency, status.consistency_reason) = (None, None);
     status.current_node_id = String::new();
     status.state = match (recorded, wanted) {
         (false, _) => VolumeState::Creating,

@@ -73,11 +73,6 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         pass.new.spec.trim = format!("job-{}", suffix(&[&run.job, &number.to_string()], name::REPLICA_SUFFIX_LEN));
     }
     if job.spec.task == Task::Snapshot {
-        if pass.old.status.as_ref().is_some_and(|status| status.is_served_by_raid1()) {
-            let message = "upstream SPDK serves the volume as best effort, and cannot take snapshots of it".to_owned();
-            end(pass, job, &mut run, JobPhase::Failed, message);
-            return Some(run);
-        }
         if let Some(why) = nothing_to_take(pass, job) {
             // The job's retention still applies.
             run.message = why;

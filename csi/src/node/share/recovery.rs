@@ -22,8 +22,6 @@ use flate2::write::ZlibEncoder;
 use nix::errno::Errno;
 use nix::libc;
 
-/// The directory in the root of the volume in which earlier releases kept the records.
-pub const LEGACY_DIRECTORY: &str = ".addax-nfs";
 const ATTRIBUTE: &CStr = c"trusted.addax.nfs-clients";
 /// The largest extended attribute that Linux supports, in bytes. On ext4, the limit is about one block.
 const ATTRIBUTE_MAX: usize = 64 << 10;
@@ -51,21 +49,11 @@ impl Records {
     /// Copies the records of the volume that is mounted at `root` to `directory`. No NFS server may be running.
     pub fn load(root: &Path, directory: PathBuf) -> io::Result<Self> {
         let file = File::open(root)?;
-        let value = get_attribute(&file)?;
-        let legacy = root.join(LEGACY_DIRECTORY);
-        let saved = match &value {
-            Some(value) => decode(value),
-            // Once the attribute exists, a directory with this name is ordinary data that a client has created.
-            None if is_directory(&legacy) => scan(&legacy.join("state"))?.into_iter().take(RECORDS_MAX).collect(),
-            None => Vec::new(),
-        };
+        let saved = get_attribute(&file)?.map(|value| decode(&value)).unwrap_or_default();
         fs::create_dir_all(&directory)?;
         saved.iter().try_for_each(|record| fs::create_dir_all(directory.join(CURRENT).join(record)))?;
         let mut records = Self { root: file, directory, saved, seen: None };
         records.save()?;
-        if value.is_none() && is_directory(&legacy) {
-            remove_tree(&legacy);
-        }
         Ok(records)
     }
 
@@ -170,17 +158,6 @@ fn scan_below(top: &Path, record: &Path, records: &mut BTreeSet<PathBuf>) -> io:
     Ok(())
 }
 
-/// Removes as much of a tree as possible without following links. Unlike with `remove_dir_all`, `PATH_MAX` bounds the
-/// depth of the recursion.
-fn remove_tree(path: &Path) {
-    if is_directory(path) {
-        // Listing the directory first keeps only one of them open.
-        let paths: Vec<_> = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-        paths.iter().for_each(|path| remove_tree(path));
-    }
-    let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
-}
-
 #[allow(unsafe_code)]
 fn get_attribute(file: &File) -> io::Result<Option<Vec<u8>>> {
     let mut value = vec![0_u8; ATTRIBUTE_MAX];
@@ -239,17 +216,17 @@ mod tests {
         if set_attribute(&File::open(top.path()).unwrap(), b"").is_err() {
             return eprintln!("skipped: trusted attributes need CAP_SYS_ADMIN");
         }
-        for name in ["volume/.addax-nfs/state/v4recov/long/id", "volume/.addax-nfs/state/v4old/old", "outside/kept"] {
+        fs::create_dir(at("volume")).unwrap();
+        let mut first = Records::load(&at("volume"), at("first")).unwrap();
+        for name in ["first/v4recov/long/id", "first/v4recov/old"] {
             fs::create_dir_all(at(name)).unwrap();
         }
-        std::os::unix::fs::symlink(at("outside"), at("volume/.addax-nfs/state/v4recov/link")).unwrap();
-        let mut first = Records::load(&at("volume"), at("first")).unwrap();
-        assert_eq!(first.saved, ["long/id", "old"].map(PathBuf::from));
-        assert!(at("outside/kept").exists() && fs::read_dir(at("volume")).unwrap().count() == 0);
+        first.save().unwrap();
+        assert_eq!(first.saved, ["old", "long/id"].map(PathBuf::from), "shorter records are added first");
+        assert_eq!(fs::read_dir(at("volume")).unwrap().count(), 0);
 
         fs::rename(at("first/v4recov/old"), at("first/v4recov/new")).unwrap();
         first.save().unwrap();
-        fs::create_dir_all(at("volume/.addax-nfs/state/v4recov/forged")).unwrap();
         Records::load(&at("volume"), at("second")).unwrap();
         assert_eq!(scan(&at("second")).unwrap(), BTreeSet::from(["long/id", "new"].map(PathBuf::from)));
     }

@@ -35,10 +35,9 @@ use super::Context;
 use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha};
 use super::plan::{self, Phase, Report};
-use super::recovery::{LEGACY_DIRECTORY, Records};
+use super::recovery::Records;
 use crate::capability::{FileSystem, VolumeAccess};
 use crate::controller::tickets::{self, PublishMode};
-use crate::node::host::Change;
 use crate::node::record;
 use crate::node::steps::{Passphrases, Stage};
 use crate::objects::Backoff;
@@ -377,12 +376,6 @@ impl Worker {
             // cleanup continues after a timeout.
             let _guard = self.runtime.block_on(self.context.locks.take(&[&self.volume]));
             steps.thaw(&self.volume)?;
-            // These are mounts of an earlier release, which can outlive its process.
-            for path in [self.root().join(LEGACY_DIRECTORY), self.recovery()] {
-                if !path.is_symlink() && steps.host.mounted(&path)?.is_some() {
-                    steps.change(Change::Unmount { path: &path })?;
-                }
-            }
             steps.unstage(&self.volume, &self.root())?;
         }
         if steps.host.mounted(&self.recovery())?.is_none() {

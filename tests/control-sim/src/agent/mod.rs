@@ -86,7 +86,6 @@ impl Fleet {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 data_plane: "model".to_owned(),
                 data_plane_incarnation: "1".to_owned(),
-                has_mirror: true,
                 image_state: Some(pb::ImageState::default()),
                 ..pb::Info::default()
             };

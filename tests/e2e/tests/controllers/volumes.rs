@@ -33,10 +33,7 @@ fn a_ticket_that_comes_early_waits_for_the_record(c: &mut Cluster) {
 fn attaching_raises_the_epoch_and_tells_where_to_connect(c: &mut Cluster) {
     c.serve("123");
     let uid = c.get(V)["metadata"]["uid"].take();
-    c.status(
-        V,
-        json!({"config": {"epoch": 1}, "consistency": "guaranteed", "endpoint": {"trsvcid": 4420, "uuid": uid}}),
-    );
+    c.status(V, json!({"config": {"epoch": 1}, "endpoint": {"trsvcid": 4420, "uuid": uid}}));
     c.told(V, "StateChanged");
 }
 

@@ -98,7 +98,6 @@ fn flushes_reach_both_drives(node: &Node) {
     let after = counts();
     println!("flushes at the drives: {before:?} before and {after:?} after {FLUSHES} calls of fsync");
     assert!(after[0] >= before[0] + FLUSHES && after[1] >= before[1] + FLUSHES);
-    assert_eq!(node.status("volume show v")["consistency"], "guaranteed");
 }
 
 fn a_drive_is_removed_and_reinserted(node: &Node, fio: &Fio<'_>) {

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod adapters;
-mod flushes;
 mod guest_engines;
 mod guest_pci;
 mod lvol_spdk;

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use addax_api::access::Frontend;
 use addax_api::nqn::{LOCAL_HOST, volume_nqn};
-use engine_rpc::Capability;
 use tokio::time::sleep;
 
 use super::local::socket;
@@ -35,7 +34,7 @@ pub(in crate::engine) async fn watch(plane: Arc<Plane>, desired: DesiredEngine, 
     let has_events = match desired.frontend {
         Frontend::Nbd | Frontend::Vhost => true,
         Frontend::Ublk => false,
-        Frontend::Nvmf | Frontend::Rdma | Frontend::None => plane.spdk.is_none() && plane.can(Capability::Mirror),
+        Frontend::Nvmf | Frontend::Rdma | Frontend::None => plane.spdk.is_none(),
     };
     loop {
         let found = query(&plane, &desired).await;

@@ -7,7 +7,6 @@
 
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
-use engine_rpc::Capability;
 
 use crate::engine::build::{mirror_name, mirror_uuid};
 use crate::error::AgentError;
@@ -25,7 +24,6 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
     if !desired.admitted_hosts().contains_key(LOCAL_HOST) {
         return withdraw(Some(plane), desired).await.map(|()| String::new());
     }
-    plane.require(Capability::LocalFrontends)?;
     let (client, device, socket) = (&plane.client, mirror_name(&desired.volume), socket(plane, desired));
     Ok(match desired.frontend {
         Frontend::Nbd => {
@@ -47,7 +45,6 @@ pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, desired: &Desired
             "the volume's ublk device cannot be removed until the data plane is back".to_owned(),
         )),
         (_, None) | (Frontend::Nvmf | Frontend::Rdma | Frontend::None, _) => Ok(()),
-        (_, Some(plane)) if !plane.can(Capability::LocalFrontends) => Ok(()),
         (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&socket(plane, desired)).await?),
         (Frontend::Ublk, Some(plane)) => Ok(plane.client.addax_ublk_detach_disk(mirror_uuid(&desired.uuid)).await?),
         (Frontend::Vhost, Some(plane)) => {

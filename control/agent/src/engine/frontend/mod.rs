@@ -26,9 +26,7 @@ use crate::supervise::Plane;
 /// Checks that the data plane has the capabilities that the volume's frontend needs.
 pub(super) fn check_supported(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
     let needs = [
-        (desired.frontend.is_local(), Capability::LocalFrontends),
         (desired.frontend == Frontend::Rdma, Capability::Rdma),
-        (desired.options.sector_size.is_some(), Capability::Sectors512),
         (
             desired.reservations && !desired.frontend.is_local() && !desired.admitted_hosts().is_empty(),
             Capability::Reservations,
@@ -76,19 +74,9 @@ pub(super) use local::withdraw;
 pub(super) fn problems(plane: &Plane, desired: &DesiredEngine) -> Vec<String> {
     let refused =
         |(host, keys)| Some(format!("{}; host {host} is denied", plane.host_target().check_can_enforce(&keys).err()?));
-    let mut problems: Vec<String> = desired.admitted_hosts().into_iter().filter_map(refused).collect();
-    let limits = &desired.access_policy.limits;
-    if !plane.can(Capability::Qos) && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
-        problems
-            .push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
-    }
-    problems
+    desired.admitted_hosts().into_iter().filter_map(refused).collect()
 }
 
 async fn limit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
-    let (client, device, limits) = (&plane.client, mirror_name(&desired.volume), &desired.access_policy.limits);
-    match plane.can(Capability::Qos) {
-        true => Ok(client.addax_set_qos(&device, limits).await?),
-        false => Ok(client.bdev_set_qos_limit(&device, limits).await?),
-    }
+    Ok(plane.client.addax_set_qos(&mirror_name(&desired.volume), &desired.access_policy.limits).await?)
 }

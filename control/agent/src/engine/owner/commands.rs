@@ -13,11 +13,11 @@
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
 use tokio::time::Instant;
 
 use super::status::is_named;
 use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
+use crate::engine::device::Device;
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
 use crate::rpc::{LegState, MirrorState, MirrorStatus};
@@ -206,10 +206,9 @@ impl Owner {
         let (client, identity) = (open.plane.client.clone(), open.identity.clone());
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
         // A rebuild target can be removed without reconnecting it.
-        let is_rebuild_target =
-            open.plane.can(Capability::Mirror) && open.config.rebuilding.iter().any(|name| name == replica);
+        let is_rebuild_target = open.config.rebuilding.iter().any(|name| name == replica);
         if has_leg || is_rebuild_target {
-            open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
+            client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await?;
             self.wait_until_removed(replica).await?;
         } else if is_named(&open.config, replica) {
             return Err(AgentError::Unavailable(format!(
@@ -228,10 +227,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let Some((client, mirror)) = open.device.mirror() else {
-            let text = "upstream SPDK serves the volume and keeps no checksums";
-            return Err(AgentError::Forbidden(text.to_owned()));
-        };
+        let Device { client, name: mirror } = &open.device;
         let known = open.integrity.as_ref().is_some_and(|integrity| integrity.scrub == request.id);
         if !known {
             let (position, limit) = (request.position, request.bytes_per_second);
@@ -289,11 +285,11 @@ impl Owner {
             }
             Phase::Open(open) => {
                 frontend::leave(&open.plane, &self.desired, self.context.data_address).await;
-                let done = open.device.close(&open.plane.client, &self.desired.volume, CLOSE_DEADLINE).await;
+                let done = open.device.client.addax_mirror_close(&open.device.name, CLOSE_DEADLINE).await;
                 let is_closed = |found: &Option<MirrorStatus>| {
                     found.as_ref().is_some_and(|found| found.state == MirrorState::Closed)
                 };
-                if let Err(error) = done
+                if let Err(error) = done.map_err(AgentError::from)
                     && !open.device.get().await.is_ok_and(|found| is_closed(&found))
                 {
                     // The export may be gone and the final membership update in progress, so reread the device's state.
@@ -310,7 +306,7 @@ impl Owner {
             }
             Phase::Waiting { .. } | Phase::Lost(_) => {}
         }
-        let plane = self.context.plane.borrow().plane.clone().filter(|plane| plane.can_serve());
+        let plane = self.context.plane.borrow().plane.clone();
         frontend::withdraw(plane.as_deref(), &self.desired).await?;
         if let Some(plane) = plane {
             build::sweep(&plane, &self.desired.volume).await?;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::snapshots::none;
 use super::{Open, Owner, Phase};
 use crate::engine::build::{leg_bdev, meta_bdev};
+use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::rpc::Client;
 use crate::state::{BLOCK_SIZE, DesiredMember, MetaArea};
@@ -40,10 +41,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let Some((client, mirror)) = open.device.mirror() else {
-            let text = "upstream SPDK serves the volume as best effort and cannot expand it";
-            return Err(AgentError::Forbidden(text.to_owned()));
-        };
+        let Device { client, name: mirror } = &open.device;
         let members = open.config.in_sync.clone();
         self.require_grown(&members, size).await?;
         wait_for_resize(client, open, &members, size).await?;

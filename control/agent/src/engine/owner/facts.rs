@@ -30,7 +30,7 @@ impl Owner {
             // Until the denial is durable, the superblocks must show the power loss to the next engine (rule 1).
             self.record_facts(|_| Ok(())).await?;
             if let Phase::Open(open) = &mut self.phase {
-                open.device.hosts_detached().await?;
+                open.device.client.addax_mirror_hosts_detached(&open.device.name).await?;
                 open.hosts_must_detach = false;
             }
         }
@@ -99,7 +99,7 @@ impl Owner {
         let since = *open.facts_failing_since.get_or_insert_with(Instant::now);
         if is_on_in_sync_replica && since.elapsed() >= EJECT_AFTER && !matches!(error, AgentError::Superseded(_)) {
             tracing::warn!(volume = %self.desired.volume, replica, %error, "removing a replica that does not store the facts");
-            open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
+            open.device.client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await?;
         }
         Err(AgentError::Unavailable(format!("replica '{replica}' has not stored the volume's facts yet: {error}")))
     }

@@ -128,7 +128,7 @@ struct Open {
     hosts_must_detach: bool,
     /// Data corruption that the mirror has detected.
     integrity: Option<MirrorIntegrity>,
-    /// The replica count set in the mirror, or `None` if the device does not support one.
+    /// The replica count set in the mirror, if the mirror reports one.
     replica_count: Option<u32>,
     /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
@@ -154,7 +154,6 @@ impl Open {
     /// Stops the background tasks. The device itself keeps running.
     fn release(&self) {
         self.stop_swaps.cancel();
-        self.device.stop_tasks();
     }
 }
 

@@ -84,15 +84,6 @@ impl Owner {
             self.phase = Phase::Waiting { reason, until: Instant::now() };
             return;
         };
-        if !plane.can_serve() {
-            self.phase = Phase::Lost(format!("the data plane ({}) cannot serve volumes", plane.version));
-            return;
-        }
-        if self.desired.options.write_through && !plane.can(Capability::Mirror) {
-            self.phase =
-                Phase::Lost(format!("the data plane ({}) cannot serve a volume with writeThrough", plane.version));
-            return;
-        }
         match self.adopt(&plane).await {
             Ok(true) => return,
             Ok(false) => {}
@@ -127,7 +118,6 @@ impl Owner {
             peers: self.context.peers.clone(),
             desired: self.published.subscribe(),
             instance,
-            signals: self.signals.clone(),
             unserved: self.unserved.clone(),
             previous: self.previous.clone(),
         };
@@ -173,8 +163,12 @@ impl Owner {
 
     /// Adopts a running mirror that this agent created before it restarted.
     async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
-        let found = Device::find(plane, &self.desired, &*self.context.membership_store, self.signals.clone()).await?;
-        let Some((device, mirror)) = found else { return Ok(false) };
+        let device = Device::of(plane, &self.desired.volume);
+        let found = device.get().await?.filter(|mirror| {
+            matches!(mirror.state, MirrorState::Open | MirrorState::Closing)
+                && self.desired.instances.contains(&mirror.config.engine_incarnation)
+        });
+        let Some(mirror) = found else { return Ok(false) };
         let Ok(config) = mirror_to_config(&mirror.config) else { return Ok(false) };
         let identity = Identity {
             volume: self.desired.volume.clone(),
@@ -240,7 +234,6 @@ impl Owner {
         self.note_served(&opened).await;
         let stop_swaps = self.context.shutdown.child_token();
         let server = MembershipUpdater {
-            client: opened.plane.client.clone(),
             device: opened.device.clone(),
             membership_store: self.context.membership_store.clone(),
             identity: opened.identity.clone(),
@@ -248,24 +241,24 @@ impl Owner {
             stop: stop_swaps.clone(),
         };
         if self.desired.reservations && opened.plane.can(Capability::Reservations) {
-            let (client, membership_store) = (server.client.clone(), server.membership_store.clone());
+            let (client, membership_store) = (opened.plane.client.clone(), server.membership_store.clone());
             let keep =
                 frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
-        if opened.device.mirror().is_some() {
-            let (volume, device) = (self.desired.volume.clone(), opened.device.clone());
-            let keep =
-                checkpoints::keep_recorded(volume, device, server.membership_store.clone(), self.signals.clone());
-            tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
-        }
+        let keep = checkpoints::keep_recorded(
+            self.desired.volume.clone(),
+            opened.device.clone(),
+            server.membership_store.clone(),
+            self.signals.clone(),
+        );
+        tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         let watch = frontend::connections::watch(opened.plane.clone(), self.desired.clone(), self.signals.clone());
         tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(watch));
         // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
         self.repair_backoff = REPAIR_BACKOFF_MIN;
-        let replica_count = opened.plane.has("addax_mirror_set_replica_count").then_some(0);
         self.phase = Phase::Open(Box::new(Open {
             plane: opened.plane,
             device: opened.device,
@@ -277,7 +270,7 @@ impl Owner {
             resyncing: false,
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
-            replica_count,
+            replica_count: Some(0),
             departures: Vec::new(),
             facts_failing_since: None,
             unexported: Some("not exported yet".to_owned()),

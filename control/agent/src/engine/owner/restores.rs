@@ -70,7 +70,7 @@ impl Owner {
     }
 
     async fn replace_restore_export(&mut self, plane: Arc<Plane>) -> Result<JobExport, AgentError> {
-        let export = self.restore_export(plane)?;
+        let export = self.restore_export(plane);
         export.remove().await?;
         // Remember the export first, because a call that times out may still create it.
         self.restore_exported = true;
@@ -83,7 +83,7 @@ impl Owner {
         if self.restore_exported {
             let plane = self.context.plane.borrow().plane.clone();
             let down = || AgentError::Unavailable("a restore cannot be ended until the data plane is back".to_owned());
-            self.restore_export(plane.ok_or_else(down)?)?.remove().await?;
+            self.restore_export(plane.ok_or_else(down)?).remove().await?;
             self.restore_exported = false;
         }
         Ok(())
@@ -100,7 +100,7 @@ impl Owner {
         })
     }
 
-    fn restore_export(&self, plane: Arc<Plane>) -> Result<JobExport, AgentError> {
+    fn restore_export(&self, plane: Arc<Plane>) -> JobExport {
         JobExport::new(plane, format!("restore-{}", self.desired.volume))
     }
 

@@ -27,6 +27,7 @@ use uuid::Uuid;
 use super::snapshots::{Answer, check_responses, none};
 use super::{Owner, Phase};
 use crate::engine::RevertRequest;
+use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::replica::HeadRequest;
 use crate::state::DesiredMember;
@@ -55,11 +56,8 @@ impl Owner {
             let text = format!("hosts are allowed: {hosts}; detach the volume before reverting it");
             return Err(AgentError::Forbidden(text));
         }
-        let Some((client, mirror)) = open.device.mirror() else {
-            let text = "upstream SPDK serves the volume as best effort and does not support snapshots";
-            return Err(AgentError::Forbidden(text.to_owned()));
-        };
-        let (client, mirror, id) = (client.clone(), mirror.to_owned(), request.head.to_string());
+        let Device { client, name: mirror } = open.device.clone();
+        let id = request.head.to_string();
         if let Some(binding) = &request.accepted {
             self.record_facts(|facts| facts.begin_revert(binding)).await?;
         }

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::{Owner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
+use crate::engine::device::Device;
 use crate::engine::open::boot_id_of;
 use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
@@ -60,11 +61,7 @@ impl Owner {
         (open.frozen, open.resyncing) = (mirror.frozen, mirror.resyncing);
         open.integrity = mirror.integrity;
         (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
-        // Upstream SPDK passes no flush to the disk, so a power loss alone can undo a checkpoint there (rule 28).
-        let is_upstream = |replica: &String| open.planes.get(replica).is_some_and(|plane| build::is_upstream(plane));
-        let rollbacks =
-            mirror.rollbacks.into_iter().filter(|(replica, found)| !(found.rebooted && is_upstream(replica)));
-        for (replica, found) in rollbacks {
+        for (replica, found) in mirror.rollbacks {
             let rollback = Rollback {
                 found: checkpoint_to_api(found.found.into()),
                 confirmed: checkpoint_to_api(found.confirmed.into()),
@@ -127,7 +124,7 @@ impl Owner {
     /// Sends the requested replica count to the mirror if it differs.
     pub(super) async fn settle_replica_count(&mut self) {
         let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
-        let Some((client, mirror)) = open.device.mirror() else { return };
+        let Device { client, name: mirror } = &open.device;
         match client.addax_mirror_set_replica_count(mirror, count).await {
             Ok(()) => open.replica_count = Some(count.get()),
             Err(error) => {
@@ -191,9 +188,8 @@ impl Owner {
     /// Reconnects a lost leg.
     ///
     /// A restarted data plane has an empty allow-list until the replica is fenced again. If the process is unchanged,
-    /// the controller reconnects automatically, and fencing would only disconnect it again. A replica on upstream SPDK
-    /// is fenced even if its process is unchanged, so that the lost session is drained before a new one starts. The
-    /// replica's machine may have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
+    /// the controller reconnects automatically, and fencing would only disconnect it again. The replica's machine may
+    /// have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
     async fn reconnect_leg(&mut self, member: &DesiredMember) {
         let Phase::Open(open) = &mut self.phase else { return };
         let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
@@ -201,13 +197,14 @@ impl Owner {
             return self.check_superseded().await;
         }
         let running = found.state() == pb::State::Running;
-        let upstream = build::is_upstream(&found.data_plane_incarnation);
         let same = open.planes.get(&member.replica) == Some(&found.data_plane_incarnation);
-        if !running || (same && !upstream) {
+        if !running || same {
             return;
         }
         let instance = boot_id_of(&found);
-        if let Err(error) = open.device.set_instance(&member.replica, &instance).await {
+        if let Err(error) =
+            open.device.client.addax_mirror_set_boot_id(&open.device.name, &member.replica, &instance).await
+        {
             tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
             return;
         }
@@ -267,7 +264,7 @@ impl Owner {
         let client = &open.plane.client;
         let replica_boot_id = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;
-        let has_meta = build::attach(&open.plane, &open.identity, member, &instance, &self.context.peers).await?;
+        let has_meta = build::attach(&open.plane, &open.identity, member, &self.context.peers).await?;
         let leg = LegParams {
             replica: member.replica.clone(),
             bdev_name: build::leg_bdev(&open.identity, &member.replica),
@@ -277,7 +274,9 @@ impl Owner {
             changed: false,
             rolled_back: false,
         };
-        if let Err(error) = open.device.add_leg(&leg, !promoted.source_snapshot.is_empty()).await {
+        if let Err(error) =
+            client.addax_mirror_add_leg(&open.device.name, &leg, !promoted.source_snapshot.is_empty()).await
+        {
             build::detach(client, &open.identity, &member.replica).await?;
             return Err(error.into());
         }

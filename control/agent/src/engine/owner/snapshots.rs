@@ -23,6 +23,7 @@ use mirror_core::Config;
 use uuid::Uuid;
 
 use super::{Owner, Phase};
+use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::replica::SnapshotRequest;
 use crate::rpc::{LegState, RpcError};
@@ -50,11 +51,8 @@ impl Owner {
             return Ok(found);
         }
         self.desired.facts.check_complete()?;
-        let Some((client, mirror)) = open.device.mirror() else {
-            let text = "upstream SPDK serves the volume as best effort and does not support snapshots";
-            return Err(AgentError::Forbidden(text.to_owned()));
-        };
-        let (client, mirror, id) = (client.clone(), mirror.to_owned(), snapshot.to_string());
+        let Device { client, name: mirror } = open.device.clone();
+        let id = snapshot.to_string();
         let members = client.addax_mirror_snapshot_begin(&mirror, &id, HOLD).await.map_err(none)?;
         let answers = self.take_on(&members, snapshot).await;
         // Never delete a snapshot that already existed. It belongs to an earlier attempt, which may have been

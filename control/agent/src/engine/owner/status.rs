@@ -14,7 +14,6 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
-use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
@@ -88,15 +87,6 @@ impl Owner {
             access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
-            best_effort: open.is_some_and(|open| open.device.is_best_effort()),
-            flushes_ignored: open.is_some_and(|open| {
-                let is_in_sync = |replica: &String| open.config.in_sync.contains(replica);
-                // Until the mirror's legs have been read, infer this from the replicas' data planes.
-                if open.legs.is_empty() {
-                    return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_upstream(plane));
-                }
-                open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.boot_id))
-            }),
             facts: open.map(|_| self.desired.facts.to_json()).unwrap_or_default(),
             stale_record: self.stale_record,
             unsupported: unsupported.is_some(),

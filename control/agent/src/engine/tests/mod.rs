@@ -42,10 +42,10 @@ async fn up(plane: &FakePlane) -> PlaneStatus {
 }
 
 impl Node {
-    async fn new(number: u8, upstream: bool, fabric: &Fabric, membership_store: &MemoryStore) -> Self {
+    async fn new(number: u8, fabric: &Fabric, membership_store: &MemoryStore) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data: SocketAddr = format!("127.0.0.{number}:4420").parse().unwrap();
-        let plane = FakePlane::serve(dir.path(), upstream, fabric.clone());
+        let plane = FakePlane::serve(dir.path(), fabric.clone());
         plane.listen_at(&data.ip().to_string(), data.port());
         let (status, receiver) = watch::channel(up(&plane).await);
         let shutdown = CancellationToken::new();
@@ -63,7 +63,7 @@ impl Node {
     /// Like `restart_plane`, but the next call of each given method fails.
     async fn restart_plane_failing(&mut self, once: &[&str]) {
         self.kill_plane();
-        self.plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
+        self.plane = FakePlane::serve(self.dir.path(), self.fabric.clone());
         self.plane.state.lock().unwrap().failing_once = once.iter().map(|method| (*method).to_owned()).collect();
         self.plane.listen_at(&self.data.ip().to_string(), self.data.port());
         self.status.send_replace(up(&self.plane).await);
@@ -94,7 +94,7 @@ impl Node {
     /// Boots the machine with the given boot ID.
     async fn boot(&mut self, boot: &str, membership_store: &MemoryStore) {
         self.machine = Machine::named(self.machine.identity(), boot);
-        self.plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
+        self.plane = FakePlane::serve(self.dir.path(), self.fabric.clone());
         self.plane.listen_at(&self.data.ip().to_string(), self.data.port());
         self.status.send_replace(up(&self.plane).await);
         self.restart_agent(membership_store).await;
@@ -252,15 +252,10 @@ const NAMES: [&str; 3] = ["v-r-0", "v-r-1", "v-r-2"];
 
 /// Creates nodes that each have a replica of volume `v`, and a clean record.
 async fn cluster(nodes: u8) -> Cluster {
-    cluster_with(nodes, |_| false).await
-}
-
-/// Like [`cluster`], with upstream SPDK on some nodes.
-async fn cluster_with(nodes: u8, upstream: fn(u8) -> bool) -> Cluster {
     let (fabric, membership_store) = (Fabric::default(), MemoryStore::default());
     let mut made = Vec::new();
     for number in 0..nodes {
-        let node = Node::new(number + 1, upstream(number), &fabric, &membership_store).await;
+        let node = Node::new(number + 1, &fabric, &membership_store).await;
         node.add_replica(NAMES[usize::from(number)]).await;
         made.push(node);
     }
@@ -661,15 +656,19 @@ async fn rule_16_another_nodes_engine_is_never_presumed_dead() {
 
 #[tokio::test]
 async fn rule_16_a_failover_does_not_wait_if_all_fenced_replicas_report_that_they_were_idle() {
-    for has_upstream_replica in [false, true] {
-        let cluster = if has_upstream_replica { cluster_with(3, |number| number == 2).await } else { cluster(3).await };
+    for is_one_unknown in [false, true] {
+        let cluster = cluster(3).await;
+        if is_one_unknown {
+            let failure = (-5, "Input/output error".to_owned());
+            cluster.nodes[2].plane.state.lock().unwrap().failing.insert("addax_nvmf_get_idle_ns".to_owned(), failure);
+        }
         cluster.open(0).await;
         cluster.nodes[0].kill_plane();
         for node in &cluster.nodes[1..] {
             node.plane.state.lock().unwrap().idle_ns = 12_000_000_000;
         }
         cluster.nodes[1].services.engines.start(cluster.request()).await.unwrap();
-        assert_eq!(waits_for_lease(&cluster.nodes[1], 2).await, has_upstream_replica);
+        assert_eq!(waits_for_lease(&cluster.nodes[1], 2).await, is_one_unknown);
     }
 }
 
@@ -680,7 +679,7 @@ async fn rule_16_a_failed_attempt_after_a_dead_engine_needs_no_lease_wait() {
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].kill_plane();
     // The epoch is raised but not used, because the mirror cannot be created.
-    cluster.nodes[0].plane = FakePlane::serve(cluster.nodes[0].dir.path(), false, cluster.nodes[0].fabric.clone());
+    cluster.nodes[0].plane = FakePlane::serve(cluster.nodes[0].dir.path(), cluster.nodes[0].fabric.clone());
     let node = &cluster.nodes[0];
     node.plane.listen_at(&node.data.ip().to_string(), node.data.port());
     let fails = (-5, "not now".to_owned());
@@ -694,13 +693,11 @@ async fn rule_16_a_failed_attempt_after_a_dead_engine_needs_no_lease_wait() {
     assert!(!waits_for_lease(&cluster.nodes[0], 3).await);
 }
 
-/// On upstream SPDK, no new session starts before the old one is drained.
 #[tokio::test]
-async fn a_lost_leg_of_an_upstream_data_plane_gets_a_promote_and_then_a_session() {
-    let cluster = cluster_with(2, |number| number == 1).await;
+async fn a_lost_leg_of_a_restarted_data_plane_is_fenced_and_then_reconnected() {
+    let mut cluster = cluster(2).await;
     cluster.open(0).await;
-    let attached = cluster.nodes[0].plane.state.lock().unwrap().controllers["m.v.v-r-1.1"].clone();
-    assert_eq!((&attached["ctrlr_loss_timeout_sec"], &attached["reconnect_delay_sec"]), (&json!(0), &json!(0)));
+    cluster.nodes[1].restart_plane().await;
     let count = |node: usize, method: &str| cluster.nodes[node].plane.state.lock().unwrap().called(method).len();
     let promotes = count(1, "add_host");
     {

@@ -259,7 +259,7 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
     assert_eq!(cluster.membership_store.get("v").unwrap().in_sync, rebuilt.in_sync);
 }
 
-/// Upstream SPDK engines, and versions that predate metadata areas, leave replicas without superblocks.
+/// Replicas that `spdk_tgt` wrote may have no superblocks (ADR 59).
 #[tokio::test]
 async fn record_is_kept_when_replicas_without_superblocks_are_excluded() {
     let cluster = Cluster::used(2).await;

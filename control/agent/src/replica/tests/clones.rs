@@ -5,7 +5,7 @@ const SNAPSHOT: Uuid = Uuid::from_u128(1);
 
 /// A replica of volume `v` that has a snapshot.
 async fn holder() -> Node {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let taken = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };

@@ -6,7 +6,7 @@ const COPY: &str = "nqn.2026-11.io.addax:copy:v-r-2";
 
 /// `v-r-1` has a snapshot that `v-r-2` missed.
 async fn pair() -> Node {
-    let node = node(false).await;
+    let node = node().await;
     node.plane.listen_at("127.0.0.1", 4420);
     for name in ["v-r-1", "v-r-2"] {
         let request = pb::StartReplicaRequest { name: name.to_owned(), size_bytes: 3 << 20, ..request(true) };

@@ -16,28 +16,26 @@ fn sizes(node: &Node) -> Vec<(String, u64)> {
 
 #[tokio::test]
 async fn rule_20_a_replica_grows_under_its_engine_and_never_shrinks() {
-    for upstream in [false, true] {
-        let node = node(upstream).await;
-        node.replicas.start(request(true)).await.unwrap();
-        node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
-        let host = host_nqn("v", 1, "e1");
-        assert!(node.plane.connect(NQN, &host));
-        // Enough regions for a metadata area of more than one cluster.
-        let grown = node.replicas.start(sized(256 << 10)).await.unwrap();
-        assert_eq!((grown.size_bytes, grown.activated_epoch), (256 << 30, 1));
-        assert_eq!(node.hub.replica("v-r-1").unwrap().size_bytes, 256 << 30, "managers are told");
-        let meta = MetaArea::bytes_for(256 << 30).unwrap().div_ceil(MIB);
-        assert_eq!(sizes(&node), [("v-r-1".to_owned(), 256 << 10), ("v-r-1-meta".to_owned(), meta)]);
-        assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions, [host], "its engine goes on");
-        // A manager with a stale cache requests the old size.
-        assert_eq!(node.replicas.start(sized(1)).await.unwrap().size_bytes, 256 << 30);
-        assert_eq!(sizes(&node)[0].1, 256 << 10);
-    }
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
+    let host = host_nqn("v", 1, "e1");
+    assert!(node.plane.connect(NQN, &host));
+    // Enough regions for a metadata area of more than one cluster.
+    let grown = node.replicas.start(sized(256 << 10)).await.unwrap();
+    assert_eq!((grown.size_bytes, grown.activated_epoch), (256 << 30, 1));
+    assert_eq!(node.hub.replica("v-r-1").unwrap().size_bytes, 256 << 30, "managers are told");
+    let meta = MetaArea::bytes_for(256 << 30).unwrap().div_ceil(MIB);
+    assert_eq!(sizes(&node), [("v-r-1".to_owned(), 256 << 10), ("v-r-1-meta".to_owned(), meta)]);
+    assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions, [host], "its engine goes on");
+    // A manager with a stale cache requests the old size.
+    assert_eq!(node.replicas.start(sized(1)).await.unwrap().size_bytes, 256 << 30);
+    assert_eq!(sizes(&node)[0].1, 256 << 10);
 }
 
 #[tokio::test]
 async fn rule_20_a_replica_that_could_not_grow_serves_on_and_grows_when_asked_again() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     for lvols_done in [0, 1] {
@@ -60,7 +58,7 @@ async fn rule_20_a_replica_that_could_not_grow_serves_on_and_grows_when_asked_ag
 
 #[tokio::test]
 async fn rule_20_a_head_that_a_revert_may_change_over_to_grows_too() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     let (snapshot, head) = (Uuid::from_u128(7), Uuid::from_u128(8));

@@ -35,9 +35,9 @@ async fn connect(plane: &FakePlane) -> PlaneStatus {
     PlaneStatus { plane: Some(Arc::new(plane)), ..PlaneStatus::default() }
 }
 
-async fn node(upstream: bool) -> Node {
+async fn node() -> Node {
     let (dir, fabric) = (tempfile::tempdir().unwrap(), Fabric::default());
-    let plane = FakePlane::serve(dir.path(), upstream, fabric.clone());
+    let plane = FakePlane::serve(dir.path(), fabric.clone());
     let (status, receiver) = watch::channel(connect(&plane).await);
     let hub = Hub::default();
     let shutdown = CancellationToken::new();
@@ -151,7 +151,7 @@ fn hosts(plane: &FakePlane) -> Vec<String> {
 
 #[tokio::test]
 async fn new_replica_admits_no_host_until_it_is_fenced() {
-    let node = node(false).await;
+    let node = node().await;
     let replica = node.replicas.start(request(true)).await.unwrap();
     assert_eq!(replica.state(), pb::State::Running);
     assert!(replica.fresh && replica.activated_epoch == 0);
@@ -166,7 +166,7 @@ async fn new_replica_admits_no_host_until_it_is_fenced() {
 
 #[tokio::test]
 async fn an_older_or_another_engine_of_the_epoch_is_refused() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(5, "e5")).await.unwrap();
     for (epoch, instance) in [(4, "e4"), (4, "e5"), (5, "e6")] {
@@ -182,29 +182,27 @@ async fn an_older_or_another_engine_of_the_epoch_is_refused() {
 
 #[tokio::test]
 async fn a_promote_waits_for_old_sessions_to_drain_before_it_is_durable() {
-    for upstream in [false, true] {
-        let node = node(upstream).await;
-        node.replicas.start(request(true)).await.unwrap();
-        node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
-        assert!(node.plane.connect(NQN, &host_nqn("v", 1, "e1")));
-        node.plane.state.lock().unwrap().lingering = true;
-        let replicas = node.replicas.clone();
-        let promote = tokio::spawn(async move { replicas.promote("v-r-1", promotion(2, "e2")).await });
-        // The old host is removed but its session remains, so no new host may be admitted and nothing may be durable
-        // yet.
-        node.plane.wait_until("polled for the old session", |s| s.called("get_controllers").len() >= 6).await;
-        assert!(hosts(&node.plane).is_empty());
-        assert_eq!(record_of(&node).activated_epoch, 1);
-        assert!(!promote.is_finished());
-        node.plane.drain(NQN);
-        assert_eq!(promote.await.unwrap().unwrap().activated_epoch, 2);
-        assert_eq!(hosts(&node.plane), [host_nqn("v", 2, "e2")]);
-    }
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
+    assert!(node.plane.connect(NQN, &host_nqn("v", 1, "e1")));
+    node.plane.state.lock().unwrap().lingering = true;
+    let replicas = node.replicas.clone();
+    let promote = tokio::spawn(async move { replicas.promote("v-r-1", promotion(2, "e2")).await });
+    // The old host is removed but its session remains, so no new host may be admitted and nothing may be durable
+    // yet.
+    node.plane.wait_until("polled for the old session", |s| s.called("get_controllers").len() >= 6).await;
+    assert!(hosts(&node.plane).is_empty());
+    assert_eq!(record_of(&node).activated_epoch, 1);
+    assert!(!promote.is_finished());
+    node.plane.drain(NQN);
+    assert_eq!(promote.await.unwrap().unwrap().activated_epoch, 2);
+    assert_eq!(hosts(&node.plane), [host_nqn("v", 2, "e2")]);
 }
 
 #[tokio::test]
 async fn the_same_promote_again_ends_the_session_that_is_there() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     assert!(node.plane.connect(NQN, &host_nqn("v", 1, "e1")));
@@ -215,14 +213,14 @@ async fn the_same_promote_again_ends_the_session_that_is_there() {
 
 #[tokio::test]
 async fn new_data_plane_gets_the_export_with_an_empty_allow_list() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     node.plane.kill();
     node.status.send_replace(PlaneStatus { reason: "killed".to_owned(), ..PlaneStatus::default() });
     let error = node.replicas.promote("v-r-1", promotion(4, "e4")).await.unwrap_err();
     assert!(matches!(error, AgentError::Unavailable(_)), "{error}");
-    let second = FakePlane::serve(node.dir.path(), false, node.fabric.clone());
+    let second = FakePlane::serve(node.dir.path(), node.fabric.clone());
     node.status.send_replace(connect(&second).await);
     second.wait_until("exported", |s| s.subsystems.get(NQN).is_some_and(|sub| !sub.listeners.is_empty())).await;
     assert!(hosts(&second).is_empty());
@@ -234,7 +232,7 @@ async fn new_data_plane_gets_the_export_with_an_empty_allow_list() {
 
 #[tokio::test]
 async fn a_new_agent_keeps_the_session_of_the_promoted_engine_and_ends_others() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
@@ -251,7 +249,7 @@ async fn a_new_agent_keeps_the_session_of_the_promoted_engine_and_ends_others() 
 
 #[tokio::test]
 async fn rule_22_replica_as_recent_as_the_record_is_not_deleted() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let meta = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
@@ -277,7 +275,7 @@ async fn rule_22_replica_as_recent_as_the_record_is_not_deleted() {
 
 #[tokio::test]
 async fn stop_and_delete_are_idempotent() {
-    let node = node(false).await;
+    let node = node().await;
     let error = node.replicas.start(request(false)).await.unwrap_err();
     assert!(matches!(error, AgentError::NotFound { .. }));
     node.replicas.start(request(true)).await.unwrap();
@@ -298,7 +296,7 @@ async fn stop_and_delete_are_idempotent() {
 
 #[tokio::test]
 async fn bad_requests_name_field_value_and_rule() {
-    let node = node(false).await;
+    let node = node().await;
     for size in [0, 1, 4096, (1 << 20) + 4096, u64::MAX] {
         let error =
             node.replicas.start(pb::StartReplicaRequest { size_bytes: size, ..request(true) }).await.unwrap_err();
@@ -319,7 +317,7 @@ async fn bad_requests_name_field_value_and_rule() {
 
 #[tokio::test]
 async fn a_failing_export_is_retried_until_it_works() {
-    let node = node(false).await;
+    let node = node().await;
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("nvmf_subsystem_add_listener".to_owned(), failure);
     let replica = node.replicas.start(request(true)).await.unwrap();
@@ -332,7 +330,7 @@ async fn a_failing_export_is_retried_until_it_works() {
 
 #[tokio::test]
 async fn an_lvol_without_a_record_is_neither_used_nor_deleted() {
-    let node = node(false).await;
+    let node = node().await;
     let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
     let error = node.replicas.start(request(true)).await.unwrap_err();
@@ -353,7 +351,7 @@ async fn an_lvol_without_a_record_is_neither_used_nor_deleted() {
 
 #[tokio::test]
 async fn missing_or_replaced_lvol_is_reported_and_not_recreated() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     for lost in [true, false] {
         node.replicas.stop("v-r-1").await.unwrap();
@@ -372,7 +370,7 @@ async fn missing_or_replaced_lvol_is_reported_and_not_recreated() {
 
 #[tokio::test]
 async fn a_crash_between_record_and_lvol_is_finished() {
-    let node = node(false).await;
+    let node = node().await;
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_create".to_owned(), failure);
     let replica = node.replicas.start(request(true)).await.unwrap();
@@ -388,7 +386,7 @@ async fn a_crash_between_record_and_lvol_is_finished() {
 
 #[tokio::test]
 async fn deletion_completes_when_the_disk_returns() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     let (path, away) = (node.dir.path().join("disk"), node.dir.path().join("pulled"));
     // A pulled device is unreadable through the agent's handle too.
@@ -397,7 +395,7 @@ async fn deletion_completes_when_the_disk_returns() {
     std::fs::remove_file(&path).unwrap();
     node.plane.state.lock().unwrap().bases.clear();
     node.plane.state.lock().unwrap().bdevs.clear();
-    let second = FakePlane::serve(node.dir.path(), false, node.fabric.clone());
+    let second = FakePlane::serve(node.dir.path(), node.fabric.clone());
     node.status.send_replace(connect(&second).await);
     let mut state = node.disks.state("d");
     let gone =
@@ -420,7 +418,7 @@ async fn deletion_completes_when_the_disk_returns() {
 /// The name must be freed even if the manager's call is cancelled before the owner responds.
 #[tokio::test]
 async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone() {
-    let node = node(false).await;
+    let node = node().await;
     let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
     let started = futures::FutureExt::now_or_never(node.replicas.start(request(true)));
@@ -442,7 +440,7 @@ async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone()
 
 #[tokio::test]
 async fn returning_device_is_exported_with_an_empty_allow_list() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
@@ -466,7 +464,7 @@ async fn returning_device_is_exported_with_an_empty_allow_list() {
 
 #[tokio::test]
 async fn unreachable_export_is_not_reported_as_removed() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     let up = node.status.borrow().clone();
     let unreachable = PlaneStatus { reason: "no answer".to_owned(), ..PlaneStatus::default() };
@@ -483,10 +481,9 @@ async fn unreachable_export_is_not_reported_as_removed() {
     node.replicas.stop("v-r-1").await.unwrap();
 }
 
-/// Upstream SPDK examines only the devices that the agent names.
 #[tokio::test]
 async fn the_device_of_a_disk_is_examined_by_name() {
-    let node = node(true).await;
+    let node = node().await;
     {
         let mut state = node.plane.state.lock().unwrap();
         state.bases.clear();
@@ -525,23 +522,21 @@ fn record_of(node: &Node) -> state::ReplicaRecord {
 }
 
 #[tokio::test]
-async fn the_meta_area_is_exported_beside_the_data_by_any_data_plane() {
-    for upstream in [false, true] {
-        let node = node(upstream).await;
-        node.replicas.start(request(true)).await.unwrap();
-        assert_eq!(exported(&node), both());
-        let uuid = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
-        assert_eq!(record_of(&node).meta.unwrap().lvol.unwrap().to_string(), uuid);
-        node.disks.look("d");
-        assert_eq!(node.hub.disk("d").unwrap().unmanaged_count, 0);
-        node.replicas.delete("v-r-1", "d").await.unwrap();
-        assert!(node.lvols().is_empty());
-    }
+async fn the_meta_area_is_exported_alongside_the_data() {
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    assert_eq!(exported(&node), both());
+    let uuid = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
+    assert_eq!(record_of(&node).meta.unwrap().lvol.unwrap().to_string(), uuid);
+    node.disks.look("d");
+    assert_eq!(node.hub.disk("d").unwrap().unmanaged_count, 0);
+    node.replicas.delete("v-r-1", "d").await.unwrap();
+    assert!(node.lvols().is_empty());
 }
 
 #[tokio::test]
 async fn a_meta_lvol_that_its_record_does_not_name_is_made_again() {
-    let node = node(false).await;
+    let node = node().await;
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_create".to_owned(), failure);
     node.replicas.start(request(true)).await.unwrap();
@@ -560,7 +555,7 @@ async fn a_meta_lvol_that_its_record_does_not_name_is_made_again() {
 
 #[tokio::test]
 async fn a_lost_meta_area_is_replaced_by_an_empty_one_and_a_foreign_one_is_not_used() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     let first = record_of(&node).meta;
     node.replicas.stop("v-r-1").await.unwrap();
@@ -576,7 +571,7 @@ async fn a_lost_meta_area_is_replaced_by_an_empty_one_and_a_foreign_one_is_not_u
 
 #[tokio::test]
 async fn legacy_replica_runs_without_a_metadata_area() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.shutdown.cancel();
     node.replicas.stop("v-r-1").await.ok();
@@ -594,7 +589,7 @@ async fn legacy_replica_runs_without_a_metadata_area() {
 
 #[tokio::test]
 async fn metadata_area_names_are_rejected_as_replica_names() {
-    let node = node(false).await;
+    let node = node().await;
     let request = pb::StartReplicaRequest { name: "v-r-1-meta".to_owned(), ..request(true) };
     let error = node.replicas.start(request).await.unwrap_err();
     assert!(matches!(&error, AgentError::Invalid { field: "name", .. }), "{error}");
@@ -602,7 +597,7 @@ async fn metadata_area_names_are_rejected_as_replica_names() {
 
 #[tokio::test]
 async fn rule_19_a_replica_takes_snapshots_for_the_engine_that_it_was_promoted_to_and_a_name_once() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let ask = |snapshot: u128, epoch: u64, instance: &str| SnapshotRequest {
@@ -653,7 +648,7 @@ fn served(node: &Node) -> String {
 #[tokio::test]
 async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it_and_keeps_the_old_one_until_it_is_carried()
  {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let (snapshot, head) = (Uuid::from_u128(1), Uuid::from_u128(2));
@@ -707,7 +702,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
 
 #[tokio::test]
 async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_epoch() {
-    let node = node(false).await;
+    let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);

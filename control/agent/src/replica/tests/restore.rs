@@ -25,10 +25,9 @@ impl Node {
 
     /// Replaces the data plane, as a reboot does.
     async fn reboot(&mut self) {
-        let upstream = self.plane.state.lock().unwrap().upstream;
         self.shutdown.cancel();
         self.plane.kill();
-        self.plane = FakePlane::serve(self.dir.path(), upstream, self.fabric.clone());
+        self.plane = FakePlane::serve(self.dir.path(), self.fabric.clone());
         self.status = watch::channel(connect(&self.plane).await).0;
     }
 
@@ -48,8 +47,8 @@ impl Node {
     }
 
     /// A replica that was promoted to epoch 3, was written to, and has one snapshot.
-    async fn used(upstream: bool) -> (Self, Uuid) {
-        let node = node(upstream).await;
+    async fn used() -> (Self, Uuid) {
+        let node = node().await;
         node.replicas.start(request(true)).await.unwrap();
         node.use_replica().await;
         (node, Uuid::from_u128(7))
@@ -60,6 +59,10 @@ impl Node {
         self.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.clusters = 1));
         let snapshot = SnapshotRequest { snapshot: Uuid::from_u128(7), epoch: 3, instance: "e3".to_owned() };
         self.replicas.snapshot(R, snapshot).await.unwrap();
+    }
+
+    fn clear_labels(&self) {
+        self.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.label.clear()));
     }
 
     fn move_file(&self, from: &str, to: &str) {
@@ -96,7 +99,7 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
         |file| fs::write(file, fs::read_to_string(file).unwrap().replace(':', ";")).unwrap(),
         |file| drop(fs::remove_file(file.with_extension("a"))),
     ];
-    let (mut node, _) = Node::used(false).await;
+    let (mut node, _) = Node::used().await;
     let before =
         node.replicas.set_description(R, r#"{"snapshots":{"00000000-0000-0000-0000-000000000007":{}}}"#.into()).await;
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
@@ -110,7 +113,7 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
 
 #[tokio::test]
 async fn an_unused_replica_stays_fresh_although_its_meta_lvol_is_preallocated() {
-    let mut node = node(false).await;
+    let mut node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.with_store(|store| {
         store.lvols.iter_mut().for_each(|(name, lvol)| lvol.clusters = name.ends_with("-meta").into())
@@ -123,13 +126,16 @@ async fn an_unused_replica_stays_fresh_although_its_meta_lvol_is_preallocated() 
 
 #[tokio::test]
 async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record() {
-    for upstream in [false, true] {
-        let (mut node, _) = Node::used(upstream).await;
+    for is_unlabeled in [false, true] {
+        let (mut node, _) = Node::used().await;
         let membership_store = MemoryStore::default();
         let record = superblock(R, 1, "l").record;
         membership_store
             .put("v", Config { epoch: Epoch(5), engine_incarnation: EngineIncarnation::new("e5").unwrap(), ..record });
         node.reboot().await;
+        if is_unlabeled {
+            node.clear_labels();
+        }
         node.restart(&membership_store, lose_state).await;
         assert!(!node.running().await.fresh);
         for (epoch, instance) in [(3, "e3"), (4, "e4"), (5, "other")] {
@@ -154,8 +160,8 @@ async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record
 /// The record of a replica that is being created would have its owner recreate the lvols.
 #[tokio::test]
 async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
-    for upstream in [false, true] {
-        let mut node = node(upstream).await;
+    for is_unlabeled in [false, true] {
+        let mut node = node().await;
         node.replicas.start(request(true)).await.unwrap();
         let fresh = record_of(&node);
         let no_meta = state::ReplicaRecord { meta: Some(Default::default()), labeled: false, ..fresh.clone() };
@@ -172,6 +178,9 @@ async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
         let before = uuids(&node);
         for (epoch, outdated) in (5..).zip([unmade, no_meta, fresh, unreverted, prepared]) {
             let roll_back = |dir: &Path| state::cache_replica(&dir.join("replicas"), &outdated).unwrap();
+            if is_unlabeled {
+                node.clear_labels();
+            }
             node.restart(&MemoryStore::default(), roll_back).await;
             assert!(!node.running().await.fresh, "{outdated:?}");
             node.replicas.promote(R, at_head(epoch, head, snapshot)).await.unwrap();
@@ -183,7 +192,7 @@ async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
 
 #[tokio::test]
 async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch() {
-    let (mut node, snapshot) = Node::used(false).await;
+    let (mut node, snapshot) = Node::used().await;
     let image = node.with_store(|store| store.clone());
     let head = Uuid::new_v4();
     node.replicas.prepare_head(R, HeadRequest { head, snapshot, epoch: 3, instance: "e3".to_owned() }).await.unwrap();
@@ -206,9 +215,9 @@ async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch(
 #[tokio::test]
 async fn a_replica_without_a_label_gets_one_and_its_snapshots_are_described() {
     for lost in [false, true] {
-        let (mut node, snapshot) = Node::used(false).await;
+        let (mut node, snapshot) = Node::used().await;
         let old = state::ReplicaRecord { labeled: false, sequence: 0, ..record_of(&node) };
-        node.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.label.clear()));
+        node.clear_labels();
         let downgrade = |dir: &Path| match lost {
             true => lose_state(dir),
             false => state::cache_replica(&dir.join("replicas"), &old).unwrap(),
@@ -223,7 +232,7 @@ async fn a_replica_without_a_label_gets_one_and_its_snapshots_are_described() {
 
 #[tokio::test]
 async fn a_label_that_cannot_be_written_stops_nothing_and_is_written_later() {
-    let (node, _) = Node::used(false).await;
+    let (node, _) = Node::used().await;
     let failure = (-28, "No space left on device".to_owned());
     node.plane.state.lock().unwrap().failing.insert("addax_lvol_set_label".to_owned(), failure);
     node.replicas.promote(R, promotion(4, "e4")).await.unwrap();
@@ -234,7 +243,7 @@ async fn a_label_that_cannot_be_written_stops_nothing_and_is_written_later() {
 
 #[tokio::test]
 async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
-    let (mut node, _) = Node::used(false).await;
+    let (mut node, _) = Node::used().await;
     let uuid = node.hub.disk("d").unwrap().uuid;
 
     // Another name of the open file changes nothing for the session; a copy of it is rejected.
@@ -263,7 +272,7 @@ async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
 
 #[tokio::test]
 async fn rule_30_a_replica_reports_the_failed_requests_of_its_description() {
-    let (node, _) = Node::used(false).await;
+    let (node, _) = Node::used().await;
     let facts = addax_api::facts::VolumeFacts { epoch: 3, ..Default::default() };
     node.replicas.record_facts(R, "e3".to_owned(), &facts.to_json()).await.unwrap();
     let description = VolumeDescription { failed_requests: vec!["revert/r1".to_owned()], ..Default::default() };

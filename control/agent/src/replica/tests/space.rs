@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 
 /// A node whose disk has a limit of so many MiB.
 async fn limited(mib: u64) -> Node {
-    let node = node(false).await;
+    let node = node().await;
     let mut disk = node.hub.disk("d").unwrap();
     while disk.size_bytes == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -25,7 +25,6 @@ use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::integrity::CorruptionOutcome;
 use addax_credentials::tls::TlsFiles;
-use engine_rpc::Capability;
 use mirror_core::checksum;
 use mirror_core::format::SUM_UNIT;
 use tokio::sync::Semaphore;
@@ -253,15 +252,12 @@ impl Replicas {
             && VolumeDescription::parse(&description.unwrap_or_default()).spec.is_none_or(|spec| spec.checksums)
     }
 
-    /// Returns the verifier of a snapshot, or `None` if the volume has no checksums or the replica is on upstream SPDK.
+    /// Returns the verifier of a snapshot, or `None` if the volume has no checksums.
     pub(crate) async fn verifier(&self, name: &str, snapshot: Uuid) -> Result<Option<Verifier>, AgentError> {
         let cluster = self.verifiers.cluster.get().filter(|_| self.may_have_checksums(name));
         let Some((declarations, tls)) = cluster else { return Ok(None) };
         let handle = self.owner(name)?;
         let Located { disk, .. } = call_owner(&handle, |reply| Command::LocateHead { reply }).await?;
-        if !disk.plane.can(Capability::Mirror) {
-            return Ok(None);
-        }
         let volume = self.context.hub.replica(name).ok_or_else(|| not_found(name))?.volume;
         let object = declarations.get::<addax_api::Volume>(&volume).await?;
         if object.as_ref().is_some_and(|object| !object.spec.checksums) {

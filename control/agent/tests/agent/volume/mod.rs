@@ -24,16 +24,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::programs::{built, can_write, engine, spdk_tgt};
+use crate::programs::{built, can_write, engine};
 
 const SIZE: u64 = 64 << 20;
 const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:0c4bb6a4-0000-4000-8000-000000000001";
 const UUID: &str = "6d1c0c5e-6b6a-4d57-8f0a-2f6f2cbb7a10";
 const NODES: usize = 3;
-
-fn is_upstream(program: &std::path::Path) -> bool {
-    program.ends_with("spdk_tgt")
-}
 
 fn replica(node: usize) -> String {
     format!("v-r-{node}")
@@ -76,18 +72,15 @@ impl Node {
 
     /// Runs an agent with the given boot ID, at the previous agent's address.
     async fn run_agent(&mut self, boot: &str, membership_store: Arc<dyn MembershipStore>) {
-        let upstream = is_upstream(&self.program);
         let config = AgentConfig {
             node: format!("n{}", self.number),
             listen: self.agent.parse().unwrap(),
             data_plane: DataPlaneConfig {
-                memory_mib: if upstream { 1024 } else { 256 },
-                // Other tests run spdk_tgt on the same core; addax-engine takes no locks on cores.
-                extra_args: if upstream { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
+                memory_mib: 256,
+                extra_args: Vec::new(),
                 program: Some(self.program.clone()),
                 address: self.data,
                 rpc_socket: self.dir.path().join("rpc.sock"),
-                // Share two CPU cores, because upstream SPDK polls continuously.
                 cores: if self.number == 0 { "0x1" } else { "0x2" }.to_owned(),
                 hugepages: false,
             },
@@ -270,22 +263,14 @@ fn is_healthy(engine: &pb::Engine) -> bool {
 struct Cluster {
     nodes: Vec<Node>,
     membership_store: MemoryStore,
-    /// Queue depth. Overlapping writes reach the devices of a raid1 in any order, and leave them permanently different.
-    depth: &'static str,
 }
 
 impl Cluster {
     async fn start(engine: PathBuf) -> Self {
-        Self::start_mixed(vec![engine; NODES]).await
-    }
-
-    /// Starts a cluster with a separate choice of data plane for each node.
-    async fn start_mixed(programs: Vec<PathBuf>) -> Self {
         let membership_store = MemoryStore::default();
-        let depth = if is_upstream(&programs[0]) { "1" } else { "8" };
         let mut nodes = Vec::new();
-        for (number, program) in programs.into_iter().enumerate() {
-            let node = Node::start(number, program, Arc::new(membership_store.clone())).await;
+        for number in 0..NODES {
+            let node = Node::start(number, engine.clone(), Arc::new(membership_store.clone())).await;
             node.wait_up().await;
             node.put_disk().await;
             let request = pb::StartReplicaRequest {
@@ -314,7 +299,7 @@ impl Cluster {
             checkpoints: Default::default(),
         };
         membership_store.put("v", record_to_config(&record).unwrap());
-        Self { nodes, membership_store, depth }
+        Self { nodes, membership_store }
     }
 
     fn member(&self, number: usize) -> pb::ReplicaEndpoint {
@@ -343,7 +328,7 @@ impl Cluster {
 
     /// Whether the host can write through this node.
     async fn write(&self, node: usize) -> bool {
-        can_write(self.nodes[node].data, &volume_nqn("v"), HOST, self.depth).await
+        can_write(self.nodes[node].data, &volume_nqn("v"), HOST, "8").await
     }
 
     /// Builds a load generator command that runs through node 0. `log` names its write log.
@@ -402,20 +387,10 @@ fn start_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volume_survives_crashes_of_a_replica_and_of_its_engine() {
     let _turn = TURN.lock().await;
-    survive_crashes(Cluster::start(engine()).await, false).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs SPDK_DIR"]
-async fn upstream_data_planes_serve_a_volume_as_best_effort() {
-    let _turn = TURN.lock().await;
-    survive_crashes(Cluster::start(spdk_tgt()).await, true).await;
-}
-
-async fn survive_crashes(cluster: Cluster, best_effort: bool) {
+    let cluster = Cluster::start(engine()).await;
     start_log();
     let opened = cluster.open(0).await;
-    assert_eq!((opened.epoch, opened.best_effort), (1, best_effort));
+    assert_eq!(opened.epoch, 1);
     assert!(is_healthy(&opened), "{opened:#?}");
     assert!(cluster.write(0).await, "the host cannot write");
 
@@ -443,11 +418,9 @@ async fn survive_crashes(cluster: Cluster, best_effort: bool) {
     assert_ne!(again.engine_incarnation, opened.engine_incarnation);
     cluster.nodes[0].wait_engine("rebuilt", is_healthy).await;
     assert!(cluster.write(0).await, "the host cannot write after the engine's death");
-    if !best_effort {
-        // Wait for the resync. An earlier close would leave the record unclean, and the next engine would resume the
-        // resync.
-        cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;
-    }
+    // Wait for the resync. An earlier close would leave the record unclean, and the next engine would resume the
+    // resync.
+    cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;
 
     // Another node takes over after a clean close.
     cluster.close(0).await;
@@ -466,17 +439,7 @@ async fn survive_crashes(cluster: Cluster, best_effort: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_taken_over_while_its_old_engine_sleeps_is_not_served_by_that_any_more() {
     let _turn = TURN.lock().await;
-    take_over(Cluster::start(engine()).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs SPDK_DIR"]
-async fn an_upstream_engine_that_slept_through_its_replacement_is_stopped() {
-    let _turn = TURN.lock().await;
-    take_over(Cluster::start(spdk_tgt()).await).await;
-}
-
-async fn take_over(cluster: Cluster) {
+    let cluster = Cluster::start(engine()).await;
     start_log();
     cluster.open(0).await;
     assert!(cluster.write(0).await);
@@ -586,18 +549,7 @@ const HOT_REGIONS: u64 = 8;
 async fn a_killed_engine_costs_a_copy_of_the_dirty_regions_and_hot_ones_cost_no_meta_writes() {
     let load = built("addax-perf");
     let _turn = TURN.lock().await;
-    cost_the_dirty_regions(Cluster::start(engine()).await, load).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs SPDK_DIR"]
-async fn meta_areas_on_upstream_data_planes_serve_a_killed_engine_as_well() {
-    let load = built("addax-perf");
-    let _turn = TURN.lock().await;
-    cost_the_dirty_regions(Cluster::start_mixed(vec![engine(), spdk_tgt(), spdk_tgt()]).await, load).await;
-}
-
-async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
+    let cluster = Cluster::start(engine()).await;
     start_log();
     let opened = cluster.open(0).await;
     assert!(is_healthy(&opened), "{opened:#?}");

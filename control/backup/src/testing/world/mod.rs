@@ -98,7 +98,7 @@ impl Cluster {
         api.version = index << 28;
         let ready = json!([{"type": "Ready", "status": "True", "lastTransitionTime": api.time()}]);
         api.create_json::<Node>(NODE, json!({"spec": {}, "status": {"agentAddress": "agent:1", "conditions": ready}}));
-        let status = json!({"currentState": "running", "dataPlane": "addax-engine"});
+        let status = json!({"currentState": "running", "engineIncarnation": "1"});
         api.create_json::<InstanceManager>(NODE, json!({"spec": {"nodeID": NODE}, "status": status}));
         api.create_json::<BackupTarget>(TARGET, json!({"spec": {"url": "vfs:///store"}}));
         let spec = json!({"task": "backup", "schedule": "@daily", "groups": ["default"], "retain": RETAIN});

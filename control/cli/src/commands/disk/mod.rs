@@ -414,11 +414,6 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     if status.storage_snapshots > 0 {
         println!("snapshots: {}", output::bytes(status.storage_snapshots));
     }
-    if status.no_overcommit {
-        println!(
-            "over-provisioning is disabled because the data plane cannot distinguish a full disk from a failed one"
-        );
-    }
     for (replica, size) in &status.scheduled_replicas {
         println!("replica {replica}: {}", output::bytes(*size));
     }

@@ -23,7 +23,7 @@
 //! *Failures.* Every reconcile starts from the current state. An error from the engine is shown in the condition, and
 //! the call is retried after its backoff.
 
-use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig, VolumeStatus};
+use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig};
 use addax_api::{Replica, ResourceExt, condition};
 
 use super::{Pass, members, revert};
@@ -127,12 +127,6 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
 /// Requests the expansion from the engine.
 fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let to = bytes(wanted);
-    if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        let command = format!("addax volume move {} --node NODE", pass.name);
-        let text =
-            format!("upstream SPDK cannot expand a volume; `{command}` moves it to a node that runs addax-engine");
-        return Pending("NotSupported", text);
-    }
     if revert::is_under_way(pass) {
         return Pending("Waiting", "the volume is being reverted to a snapshot".to_owned());
     }

@@ -3,7 +3,7 @@
 //! *States.*
 //! ```text
 //! request, or the interval elapsed ──▶ verifying: the engine checks all replicas ──▶ verified, with the findings
-//!          └─▶ rejected: upstream SPDK         └─ interrupted: the next engine resumes at `position`
+//!                                              └─ interrupted: the next engine resumes at `position`
 //! ```
 //! *Invariants.* One verification runs at a time, and a request waits for the one in progress. Progress is written to
 //! the status in coarse steps. Findings outlive the engine that found them.
@@ -13,7 +13,7 @@
 use addax_api::Time;
 use addax_api::Volume;
 use addax_api::integrity::{Corruption, DAMAGED_RANGES_MAX, IntegrityStatus, VerifyPhase, VerifyStatus};
-use addax_api::volume::{CONDITION_INTACT, VolumeConfig, VolumeStatus};
+use addax_api::volume::{CONDITION_INTACT, VolumeConfig};
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Pass, members, revert};
@@ -113,12 +113,6 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
 }
 
 fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
-    if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        verify.phase = VerifyPhase::Rejected;
-        verify.ended_at = Some(Time(pass.now));
-        "upstream SPDK serves the volume, and keeps no checksums".clone_into(&mut verify.message);
-        return;
-    }
     let Some(seen) = seen else {
         "waiting for the volume to be attached".clone_into(&mut verify.message);
         return;
@@ -183,13 +177,10 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     let ended = |status: &IntegrityStatus| status.verify.clone().filter(|verify| !verify.is_under_way());
     if let Some(verify) = ended(&now).filter(|verify| ended(&before).is_none_or(|before| before.id != verify.id)) {
         let severity = if verify.is_good() { Severity::Normal } else { Severity::Warning };
-        let message = match verify.phase {
-            VerifyPhase::Rejected => verify.message,
-            _ => format!(
-                "{} bytes were repaired, {} are lost, and {} differ between replicas",
-                verify.repaired, verify.lost, verify.undecided
-            ),
-        };
+        let message = format!(
+            "{} bytes were repaired, {} are lost, and {} differ between replicas",
+            verify.repaired, verify.lost, verify.undecided
+        );
         return Some(patch::event(old, severity, "Verified", message));
     }
     let newest = now.corruptions.last().filter(|place| !before.corruptions.contains(place))?;

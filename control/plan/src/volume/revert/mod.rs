@@ -29,7 +29,7 @@ use addax_api::facts::Binding;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
-use addax_api::volume::{VolumeConfig, VolumeStatus};
+use addax_api::volume::VolumeConfig;
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
 
@@ -125,9 +125,6 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
             "too few in-sync replicas have snapshot {name}: found {holders}, but spec.minInSync requires {least} \
              (replicas with the snapshot: {has}; in-sync replicas: {in_sync})"
         ));
-    }
-    if pass.old.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        return Err("the volume is served by upstream SPDK, which does not support snapshots".to_owned());
     }
     no_host(pass)?;
     // A revert that undoes a restore is valid only as long as that restore is.
