@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_agent::supervise::{self, Supervision};
 use addax_agent::testing::membership_store::MemoryStore;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig, stop_data_plane};
 use addax_api::nqn::{engine_host_nqn, replica_nqn};
@@ -169,6 +170,23 @@ async fn a_replica_admits_only_the_newest_engine_across_restarts() {
     assert!(info.data_plane.starts_with("addax-engine"), "{info:?}");
     check_replica_rules(&mut node, &info).await;
     finish(node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs SPDK_DIR"]
+async fn a_running_spdk_tgt_is_rejected() {
+    let tree = PathBuf::from(std::env::var_os("SPDK_DIR").expect("SPDK_DIR must name a built SPDK tree"));
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("rpc.sock");
+    let mut command = tokio::process::Command::new(tree.join("build/bin/spdk_tgt"));
+    command.args(["--no-huge", "--disable-cpumask-locks", "--wait-for-rpc", "-m", "0x1", "-s", "512", "-r"]);
+    let _target = command.arg(&socket).kill_on_drop(true).spawn().unwrap();
+    let shutdown = CancellationToken::new();
+    let config = Supervision::new(None, Vec::new(), socket, dir.path().to_owned());
+    let mut status = supervise::start(config, shutdown.clone());
+    let rejected = status.wait_for(|status| status.reason.contains("spdk_tgt is not supported"));
+    assert!(tokio::time::timeout(Duration::from_secs(60), rejected).await.unwrap().unwrap().plane.is_none());
+    shutdown.cancel();
 }
 
 async fn check_replica_rules(node: &mut Node, info: &pb::Info) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use e2e::cluster::{LocalCluster, Target};
 use e2e::disks::show;
-use e2e::engine::Engine;
+use e2e::engine::{Engine, rpc_at};
 use e2e::objects::wait;
 use serde_json::{Value, json};
 
@@ -258,20 +258,58 @@ fn replace_cluster(cluster: &LocalCluster, node: &str) {
     cluster.up_again().unwrap();
 }
 
+/// Lets `spdk_tgt` write a replica with one snapshot, as it did under an agent: without a label or a superblock.
+fn write_spdk_tgt_disk(path: &Path, replica: &str, logs: &Logs) {
+    const NQN: &str = "nqn.2026-11.io.example:spdk-tgt";
+    let spdk = e2e::spdk::BareTarget::start(&e2e::spdk::tree()).unwrap();
+    fs::File::create(path).unwrap().set_len(1 << 30).unwrap();
+    let call = |method: &str, params: Value| rpc_at(&spdk.socket(), method, params).unwrap();
+    call("bdev_aio_create", json!({"name": "disk", "filename": path, "block_size": 4096, "fallocate": true}));
+    call("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}));
+    for (name, mib) in [(replica.to_owned(), 16), (format!("{replica}-meta"), 4)] {
+        let lvol = json!({"lvs_name": "s", "lvol_name": name, "size_in_mib": mib, "thin_provision": true});
+        call("bdev_lvol_create", lvol);
+    }
+    let alias = format!("s/{replica}");
+    let port = e2e::spdk::free_port().unwrap().to_string();
+    let listener = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port});
+    call("nvmf_create_transport", json!({"trtype": "TCP"}));
+    call("nvmf_create_subsystem", json!({"nqn": NQN, "serial_number": "ADDAX-TEST", "allow_any_host": true}));
+    call("nvmf_subsystem_add_ns", json!({"nqn": NQN, "namespace": {"bdev_name": alias}}));
+    call("nvmf_subsystem_add_listener", json!({"nqn": NQN, "listen_address": listener}));
+    let address = format!("127.0.0.1:{port}");
+    let target = Target { address, nqn: NQN.to_owned(), volume: "data".to_owned(), namespace: None, cluster_dir: None };
+    logs.write(&target, "data");
+    let snapshot = format!("{replica}-snap-6d1c0c5e6b6a4d578f0a2f6f2cbb7a10");
+    call("bdev_lvol_snapshot", json!({"lvol_name": alias, "snapshot_name": snapshot}));
+    logs.copy("data", "kept");
+    logs.write(&target, "data");
+    spdk.terminate().unwrap();
+}
+
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn a_replica_on_upstream_spdk_is_adopted_by_the_names_of_its_lvols() {
-    let choice = format!("node-2={}", e2e::spdk::tree().join("build/bin/spdk_tgt").display());
-    let (cluster, logs) = (LocalCluster::up_with(2, &["--data-plane", &choice]).unwrap(), Logs::new());
-    cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
-    cluster.cli(&["volume", "create", "data", "--size", "16MiB", "--replicas", "1"]).unwrap();
-    logs.snapshot(&cluster, &attach(&cluster, "data", "data"), "data", "kept");
-    replace_cluster(&cluster, "node-2");
+fn spdk_tgt_is_rejected_and_its_replicas_open_on_either_data_plane() {
+    const REPLICA: &str = "data-r-0a1b2c3d";
+    let spdk_tgt = e2e::spdk::tree().join("build/bin/spdk_tgt");
+    for plane in ["builtin", "spdk"] {
+        let cluster = LocalCluster::plan(1, &["--data-plane", plane]).unwrap();
+        let logs = Logs::new();
+        let path = logs.of("disk");
+        write_spdk_tgt_disk(&path, REPLICA, &logs);
+        let why = refused(&cluster, &["up", "--data-plane", spdk_tgt.to_str().unwrap()]);
+        assert!(why.contains("spdk_tgt is not supported") && why.contains("--data-plane builtin"), "{why}");
 
-    cluster.cli(&["volume", "adopt", "data"]).unwrap();
-    attach(&cluster, "data", "data").check(&logs.of("data"), &[]).unwrap();
-    let snapshots = cluster.json(&["snapshot", "list", "data"]).unwrap();
-    let name = snapshots[0]["metadata"]["name"].as_str().unwrap();
-    logs.copy("kept", name);
-    logs.check_snapshot(&cluster, name, "data");
+        cluster.up_again().unwrap();
+        cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
+        // Without the Volume object, only a superblock could prove that the replica is current.
+        let why = refused(&cluster, &["volume", "adopt", "data"]);
+        assert!(why.contains("no superblock"), "{why}");
+        cluster.cli(&["volume", "force-open", "data", "--replica", REPLICA, "--yes-i-lose-writes", "data"]).unwrap();
+        attach(&cluster, "data", "data").check(&logs.of("data"), &[]).unwrap();
+        let snapshots = cluster.json(&["snapshot", "list", "data"]).unwrap();
+        let name = snapshots[0]["metadata"]["name"].as_str().unwrap();
+        logs.copy("kept", name);
+        logs.check_snapshot(&cluster, name, "data");
+    }
 }
