@@ -87,6 +87,10 @@ enum Command {
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
+    /// Restart the API server, the agents and the managers of this machine, for example after an upgrade. The data planes keep
+    /// running, so volumes stay attached.
+    #[command(after_help = "Example: addax restart --dir /var/lib/addax")]
+    Restart,
     /// Stop the local cluster, and its service if it has one. Its data is kept by default.
     #[command(after_help = "Example: addax down")]
     Down {
@@ -379,6 +383,7 @@ async fn run(cli: Cli) -> Result<()> {
                 async |client, node: &str| commands::node::remove_stopped(&options.context(client)?, node).await;
             addax_standalone::join::leave(&layout?, options.quiet, vacate, remove).await
         }
+        Command::Restart => restart::control_plane(options).await,
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {

@@ -1,6 +1,7 @@
-//! Restarts of a node's daemons: after their certificates are replaced, and after an agent in a container exits.
+//! Restarts of a node's daemons: by `addax restart`, after their certificates are replaced, and after an agent in a container
+//! exits.
 //!
-//! *Invariants.* Neither kind of restart affects the data plane. A certificate reload is a graceful shutdown followed
+//! *Invariants.* No restart affects the data plane. A certificate reload is a graceful shutdown followed
 //! by `exec`, so a process supervisor sees no exit. Files count as replaced only when they are complete and identical
 //! in two consecutive polls, because a key may be written before its certificate.
 //!
@@ -18,6 +19,8 @@ use nix::unistd::Pid;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::context::GlobalOptions;
+use crate::output;
 use crate::serve::on_signals;
 
 /// Interval between polls of the certificate files.
@@ -90,6 +93,24 @@ impl Renewal {
         let error = std::process::Command::new(&self.program).args(std::env::args_os().skip(1)).exec();
         Err(error).with_context(|| format!("cannot restart {}", self.program.display()))
     }
+}
+
+/// Runs `addax restart`, and prints the new processes.
+pub async fn control_plane(options: &GlobalOptions) -> Result<()> {
+    #[derive(serde::Serialize)]
+    struct Restarted {
+        process: String,
+        pid: i32,
+    }
+    let mut restarted = Vec::new();
+    for daemon in addax_standalone::restart(&options.layout()?, options.quiet).await? {
+        let process = daemon.role().to_string();
+        let found = daemon
+            .find()
+            .with_context(|| format!("the {process} exited; last lines of its log:\n{}", daemon.log_tail()))?;
+        restarted.push(Restarted { process, pid: found.pid });
+    }
+    output::print(options.output, &["process", "pid"], &restarted, |one| vec![one.process.clone(), one.pid.to_string()])
 }
 
 /// Runs this command line without `--supervise` as a child process, and restarts it until a signal arrives.

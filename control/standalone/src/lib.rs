@@ -5,7 +5,7 @@
 //! *Flow of `up`.* Lock the directory ─▶ create the layout (once) ─▶ issue certificates ─▶ start the API server and
 //! wait for it ─▶ start all agents and managers ─▶ wait until every node is ready. `up` is idempotent: it starts only
 //! the processes that are not running. `down` stops all processes and flushes the disks; `--delete` also deletes the files
-//! that the cluster created.
+//! that the cluster created. `restart` replaces all processes except the data planes and the supervisor.
 //!
 //! A machine that has [joined](join) another one's cluster has the same layout and flow, without the CA and the API server.
 //!
@@ -269,6 +269,42 @@ async fn lower_free_space_threshold(client: &Client) -> Result<()> {
     }
 }
 
+/// Restarts the API server, the agents and the managers of this machine, and returns them once they are running and the API
+/// server responds. The data planes keep serving volumes.
+pub async fn restart(layout: &Layout, quiet: bool) -> Result<Vec<Daemon>> {
+    let dir = layout.dir().display();
+    let lock = directory::lock(layout.dir(), quiet).await?;
+    let daemons = Daemon::all(layout, &layout.require()?);
+    let is_supervised = process::is_supervised(layout);
+    ensure!(
+        is_supervised || process::is_serving(layout),
+        "the cluster in {dir} is not up; start it with `addax up --dir {dir}`"
+    );
+    let bar = progress(quiet, "restarting the control plane".to_owned());
+    process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
+    process::stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer).await?;
+    // A supervisor starts the processes itself, so that they have the control groups and the limits of its service.
+    for daemon in daemons.iter().filter(|_| !is_supervised) {
+        daemon.start().await?;
+    }
+    drop(lock);
+    let until = tokio::time::Instant::now() + READY_DEADLINE;
+    while let Some(daemon) = daemons.iter().find(|daemon| daemon.find().is_none()) {
+        ensure!(
+            tokio::time::Instant::now() < until,
+            "the {} did not start; last lines of its log:\n{}",
+            daemon.role(),
+            daemon.log_tail()
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let client = client(layout).await?;
+    let api = daemons.iter().find(|daemon| *daemon.role() == Role::ApiServer).cloned();
+    wait_for(&bar, api.as_slice(), "the API server", || api_responds(client.clone())).await?;
+    bar.finish_and_clear();
+    Ok(daemons)
+}
+
 /// Stops all processes of the cluster. With `delete`, also deletes its files, and returns the paths that were kept.
 pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<PathBuf>> {
     // A supervisor would restart the processes. It stops them itself, for which it needs the lock.
@@ -288,7 +324,7 @@ async fn stop_and_delete(layout: &Layout, delete: bool, quiet: bool) -> Result<V
         process::stop(layout, STOP_TIMEOUT, |role| *role != Role::Supervisor).await?;
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
-    for name in nodes.clone().map(|node| &node.name).filter(|_| !delete) {
+    for name in nodes.map(|node| &node.name).filter(|_| !delete) {
         let state = layout.node_dir(name).join("agent");
         if state.exists()
             && let Err(error) = clean_stop::record(&state, Machine::this().boot()).await
@@ -296,8 +332,7 @@ async fn stop_and_delete(layout: &Layout, delete: bool, quiet: bool) -> Result<V
             eprintln!("warning: a reboot of {name} will count as a power loss: {error}");
         }
     }
-    let daemons = nodes.flat_map(|node| Daemon::of(layout, &node.name));
-    daemons.chain(cluster.iter().map(|_| Daemon::api_server(layout))).for_each(|daemon| daemon.remove_pid_file());
+    cluster.iter().flat_map(|cluster| Daemon::all(layout, cluster)).for_each(|daemon| daemon.remove_pid_file());
     match cluster {
         Some(cluster) if delete => directory::delete(layout.dir(), &cluster),
         None if delete && fs::read_dir(layout.dir())?.next().is_some() => bail!(

@@ -16,7 +16,7 @@ use std::time::Duration;
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use anyhow::{Context, Result, ensure};
 
-use crate::layout::{Layout, write_durable};
+use crate::layout::{Cluster, Layout, write_durable};
 
 /// Time that a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,6 +92,11 @@ pub fn is_serving(layout: &Layout) -> bool {
     running(layout).iter().any(|(role, _)| matches!(role, Role::Agent(_) | Role::DataPlane))
 }
 
+/// Whether `addax up --supervise` is running for the cluster.
+pub fn is_supervised(layout: &Layout) -> bool {
+    running(layout).iter().any(|(role, _)| *role == Role::Supervisor)
+}
+
 /// Whether a process of the cluster is in other control groups than this process.
 pub fn runs_in_other_cgroup(layout: &Layout) -> bool {
     let own = fs::read("/proc/self/cgroup").unwrap_or_default();
@@ -148,6 +153,12 @@ impl Daemon {
             Self::of_node(layout, Role::Agent(node.to_owned()), "agent", node),
             Self::of_node(layout, Role::Manager(node.to_owned()), "manager", node),
         ]
+    }
+
+    /// The daemons of this machine, in the order in which they start.
+    pub fn all(layout: &Layout, cluster: &Cluster) -> Vec<Self> {
+        let nodes = cluster.nodes.iter().flat_map(|node| Self::of(layout, &node.name));
+        (!cluster.is_joined).then(|| Self::api_server(layout)).into_iter().chain(nodes).collect()
     }
 
     pub fn role(&self) -> &Role {

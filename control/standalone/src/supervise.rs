@@ -28,9 +28,7 @@ pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationTo
         if let Some(socket) = socket {
             UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
         }
-        let nodes = cluster.nodes.iter().flat_map(|node| Daemon::of(layout, &node.name));
-        let daemons: Vec<_> =
-            (!cluster.is_joined).then(|| Daemon::api_server(layout)).into_iter().chain(nodes).collect();
+        let daemons = Daemon::all(layout, &cluster);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             process::reap();

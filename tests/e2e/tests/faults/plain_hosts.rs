@@ -90,6 +90,48 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
 }
 
 #[test]
+fn a_restart_replaces_the_control_plane_and_keeps_the_data_plane() {
+    let mut hosts = Hosts::new().unwrap();
+    hosts.run(1, &format!("up --address {IPV4}1 --disk-size 1GiB")).unwrap();
+    hosts.run(1, "volume create data --size 16MiB --replicas 1 --timeout 120").unwrap();
+    hosts.run(1, &format!("volume attach data --node node-1 --host-nqn {HOST} --timeout 120")).unwrap();
+    let dir = hosts.dir(1);
+    let read = |path: &str| std::fs::read_to_string(dir.join(path)).unwrap();
+    let data_plane = read("nodes/node-1/agent/data-plane.pid");
+    let recorded = || {
+        ["apiserver", "node-1-agent", "node-1-manager"]
+            .map(|name| read(&format!("run/{name}.pid")).split(' ').next().unwrap().parse::<u64>().unwrap())
+    };
+    let restart = |hosts: &Hosts| {
+        let before = recorded();
+        let printed: Vec<serde_json::Value> = serde_json::from_str(&hosts.run(1, "restart -o json").unwrap()).unwrap();
+        let pids: Vec<u64> = printed.iter().map(|process| process["pid"].as_u64().unwrap()).collect();
+        wait(recorded, |now| now[..] == pids[..]);
+        assert!(before.iter().all(|pid| !pids.contains(pid)), "{before:?} {pids:?}");
+        // The snapshot needs the new manager, and a new agent that has found the data plane.
+        hosts.run(1, "snapshot create data --timeout 120").unwrap();
+        assert_eq!(read("nodes/node-1/agent/data-plane.pid"), data_plane);
+        pids
+    };
+    restart(&hosts);
+
+    // The new processes are children of a supervisor, so they belong to its service.
+    let socket = dir.with_file_name("notify");
+    let notifications = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+    notifications.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    let supervisor = hosts.command(1, "up --supervise").unwrap().env("NOTIFY_SOCKET", &socket).spawn().unwrap();
+    let parent = format!("PPid:\t{}\n", supervisor.id());
+    hosts.supervisor = Some(supervisor);
+    notifications.recv(&mut [0; 16]).unwrap();
+    for pid in restart(&hosts) {
+        assert!(std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains(&parent), "{pid}");
+    }
+
+    hosts.run(1, "down").unwrap();
+    hosts.fails(1, "restart", "is not up");
+}
+
+#[test]
 fn with_control_over_ipv4_and_data_over_ipv6() {
     nodes_join_survive_restarts_and_leave(IPV4, IPV6);
 }
