@@ -10,6 +10,7 @@ use addax_credentials::tls::{TlsError, TlsFiles};
 use addax_listener::http::serve_connection;
 use addax_proto::engine_v1 as pb;
 use axum::middleware::from_fn_with_state;
+use futures::future::LocalBoxFuture;
 use pb::event::Object;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -142,12 +143,19 @@ impl Agent {
     ///
     /// # Errors
     /// See [`RunError`].
-    pub async fn run(config: AgentConfig, client: kube::Client, shutdown: CancellationToken) -> Result<(), RunError> {
-        let mut agent = Self::start(config, Arc::new(KubeStore::new(client.clone())), &shutdown).await?;
-        let declarations = Declarations { client, node: agent.config.node.clone() };
-        agent.services.replicas.enable_verification(declarations.clone(), agent.config.tls.clone());
-        agent.services.declarations = Some(declarations);
-        agent.serve(shutdown).await
+    pub fn run(
+        config: AgentConfig,
+        client: kube::Client,
+        shutdown: CancellationToken,
+    ) -> LocalBoxFuture<'static, Result<(), RunError>> {
+        // A boxed future is compiled in this crate, and not in every crate that awaits it.
+        Box::pin(async move {
+            let mut agent = Self::start(config, Arc::new(KubeStore::new(client.clone())), &shutdown).await?;
+            let declarations = Declarations { client, node: agent.config.node.clone() };
+            agent.services.replicas.enable_verification(declarations.clone(), agent.config.tls.clone());
+            agent.services.declarations = Some(declarations);
+            agent.serve(shutdown).await
+        })
     }
 
     /// Starts the data plane, replicas and engines, and binds the listener. Requests are served once [`Self::serve`]

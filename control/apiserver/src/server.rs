@@ -8,6 +8,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use addax_listener::Handshake;
 use addax_listener::http::serve_connection;
 use addax_listener::tls::{TlsConfig, TlsError};
+use futures::future::LocalBoxFuture;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -157,20 +158,23 @@ impl Server {
     ///
     /// # Errors
     /// See [`ServerError`].
-    pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
-        let tls = config.tls.as_ref().map(TlsConfig::acceptor).transpose()?;
-        let listen = |source| ServerError::Listen { address: config.listen, source };
-        let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
-        let address = listener.local_addr().map_err(listen)?;
-        let embedded = Embedded::start(&config).await?;
-        let (service, shutdown) = (embedded.service(), embedded.shutdown.clone());
-        let acceptor = tokio::spawn(async move {
-            let handle =
-                |stream, handshake| connection(stream, handshake, tls.clone(), service.clone(), shutdown.clone());
-            addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, handle).await;
-        });
-        tracing::info!(%address, "API server listens");
-        Ok(Self { embedded, address, acceptor })
+    pub fn start(config: ServerConfig) -> LocalBoxFuture<'static, Result<Self, ServerError>> {
+        // A boxed future is compiled in this crate, and not in every crate that awaits it.
+        Box::pin(async move {
+            let tls = config.tls.as_ref().map(TlsConfig::acceptor).transpose()?;
+            let listen = |source| ServerError::Listen { address: config.listen, source };
+            let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
+            let address = listener.local_addr().map_err(listen)?;
+            let embedded = Embedded::start(&config).await?;
+            let (service, shutdown) = (embedded.service(), embedded.shutdown.clone());
+            let acceptor = tokio::spawn(async move {
+                let handle =
+                    |stream, handshake| connection(stream, handshake, tls.clone(), service.clone(), shutdown.clone());
+                addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, handle).await;
+            });
+            tracing::info!(%address, "API server listens");
+            Ok(Self { embedded, address, acceptor })
+        })
     }
 
     /// Where it listens.

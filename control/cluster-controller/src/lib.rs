@@ -27,6 +27,7 @@ use addax_credentials::Error;
 use addax_credentials::tls::AgentTls;
 use addax_reconcile::queue::delay;
 use addax_reconcile::{Untyped, named};
+use futures::future::LocalBoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
@@ -66,46 +67,57 @@ pub struct Addresses {
 ///
 /// # Errors
 /// When it cannot listen on one of the addresses.
-pub async fn run(
-    client: &Client,
-    addresses: &Addresses,
-    client_tls: &watch::Sender<Option<AgentTls>>,
-) -> Result<(), Error> {
-    let bind = async |address| {
-        TcpListener::bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))
-    };
-    let (credentials_listener, webhook_listener) = (bind(addresses.credentials).await?, bind(addresses.webhook).await?);
-    let by_name = |kind: Untyped, name| changes(kind, Config::default().fields(&named(name)));
-    let by_label = |kind: Untyped, label| changes(kind, Config::default().labels(label));
-    let secrets = Untyped::of::<Secret>(client, Some(NAMESPACE));
+pub fn run<'a>(
+    client: &'a Client,
+    addresses: &'a Addresses,
+    client_tls: &'a watch::Sender<Option<AgentTls>>,
+) -> LocalBoxFuture<'a, Result<(), Error>> {
+    // A boxed future is compiled in this crate, and not in every crate that awaits it.
+    Box::pin(async move {
+        let bind = async |address| {
+            TcpListener::bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))
+        };
+        let (credentials_listener, webhook_listener) =
+            (bind(addresses.credentials).await?, bind(addresses.webhook).await?);
+        let by_name = |kind: Untyped, name| changes(kind, Config::default().fields(&named(name)));
+        let by_label = |kind: Untyped, label| changes(kind, Config::default().labels(label));
+        let secrets = Untyped::of::<Secret>(client, Some(NAMESPACE));
 
-    let credentials = credentials::Service::new(client.clone());
-    let ca = reconcile_loop("CA", by_name(secrets.clone(), credentials::CA_SECRET), async || {
-        credentials.reconcile(addresses.credentials, client_tls).await
-    });
+        let credentials = credentials::Service::new(client.clone());
+        let ca = reconcile_loop("CA", by_name(secrets.clone(), credentials::CA_SECRET), async || {
+            credentials.reconcile(addresses.credentials, client_tls).await
+        });
 
-    let webhook_tls = watch::Sender::new(None);
-    let names = [&addresses.webhook_names[..], &[format!("{WEBHOOK}.{NAMESPACE}.svc")]].concat();
-    let callers = [
-        (Untyped::of::<MutatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Untyped::of::<ValidatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Untyped::of::<CustomResourceDefinition>(client, None), DEFINITION),
-    ];
-    let watched = callers.iter().cloned().chain([(secrets, WEBHOOK)]).map(|(kind, name)| by_name(kind, name));
-    let webhooks = reconcile_loop("webhook certificate", stream::select_all(watched), async || {
-        certificate::reconcile_webhooks(client, &names, &callers, &webhook_tls).await
-    });
+        let webhook_tls = watch::Sender::new(None);
+        let names = [&addresses.webhook_names[..], &[format!("{WEBHOOK}.{NAMESPACE}.svc")]].concat();
+        let callers = [
+            (Untyped::of::<MutatingWebhookConfiguration>(client, None), WEBHOOK),
+            (Untyped::of::<ValidatingWebhookConfiguration>(client, None), WEBHOOK),
+            (Untyped::of::<CustomResourceDefinition>(client, None), DEFINITION),
+        ];
+        let watched = callers.iter().cloned().chain([(secrets, WEBHOOK)]).map(|(kind, name)| by_name(kind, name));
+        let webhooks = reconcile_loop("webhook certificate", stream::select_all(watched), async || {
+            certificate::reconcile_webhooks(client, &names, &callers, &webhook_tls).await
+        });
 
-    let watched = [
-        by_label(Untyped::of::<PodDisruptionBudget>(client, Some(NAMESPACE)), LABEL_NODE),
-        by_label(Untyped::of::<Pod>(client, Some(NAMESPACE)), LABEL_AGENT_OF),
-        by_name(Untyped::of::<PodTemplate>(client, Some(NAMESPACE)), GUARD),
-    ];
-    let guards = reconcile_loop("guard pods", stream::select_all(watched), async || guard(client).await);
+        let watched = [
+            by_label(Untyped::of::<PodDisruptionBudget>(client, Some(NAMESPACE)), LABEL_NODE),
+            by_label(Untyped::of::<Pod>(client, Some(NAMESPACE)), LABEL_AGENT_OF),
+            by_name(Untyped::of::<PodTemplate>(client, Some(NAMESPACE)), GUARD),
+        ];
+        let guards = reconcile_loop("guard pods", stream::select_all(watched), async || guard(client).await);
 
-    let webhook_server = webhook::serve(webhook_listener, client.clone(), &webhook_tls);
-    tokio::join!(ca, webhooks, guards, rollout::run(client), credentials.serve(credentials_listener), webhook_server);
-    Ok(())
+        let webhook_server = webhook::serve(webhook_listener, client.clone(), &webhook_tls);
+        tokio::join!(
+            ca,
+            webhooks,
+            guards,
+            rollout::run(client),
+            credentials.serve(credentials_listener),
+            webhook_server
+        );
+        Ok(())
+    })
 }
 
 fn changes(Untyped { kind, api }: Untyped, config: Config) -> BoxStream<'static, ()> {

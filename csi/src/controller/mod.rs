@@ -21,6 +21,7 @@ use std::io;
 use std::path::Path;
 
 use addax_credentials::tls::TlsFiles;
+use futures::future::LocalBoxFuture;
 use tonic::Status;
 use tonic::service::Routes;
 
@@ -36,20 +37,23 @@ use crate::{Result, server};
 ///
 /// # Errors
 /// Fails if the socket cannot be bound.
-pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) -> io::Result<()> {
-    let controller = Controller::new(Objects(client));
-    let mut services = Routes::new(ControllerServer::new(controller.clone()))
-        .add_service(GroupControllerServer::new(controller.clone()));
-    let identity = Identity { has_metadata: agents.is_some() };
-    if let Some(tls) = agents {
-        services = services
-            .add_service(SnapshotMetadataServer::new(metadata::Metadata { controller: controller.clone(), tls }));
-    }
-    tokio::select! {
-        ended = server::serve(socket, services, identity) => ended,
-        never = share_address::run(&controller.objects) => match never {},
-        never = sweep::run(&controller) => match never {},
-    }
+pub fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) -> LocalBoxFuture<'_, io::Result<()>> {
+    // A boxed future is compiled in this crate, and not in every crate that awaits it.
+    Box::pin(async move {
+        let controller = Controller::new(Objects(client));
+        let mut services = Routes::new(ControllerServer::new(controller.clone()))
+            .add_service(GroupControllerServer::new(controller.clone()));
+        let identity = Identity { has_metadata: agents.is_some() };
+        if let Some(tls) = agents {
+            services = services
+                .add_service(SnapshotMetadataServer::new(metadata::Metadata { controller: controller.clone(), tls }));
+        }
+        tokio::select! {
+            ended = server::serve(socket, services, identity) => ended,
+            never = share_address::run(&controller.objects) => match never {},
+            never = sweep::run(&controller) => match never {},
+        }
+    })
 }
 
 #[derive(Clone)]

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use addax_credentials::host_keys::KeySource;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
@@ -56,7 +57,7 @@ pub struct Options {
 ///
 /// # Errors
 /// Fails if the socket or the state directory cannot be used.
-pub async fn run(
+pub fn run(
     socket: &Path,
     client: kube::Client,
     key_source: KeySource,
@@ -64,25 +65,32 @@ pub async fn run(
     options: Options,
     share_directory: Option<PathBuf>,
     shutdown: CancellationToken,
-) -> io::Result<()> {
-    host::FileChange::Directory(&options.state).apply()?;
-    let objects = Objects(client);
-    let runtime = tokio::runtime::Handle::current();
-    let keys = NodeKeys { source: key_source, node: options.node.clone(), state: options.state.clone() };
-    let cluster =
-        Arc::new(cluster::Api { objects: objects.clone(), node: options.node.clone(), keys: keys.clone(), runtime });
-    let steps = Arc::new(Steps { host, cluster, can: options.can, state: options.state.clone() });
-    let locks = Locks::default();
-    let shares = Shares::new(share_directory, &options.node, &steps, &objects, &locks)?;
-    let plugin = Plugin { steps, objects, keys, locks, shares, options: Arc::new(options) };
-    plugin.thaw_all().await;
-    let ended = tokio::select! {
-        ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone())), Identity { has_metadata: false }) => ended,
-        never = plugin.upkeep() => match never {},
-        () = plugin.shares.run(&shutdown) => Ok(()),
-    };
-    plugin.thaw_all().await;
-    ended
+) -> BoxFuture<'_, io::Result<()>> {
+    // A boxed future is compiled in this crate, and not in every crate that awaits it.
+    Box::pin(async move {
+        host::FileChange::Directory(&options.state).apply()?;
+        let objects = Objects(client);
+        let runtime = tokio::runtime::Handle::current();
+        let keys = NodeKeys { source: key_source, node: options.node.clone(), state: options.state.clone() };
+        let cluster = Arc::new(cluster::Api {
+            objects: objects.clone(),
+            node: options.node.clone(),
+            keys: keys.clone(),
+            runtime,
+        });
+        let steps = Arc::new(Steps { host, cluster, can: options.can, state: options.state.clone() });
+        let locks = Locks::default();
+        let shares = Shares::new(share_directory, &options.node, &steps, &objects, &locks)?;
+        let plugin = Plugin { steps, objects, keys, locks, shares, options: Arc::new(options) };
+        plugin.thaw_all().await;
+        let ended = tokio::select! {
+            ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone())), Identity { has_metadata: false }) => ended,
+            never = plugin.upkeep() => match never {},
+            () = plugin.shares.run(&shutdown) => Ok(()),
+        };
+        plugin.thaw_all().await;
+        ended
+    })
 }
 
 #[derive(Clone)]
