@@ -302,7 +302,7 @@ mod tests {
                 .unwrap();
             let mut plane = initialize(&fake.socket).await;
             plane.is_embedded_spdk = is_spdk;
-            fake.state.lock().unwrap().upstream = is_spdk;
+            fake.state.lock().unwrap().is_spdk = is_spdk;
             let files = || {
                 std::fs::read_dir(dir.path())
                     .unwrap()

@@ -1,7 +1,6 @@
 //! RPC methods that only `addax-engine` has: information, mirrors and events.
 //!
-//! This module has the types and calls of the `addax_*` methods. Upstream `spdk_tgt` lacks them, which the supervisor
-//! detects with `rpc_get_methods`. Calling one there returns [`super::RpcError::Method`] with `METHOD_NOT_FOUND`.
+//! This module has the types and calls of the `addax_*` methods.
 //!
 //! *Invariants.* Unknown fields and event types are ignored, so that an older agent can control a newer data plane.
 //!

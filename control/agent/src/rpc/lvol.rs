@@ -1,7 +1,6 @@
 //! Typed RPC methods for base bdevs, lvstores and lvols.
 //!
-//! This module covers the parts of SPDK's `bdev_lvol_*` family and its base devices that the agent uses, on both
-//! upstream `spdk_tgt` and `addax-engine`.
+//! This module covers the parts of SPDK's `bdev_lvol_*` family and its base devices that the agent uses.
 //!
 //! *Invariants.* Lists are fetched in full and searched here. This module does not decide what may be created or
 //! deleted.

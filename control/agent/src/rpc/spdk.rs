@@ -1,7 +1,7 @@
 //! Typed wrappers for the SPDK RPC methods that the agent uses.
 //!
-//! Each function is named after its method. Parameters and results follow SPDK's formats, so upstream `spdk_tgt` and
-//! `addax-engine` are controlled in the same way.
+//! Each function is named after its method. Parameters and results follow SPDK's formats, so SPDK's target and
+//! Addax's are controlled in the same way.
 //!
 //! *Invariants.* The `find_*` functions return `None` for a missing object, hiding SPDK's error messages, which differ
 //! between method families.

@@ -37,7 +37,7 @@ async fn spdk_tgt_is_rejected_before_it_is_initialized() {
 
     let dir = tempfile::tempdir().unwrap();
     let plane = FakePlane::serve(dir.path(), Fabric::default());
-    plane.state.lock().unwrap().upstream = true;
+    plane.state.lock().unwrap().is_spdk = true;
     let shutdown = CancellationToken::new();
     let mut status = start(Supervision { program: None, ..supervision(dir.path()) }, shutdown.clone());
     let is_rejected = |status: &PlaneStatus| status.plane.is_none() && status.reason.contains("--data-plane builtin");

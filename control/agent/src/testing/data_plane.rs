@@ -154,7 +154,7 @@ pub(crate) struct FakeState {
     /// Whether the data plane is waiting for `framework_start_init`.
     pub(crate) starting: bool,
     /// Whether it behaves like SPDK's target, which lacks the `addax_*` methods.
-    pub(crate) upstream: bool,
+    pub(crate) is_spdk: bool,
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
 }
@@ -265,7 +265,7 @@ impl FakePlane {
             if state.failing_once.remove(&method) {
                 return Err((-5, "Input/output error".to_owned()));
             }
-            if state.upstream && method.starts_with("addax_") {
+            if state.is_spdk && method.starts_with("addax_") {
                 return Err((-32601, "Method not found".to_owned()));
             }
         }
@@ -509,7 +509,7 @@ impl FakeState {
     /// Counts references to a key. SPDK's target keeps a reference to the keys of its hosts.
     fn uses_of(&self, key: &str) -> usize {
         let all = self.subsystems.values().flat_map(|subsystem| subsystem.keys.values()).flat_map(FakeKeys::values);
-        all.filter(|(name, _)| self.upstream && name == key).count()
+        all.filter(|(name, _)| self.is_spdk && name == key).count()
     }
 
     fn subsystem(&mut self, nqn: &Value) -> Result<&mut FakeSubsystem, (i64, String)> {
@@ -525,7 +525,7 @@ impl FakeState {
             "rpc_get_methods" if params["current"] == json!(true) && self.starting => {
                 Ok(json!(["framework_start_init"]))
             }
-            "rpc_get_methods" if self.upstream => Ok(json!(["spdk_get_version"])),
+            "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
             "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,
             "framework_start_init" if self.starting => {
