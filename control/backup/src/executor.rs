@@ -1,11 +1,11 @@
 //! Runs the controller: takes keys from the queue, plans them, and performs the actions.
 //!
-//! *Invariants.* No key is planned before all watches have listed their kind, or twice at the same time. After a write,
-//! the executor waits until the cache shows it, so the next plan does not repeat it.
+//! *Invariants.* No key is planned before all watches have listed their kind, or twice at the same time. A plan sees
+//! the earlier writes of its key, so it does not repeat them.
 //!
-//! *Failures.* A conflict makes the key plan again at once, and any other failure after a backoff.
+//! *Failures.* A conflict makes the key plan again immediately, and any other failure after a backoff.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,12 +13,11 @@ use addax_api::NAMESPACE;
 use addax_credentials::tls::AgentTls;
 use addax_proto::backup_v1::job::Task;
 use addax_reconcile::events::EventWriter;
-use addax_reconcile::queue::Outcome;
+use addax_reconcile::{Error, Metrics, REQUEST_TIMEOUT, Writer, Writes, fill_caches};
+use futures::future::BoxFuture;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
-use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, PostParams, Preconditions};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{Api, Client};
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -26,20 +25,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use crate::job::{self, Call, Job, State};
-use crate::plan::{Action, Key, ObjectRef, plan};
-use crate::store::{Kind, Store, everything, is_needed};
+use crate::plan::{Action, Key, plan};
+use crate::store::{Store, backup_caches, everything, is_needed, volume_caches};
 use crate::target;
 
 /// Number of keys that are reconciled concurrently.
 const WORKERS: usize = 8;
-/// Deadline of one request to the API server.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait for the cache to show a write. A plan of a stale cache is safe, because its patches conflict.
-const CACHE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest timer, because the system clock may be changed meanwhile.
 pub const SLEEP_MAX: Duration = Duration::from_secs(60);
-
-type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// The configuration of the backup controller.
 #[derive(Clone)]
@@ -55,8 +48,8 @@ pub struct Config {
 struct Executor {
     config: Config,
     store: Arc<Store>,
-    kinds: Vec<Kind>,
-    events: EventWriter,
+    writer: Writer,
+    metrics: Metrics,
     /// Dropping an entry cancels the job.
     running: Mutex<HashMap<(Key, String), DropGuard>>,
     /// Cancelled when the controller stops.
@@ -64,26 +57,37 @@ struct Executor {
 }
 
 /// Runs the backup controller until the future is dropped, which also cancels its jobs.
-pub async fn run(config: Config) {
+pub fn run(config: Config) -> BoxFuture<'static, ()> {
+    // A boxed future is compiled in this crate, and not in every crate that awaits it.
+    Box::pin(run_with(config, Metrics::default()))
+}
+
+async fn run_with(config: Config, metrics: Metrics) {
+    let metrics = metrics.with_prefix("backup/");
     let store = Arc::new(Store::default());
-    let (_backups, mut volumes) = tokio::join!(
-        start_watches(Kind::of_backups(), &store, &config.client),
-        start_watches(Kind::of_volumes(), &store, &config.client)
+    let backups = backup_caches(&store);
+    let volumes = volume_caches(&store);
+    let never_restart = Arc::default();
+    let (_backup_watches, mut volume_watches) = tokio::join!(
+        fill_caches(&backups, &config.client, NAMESPACE, &metrics, &never_restart),
+        fill_caches(&volumes, &config.client, NAMESPACE, &metrics, &never_restart)
     );
     if !is_needed(&store.lock()) {
-        volumes.shutdown().await;
-        Kind::of_volumes().iter().for_each(|kind| kind.clear(&store));
+        volume_watches.shutdown().await;
+        volumes.iter().for_each(|cache| cache.clear());
         store.until(|observed| is_needed(observed)).await;
-        volumes = start_watches(Kind::of_volumes(), &store, &config.client).await;
+        volume_watches = fill_caches(&volumes, &config.client, NAMESPACE, &metrics, &never_restart).await;
     }
-    let _volumes = volumes;
+    let _volume_watches = volume_watches;
     tracing::info!("the backup controller is running");
     store.wake(everything(&store.lock()));
+    let events = EventWriter::new(config.client.clone(), "addax.io/backup-controller", config.instance.clone());
     let executor = Arc::new(Executor {
-        events: EventWriter::new(config.client.clone(), "addax.io/backup-controller", config.instance.clone()),
+        // Without the manager's field manager, admission checks these writes as it checks those of a user.
+        writer: Writer::new(&[backups, volumes].concat(), &config.client, NAMESPACE, None, events),
         config,
         store,
-        kinds: Kind::of_backups().into_iter().chain(Kind::of_volumes()).collect(),
+        metrics,
         running: Mutex::default(),
         end: CancellationToken::new(),
     });
@@ -99,106 +103,57 @@ pub async fn run(config: Config) {
 }
 
 /// Like [`run`], but does nothing if the cluster has a cluster controller, which runs the backup controller itself.
-pub async fn run_without_cluster_controller(config: Config) {
-    let config_maps = Api::<ConfigMap>::namespaced(config.client.clone(), NAMESPACE);
-    for failures in 0.. {
-        match timeout(REQUEST_TIMEOUT, config_maps.get_opt(addax_api::kubernetes::CA)).await {
-            Ok(Ok(Some(_))) => return,
-            Ok(Ok(None)) => return run(config).await,
-            _ => tokio::time::sleep(addax_reconcile::queue::delay(failures)).await,
+/// `metrics` are those that the process serves.
+pub fn run_without_cluster_controller(config: Config, metrics: Metrics) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let config_maps = Api::<ConfigMap>::namespaced(config.client.clone(), NAMESPACE);
+        for failures in 0.. {
+            match timeout(REQUEST_TIMEOUT, config_maps.get_opt(addax_api::kubernetes::CA)).await {
+                Ok(Ok(Some(_))) => return,
+                Ok(Ok(None)) => return run_with(config, metrics).await,
+                _ => tokio::time::sleep(addax_reconcile::queue::delay(failures)).await,
+            }
         }
-    }
-}
-
-/// Starts the watches, and returns them once they have listed their kinds.
-async fn start_watches(kinds: Vec<Kind>, store: &Arc<Store>, client: &Client) -> JoinSet<()> {
-    let (mut watches, mut lists) = (JoinSet::new(), Vec::new());
-    for kind in kinds {
-        let (listed, list) = watch::channel(false);
-        watches.spawn(kind.watch(store.clone(), client.clone(), listed));
-        lists.push(list);
-    }
-    for mut list in lists {
-        // A watch never ends, so it keeps its sender.
-        let _ = list.wait_for(|listed| *listed).await;
-    }
-    watches
-}
-
-fn is_stale(error: &Error) -> bool {
-    matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if [404, 409].contains(&status.code))
+    })
 }
 
 impl Executor {
     async fn reconcile(self: Arc<Self>, key: Key) {
-        let (actions, wake, now) = {
-            let mut observed = self.store.lock();
-            let now = observed.set_time(Timestamp::now());
-            let plan = plan(&observed, &key, now);
-            (plan.actions, plan.wake, now)
-        };
-        let delay = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or_default().min(SLEEP_MAX));
-        let mut outcome = Outcome::Done(delay.map(|delay| Instant::now() + delay));
-        let mut versions = BTreeMap::new();
-        for action in actions {
-            let result = timeout(REQUEST_TIMEOUT, self.perform(&key, action, &mut versions)).await;
-            if let Err(error) = result.unwrap_or_else(|late| Err(late.into())) {
-                outcome = if is_stale(&error) { Outcome::Conflict } else { Outcome::Failed };
-                if outcome == Outcome::Failed {
-                    tracing::warn!(?key, %error, "cannot reconcile; retrying");
-                }
-                break;
-            }
-        }
+        let (kind, name) = key.parts();
+        let outcome = self.metrics.observe(kind, name, self.execute(&key), Error::is_conflict).await;
         self.store.queue.done(&key, outcome);
     }
 
-    /// Performs one action. `versions` has the resource versions that earlier actions of the plan produced, by UID.
-    async fn perform(
-        self: &Arc<Self>,
-        key: &Key,
-        action: Action,
-        versions: &mut BTreeMap<String, String>,
-    ) -> Result<(), Error> {
-        let api = |object: &ObjectRef| {
-            Api::<DynamicObject>::namespaced_with(self.config.client.clone(), NAMESPACE, &object.resource)
+    /// Plans the key and performs the actions. Returns the time at which the key must be planned again, if any.
+    async fn execute(self: &Arc<Self>, key: &Key) -> Result<Option<Instant>, Error> {
+        let (kind, name) = key.parts();
+        let mut writes = self.writer.begin(kind, name).await?;
+        let (actions, wake, now) = {
+            let mut observed = self.store.lock();
+            let now = observed.set_time(Timestamp::now());
+            let plan = plan(&observed, key, now);
+            (plan.actions, plan.wake, now)
         };
+        let delay = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or_default().min(SLEEP_MAX));
+        let next = delay.map(|delay| Instant::now() + delay);
+        for action in actions {
+            self.perform(key, action, &mut writes).await?;
+        }
+        Ok(next)
+    }
+
+    async fn perform(self: &Arc<Self>, key: &Key, action: Action, writes: &mut Writes<'_>) -> Result<(), Error> {
         match action {
-            Action::Create { object, body } => {
-                api(&object).create(&PostParams::default(), &serde_json::from_value(body)?).await?;
-                self.until_replaced(&object, None).await;
-            }
-            Action::Patch { object, status, mut patch } => {
-                let version = versions.get(&object.uid).unwrap_or(&object.version).clone();
-                patch["metadata"]["resourceVersion"] = json!(version);
-                let (api, params, patch) = (api(&object), PatchParams::default(), Patch::Merge(patch));
-                let patched = if status {
-                    api.patch_status(&object.name, &params, &patch).await?
-                } else {
-                    api.patch(&object.name, &params, &patch).await?
-                };
-                let written = patched.metadata.resource_version.unwrap_or_default();
-                if written != version {
-                    self.until_replaced(&object, Some(version)).await;
-                }
-                versions.insert(object.uid, written);
-            }
+            Action::Create { object, body } => writes.create(&object.kind, &object.name, &body).await?,
+            Action::Patch { object, status, patch } => writes.patch(&object, status, patch).await?,
             Action::Delete { object } => {
-                let version = Some(versions.get(&object.uid).unwrap_or(&object.version).clone());
-                let preconditions = Preconditions { uid: Some(object.uid.clone()), resource_version: version.clone() };
-                api(&object).delete(&object.name, &DeleteParams::default().preconditions(preconditions)).await?;
-                self.until_replaced(&object, version).await;
+                // The rest of the plan assumes that the object existed until now, as retention does when it counts backups.
+                if !writes.delete(&object).await? {
+                    return Err(Error::Conflict { kind: object.kind, name: object.name });
+                }
             }
             Action::Event { object, severity, reason, message } => {
-                let regarding = ObjectReference {
-                    api_version: Some(object.resource.api_version),
-                    kind: Some(object.resource.kind),
-                    name: Some(object.name),
-                    namespace: Some(NAMESPACE.to_owned()),
-                    uid: Some(object.uid),
-                    ..ObjectReference::default()
-                };
-                self.events.record(regarding, severity, reason, message).await;
+                writes.event(object, severity, reason, message).await
             }
             Action::StartJob { id, target, node, task } => self.start(key, id, &target, node, *task),
             Action::CancelJob { id } => {
@@ -210,14 +165,6 @@ impl Executor {
             }
         }
         Ok(())
-    }
-
-    /// Waits until the cache no longer has this version of the object. `None` stands for an absent object.
-    async fn until_replaced(&self, object: &ObjectRef, version: Option<String>) {
-        if let Some(kind) = self.kinds.iter().find(|kind| kind.resource == object.resource) {
-            let replaced = self.store.until(|observed| (kind.version)(observed, &object.name) != version);
-            let _ = timeout(CACHE_TIMEOUT, replaced).await;
-        }
     }
 
     fn running(&self) -> MutexGuard<'_, HashMap<(Key, String), DropGuard>> {

@@ -1,7 +1,7 @@
 //! Keys, actions, and the builder with which the plans collect actions.
 //!
 //! *Writes.* The executor performs the actions of a plan in order, and stops at the first failure. A patch succeeds only
-//! if the object has not changed since it was observed. The key is planned again once the cache shows the writes.
+//! if the object has not changed since it was observed. The next plan of the key sees the writes.
 //!
 //! *Jobs.* A job belongs to the key whose plan started it. It is kept for as long as every plan of that key asks for it
 //! with [`Plan::job`], and is cancelled or forgotten otherwise. It is also cancelled when its target is deleted,
@@ -14,14 +14,14 @@ use addax_api::{BackupTarget, NAMESPACE, ObjectMeta, Resource, Time};
 use addax_plan::model::action::Severity;
 use addax_plan::model::patch::merge_patch;
 use addax_proto::backup_v1::job::Task;
+use addax_reconcile::ObjectRef;
 use jiff::{SignedDuration, Timestamp};
-use kube::api::ApiResource;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::job::{Job, State};
-use crate::observed::{Observed, name, uid};
+use crate::observed::{Observed, uid};
 use crate::{backups, catalog, image_backups, import, recurring, restore, system, target};
 
 /// The unit of reconciliation. The named object does not have to exist.
@@ -51,26 +51,21 @@ pub enum Key {
     SystemRestore(String),
 }
 
-/// An object as it was observed.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ObjectRef {
-    /// The kind.
-    pub resource: ApiResource,
-    /// The name.
-    pub name: String,
-    /// `metadata.uid`.
-    pub uid: String,
-    /// `metadata.resourceVersion`.
-    pub version: String,
-}
-
-impl ObjectRef {
-    fn of<K: Resource<DynamicType = ()>>(object: &K) -> Self {
-        Self {
-            resource: ApiResource::erase::<K>(&()),
-            name: name(object).to_owned(),
-            uid: uid(object).to_owned(),
-            version: object.meta().resource_version.clone().unwrap_or_default(),
+impl Key {
+    /// The variant and the name, for metrics and traces.
+    pub fn parts(&self) -> (&'static str, &str) {
+        match self {
+            Self::Target(name) => ("Target", name),
+            Self::Catalog(name) => ("Catalog", name),
+            Self::Backups(name) => ("Backups", name),
+            Self::Restore(name) => ("Restore", name),
+            Self::Import(name) => ("Import", name),
+            Self::ImageBackups(name) => ("ImageBackups", name),
+            Self::RecurringJob(name) => ("RecurringJob", name),
+            Self::RecurringRuns(name) => ("RecurringRuns", name),
+            Self::SystemCatalog(name) => ("SystemCatalog", name),
+            Self::SystemBackup(name) => ("SystemBackup", name),
+            Self::SystemRestore(name) => ("SystemRestore", name),
         }
     }
 }

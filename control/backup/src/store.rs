@@ -1,26 +1,21 @@
-//! The cache, the watches that fill it, and the rules for which keys a change wakes.
+//! The observed state, and the rules for which keys a change wakes.
 //!
-//! *Invariant.* Only watches change the objects in the cache, so it never goes back in time.
-//!
-//! *Failures.* Watches are retried with backoff. An object that cannot be parsed keeps its cached state.
+//! *Invariant.* Only the caches of `addax_reconcile` change the API objects. A plan sees the earlier writes of its key, but
+//! must not assume that two objects are equally current.
 
-use std::collections::BTreeSet;
-use std::pin::pin;
+use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_api::backup::BackupState;
 use addax_api::restore::BackupReference;
 use addax_api::{
-    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, NAMESPACE, Node,
-    RecurringJob, Replica, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, Node, RecurringJob, Replica,
+    Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
 };
 use addax_reconcile::queue::Queue;
-use futures::StreamExt;
+use addax_reconcile::{Cache, RawObject, Revision, Table};
 use jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject};
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{Config, Event, watcher};
-use kube::{Api, Client};
+use kube::api::ApiResource;
 use tokio::sync::watch;
 
 use crate::observed::{Observed, Watched, is_deleted, name};
@@ -243,95 +238,65 @@ impl Wakes for InstanceManager {
     }
 }
 
-/// A watched kind with its type erased, so that the watch is compiled once.
-pub struct Kind {
-    /// The API resource.
-    pub resource: ApiResource,
-    /// Returns the resource version of a cached object.
-    pub version: fn(&mut Observed, &str) -> Option<String>,
-    names: fn(&mut Observed) -> BTreeSet<String>,
-    apply: fn(&Store, &str, Option<DynamicObject>),
+/// The caches of the kinds that are always watched. A cluster without backups has next to none of these objects.
+pub fn backup_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
+    vec![
+        cache::<BackupTarget>(store),
+        cache::<BackupVolume>(store),
+        cache::<Backup>(store),
+        cache::<BackupBackingImage>(store),
+        cache::<SystemBackup>(store),
+        cache::<SystemRestore>(store),
+        cache::<RecurringJob>(store),
+        cache::<BackingImage>(store),
+    ]
 }
 
-impl Kind {
-    fn of<K: Wakes>() -> Self {
-        Self {
-            resource: ApiResource::erase::<K>(&()),
-            version: |observed, name| K::table(observed).get(name)?.meta().resource_version.clone(),
-            names: |observed| K::table(observed).iter().map(|object| name(object).to_owned()).collect(),
-            apply: apply::<K>,
-        }
-    }
+/// The caches of the kinds that are watched only once [`is_needed`] holds.
+pub fn volume_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
+    vec![
+        cache::<Volume>(store),
+        cache::<VolumeAttachment>(store),
+        cache::<Snapshot>(store),
+        cache::<Replica>(store),
+        cache::<Node>(store),
+        cache::<InstanceManager>(store),
+    ]
+}
 
-    /// The kinds that are always watched. A cluster without backups has next to none of these objects.
-    pub fn of_backups() -> Vec<Self> {
-        vec![
-            Self::of::<BackupTarget>(),
-            Self::of::<BackupVolume>(),
-            Self::of::<Backup>(),
-            Self::of::<BackupBackingImage>(),
-            Self::of::<SystemBackup>(),
-            Self::of::<SystemRestore>(),
-            Self::of::<RecurringJob>(),
-            Self::of::<BackingImage>(),
-        ]
-    }
+fn cache<K: Wakes>(store: &Arc<Store>) -> Arc<Cache> {
+    Arc::new(Cache::new(ApiResource::erase::<K>(&()), Box::new(Objects::<K>(store.clone(), PhantomData))))
+}
 
-    /// The kinds that are watched only once [`is_needed`] holds.
-    pub fn of_volumes() -> Vec<Self> {
-        vec![
-            Self::of::<Volume>(),
-            Self::of::<VolumeAttachment>(),
-            Self::of::<Snapshot>(),
-            Self::of::<Replica>(),
-            Self::of::<Node>(),
-            Self::of::<InstanceManager>(),
-        ]
-    }
+/// The store's objects of kind `K`.
+struct Objects<K>(Arc<Store>, PhantomData<fn() -> K>);
 
-    /// Removes the objects of this kind from the cache.
-    pub fn clear(&self, store: &Store) {
-        let names = (self.names)(&mut store.lock());
-        names.iter().for_each(|name| (self.apply)(store, name, None));
-    }
-
-    /// Keeps the cache current until the future is dropped. Sets `listed` when the first list is complete.
-    pub async fn watch(self, store: Arc<Store>, client: Client, listed: watch::Sender<bool>) {
-        let api = Api::<DynamicObject>::namespaced_with(client, NAMESPACE, &self.resource);
-        let (mut events, mut unseen) = (pin!(watcher(api, Config::default()).default_backoff()), BTreeSet::new());
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Init) => unseen = (self.names)(&mut store.lock()),
-                Ok(Event::InitApply(object) | Event::Apply(object)) => {
-                    let name = object.metadata.name.clone().unwrap_or_default();
-                    unseen.remove(&name);
-                    (self.apply)(&store, &name, Some(object));
-                }
-                Ok(Event::InitDone) => {
-                    std::mem::take(&mut unseen).iter().for_each(|name| (self.apply)(&store, name, None));
-                    listed.send_replace(true);
-                }
-                Ok(Event::Delete(object)) => (self.apply)(&store, object.metadata.name.as_deref().unwrap_or(""), None),
-                Err(error) => tracing::info!(kind = self.resource.kind, %error, "the watch was interrupted"),
-            }
-        }
+impl<K: Wakes> Objects<K> {
+    fn set(&self, name: &str, new: Option<K>) {
+        let mut observed = self.0.lock();
+        let now = observed.set_time(Timestamp::now());
+        self.0.wake(record(&mut observed, name, new, now));
+        drop(observed);
+        self.0.changes.send_replace(());
     }
 }
 
-fn apply<K: Wakes>(store: &Store, name: &str, object: Option<DynamicObject>) {
-    let parse = |mut object: DynamicObject| {
-        object.metadata.managed_fields = None;
-        serde_json::to_value(object).and_then(serde_json::from_value::<K>)
-    };
-    let new = match object.map(parse).transpose() {
-        Ok(new) => new,
-        Err(error) => return tracing::error!(kind = %K::kind(&()), name, %error, "the object cannot be read"),
-    };
-    let mut observed = store.lock();
-    let now = observed.set_time(Timestamp::now());
-    store.wake(record(&mut observed, name, new, now));
-    drop(observed);
-    store.changes.send_replace(());
+impl<K: Wakes> Table for Objects<K> {
+    fn revision(&self, name: &str) -> Option<Revision> {
+        K::table(&mut self.0.lock()).get(name).map(|object| Revision::of(object.meta()))
+    }
+
+    fn names(&self) -> Vec<String> {
+        K::table(&mut self.0.lock()).iter().map(|object| name(object).to_owned()).collect()
+    }
+
+    fn put(&self, object: &RawObject) -> serde_json::Result<()> {
+        object.decode::<K>().map(|new| self.set(object.name(), Some(new)))
+    }
+
+    fn remove(&self, name: &str) {
+        self.set(name, None);
+    }
 }
 
 /// Stores the new state of an object, or removes the object. Returns the keys to plan.

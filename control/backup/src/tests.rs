@@ -141,9 +141,9 @@ impl World {
     fn perform(&mut self, key: &Key, action: Action) {
         match action {
             Action::Create { object, body: patch } | Action::Patch { object, patch, .. } => {
-                self.set(&object.resource.kind, &object.name, patch);
+                self.set(&object.kind, &object.name, patch);
             }
-            Action::Delete { object } => self.delete(&object.resource.kind, &object.name),
+            Action::Delete { object } => self.delete(&object.kind, &object.name),
             Action::StartJob { id, target, node, task } => {
                 let (access, began) = (self.observed.target(&target).map(access).unwrap_or_default(), self.now());
                 assert_eq!(target.is_empty(), access[0].is_empty(), "target {target} does not exist");

@@ -307,11 +307,9 @@ pub async fn manager(
         tls: tokio::sync::watch::channel(config.tls.clone()).1,
         instance: args.node.clone(),
     });
-    let singleton = || async {
-        if let Some(backups) = backups.clone() {
-            addax_backup::run_without_cluster_controller(backups).await;
-        }
-    };
+    let singleton = backups.map(|backups| -> addax_manager::Singleton {
+        Box::new(move |metrics| addax_backup::run_without_cluster_controller(backups.clone(), metrics))
+    });
     renewal
         .run(async |shutdown| addax_manager::Manager::run_with(config, shutdown, singleton).await.context("manager"))
         .await

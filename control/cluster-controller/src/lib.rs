@@ -18,6 +18,7 @@ pub mod webhook;
 
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::conversion::DEFINITION;
@@ -26,7 +27,7 @@ use addax_api::{LABEL_NODE, NAMESPACE};
 use addax_credentials::Error;
 use addax_credentials::tls::AgentTls;
 use addax_reconcile::queue::delay;
-use addax_reconcile::{Untyped, named};
+use addax_reconcile::{Metrics, Untyped, Watch, named};
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
@@ -35,8 +36,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodTemplate, PodTemplateSpec, Secret
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{Config, watcher};
+use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource, ResourceExt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -120,9 +120,13 @@ pub fn run<'a>(
     })
 }
 
-fn changes(Untyped { kind, api }: Untyped, config: Config) -> BoxStream<'static, ()> {
-    let events = watcher(api, config).default_backoff();
-    events.map(move |event| event.map_or_else(|error| tracing::warn!(kind, %error, "watch interrupted"), drop)).boxed()
+fn changes(kind: Untyped, config: Config) -> BoxStream<'static, ()> {
+    let watch = Watch::new(kind, config, &Metrics::default(), &Arc::default());
+    let next = |mut watch: Watch| async move {
+        watch.next().await;
+        Some(((), watch))
+    };
+    stream::unfold(watch, next).boxed()
 }
 
 async fn reconcile_loop(name: &str, changes: impl Stream<Item = ()>, reconcile: impl AsyncFn() -> Result<(), Error>) {

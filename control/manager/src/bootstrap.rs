@@ -13,15 +13,17 @@ use addax_credentials::client::ControllerClient;
 use addax_credentials::host_keys::KeySource;
 use addax_credentials::tls::AgentTls;
 use addax_plan::model::observed::ThisNode;
+use addax_reconcile::{Metrics, Untyped, fill_caches};
+use futures::future::{BoxFuture, join};
+use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client};
-use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::act::Actor;
 use crate::agents::Agents;
 use crate::controllers::Controllers;
-use crate::datastore::{Datastore, kubernetes, secrets, watch};
+use crate::datastore::{Datastore, caches, kubernetes, secrets, watch};
 use crate::lease::LeaseKeeper;
 use crate::metrics::{self, MetricsConfig};
 
@@ -81,6 +83,9 @@ pub enum ManagerError {
     Tls(#[source] tonic::transport::Error),
 }
 
+/// Starts a task that runs on one node of the cluster. It receives the metrics that the manager serves.
+pub type Singleton = Box<dyn Fn(Metrics) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// The manager of one node.
 #[derive(Debug)]
 pub struct Manager {
@@ -97,8 +102,8 @@ impl Manager {
     ///
     /// # Errors
     /// See [`ManagerError`]. Only an invalid configuration causes an error.
-    pub async fn run(config: ManagerConfig, shutdown: CancellationToken) -> Result<(), ManagerError> {
-        Self::run_with(config, shutdown, || async {}).await
+    pub fn run(config: ManagerConfig, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), ManagerError>> {
+        Self::run_with(config, shutdown, None)
     }
 
     /// Like [`Self::run`], and also runs `singleton` for as long as this node is the first live node in the order of
@@ -106,17 +111,27 @@ impl Manager {
     ///
     /// # Errors
     /// See [`Self::run`].
-    pub async fn run_with<F: Future<Output = ()>>(
+    pub fn run_with(
         config: ManagerConfig,
         shutdown: CancellationToken,
-        singleton: impl Fn() -> F,
+        singleton: Option<Singleton>,
+    ) -> BoxFuture<'static, Result<(), ManagerError>> {
+        // A boxed future is compiled in this crate, and not in every crate that awaits it.
+        Box::pin(Self::run_to_end(config, shutdown, singleton))
+    }
+
+    async fn run_to_end(
+        config: ManagerConfig,
+        shutdown: CancellationToken,
+        singleton: Option<Singleton>,
     ) -> Result<(), ManagerError> {
         let manager = Self::new(config)?;
         let mut is_first = manager.store.is_first.subscribe();
         let elected = async {
+            let Some(singleton) = &singleton else { return };
             while is_first.wait_for(|is_first| *is_first).await.is_ok() {
                 let work = async {
-                    singleton().await;
+                    singleton(manager.store.metrics.clone()).await;
                     std::future::pending().await
                 };
                 tokio::select! {
@@ -170,10 +185,14 @@ impl Manager {
             self.config.controller.clone().map_or_else(|| KeySource::Secrets(client.clone()), KeySource::Controller);
         self.tasks.spawn(end.clone().run_until_cancelled_owned(secrets::follow_needed(self.store.clone(), keys)));
         self.tasks.spawn(end.clone().run_until_cancelled_owned(kubernetes::run(self.store.clone(), client.clone())));
-        let synced = watch::start(&self.store, client, namespace, &self.tasks, &end);
-        if shutdown.run_until_cancelled(all_listed(synced)).await.is_none() {
-            return;
-        }
+        let leases = Untyped::of::<Lease>(client, Some(namespace));
+        let leases_listed = CancellationToken::new();
+        let lease_watch = watch::follow_leases(self.store.clone(), leases, leases_listed.clone());
+        self.tasks.spawn(end.clone().run_until_cancelled_owned(lease_watch));
+        let caches = caches(&self.store);
+        let filled = fill_caches(&caches, client, namespace, &self.store.metrics, &self.store.watches_stale);
+        let listed = join(filled, leases_listed.cancelled());
+        let Some((_watches, ())) = shutdown.run_until_cancelled(listed).await else { return };
         tracing::info!(node, "the cache is synced");
         let held = CancellationToken::new();
         let lease = LeaseKeeper::new(Api::namespaced(client.clone(), namespace), self.store.clone(), node);
@@ -184,17 +203,8 @@ impl Manager {
         self.tasks.spawn(self.agents.clone().run(end.clone()));
         let store = self.store.clone();
         self.tasks.spawn(async move { store.watch_expiry(end).await });
-        let actor = Actor::new(self.store.clone(), self.agents.clone(), client.clone(), namespace.clone());
+        let actor = Actor::new(self.store.clone(), &caches, self.agents.clone(), client.clone(), namespace.clone());
         self.store.wake_everything();
         Arc::new(Controllers::new(self.store.clone(), actor)).run(shutdown.clone()).await;
-    }
-}
-
-async fn all_listed(mut synced: mpsc::Receiver<()>) {
-    for _ in 0..watch::WATCHES {
-        if synced.recv().await.is_none() {
-            // Unreachable: every watch keeps its sender until it has reported its first list.
-            std::future::pending::<()>().await;
-        }
     }
 }

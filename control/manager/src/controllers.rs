@@ -1,23 +1,18 @@
 //! One generic controller per kind: it takes a key from the queue, plans from the cache, and executes the actions.
 //!
-//! *Invariants.* There is at most one concurrent reconcile per key, and at most [`CONCURRENT_RECONCILES`] per kind. Every
-//! reconcile reports an outcome to the queue, even if it panics.
+//! *Invariants.* There is at most one concurrent reconcile per key, and at most [`CONCURRENT_RECONCILES`] per kind.
 //!
 //! *Failures.* A conflict is retried immediately. Other errors are retried indefinitely with exponential backoff.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::ownership::{Verdict, verdict};
 use addax_reconcile::queue::Outcome;
-use futures::FutureExt;
 use jiff::Timestamp;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
 
 use crate::act::{ActError, Actor};
 use crate::clock;
@@ -34,16 +29,14 @@ const PAUSE_PER_REPLICA: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The controllers of all kinds.
-#[derive(Debug)]
 pub(crate) struct Controllers {
     store: Arc<Datastore>,
     actor: Actor,
-    passes: AtomicU64,
 }
 
 impl Controllers {
     pub(crate) fn new(store: Arc<Datastore>, actor: Actor) -> Self {
-        Self { store, actor, passes: AtomicU64::new(0) }
+        Self { store, actor }
     }
 
     /// Runs the controllers of all kinds until `shutdown`, then lets in-flight reconciles finish.
@@ -56,36 +49,34 @@ impl Controllers {
     }
 
     async fn run_kind(self: Arc<Self>, kind: Kind, shutdown: CancellationToken) {
-        let mut passes = JoinSet::new();
+        let mut reconciles = JoinSet::new();
         loop {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => break,
-                Some(_) = passes.join_next() => {}
-                key = self.store.queue(kind).next(), if passes.len() < CONCURRENT_RECONCILES => {
+                Some(_) = reconciles.join_next() => {}
+                key = self.store.queue(kind).next(), if reconciles.len() < CONCURRENT_RECONCILES => {
                     // Most objects belong to other managers. Skip them without a task, a trace or a metric.
                     if self.store.read(|observed| verdict(observed, &key, Timestamp::now())) == Verdict::NotMine {
                         self.store.queue(kind).done(&key, Outcome::Done(None));
                         tokio::task::coop::consume_budget().await;
                     } else {
-                        passes.spawn(self.clone().pass(key));
+                        reconciles.spawn(self.clone().reconcile(key));
                     }
                 }
             }
         }
-        let drained = async { while passes.join_next().await.is_some() {} };
+        let drained = async { while reconciles.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN, drained).await.is_err() {
             tracing::warn!(kind = kind.as_str(), "abandoning reconciles that did not finish in time");
         }
     }
 
     /// Reconciles one object and reports the outcome to the queue.
-    async fn pass(self: Arc<Self>, key: Key) {
-        let id = self.passes.fetch_add(1, Ordering::Relaxed);
-        let span = tracing::info_span!("reconcile", id, kind = key.kind.as_str(), name = key.name);
-        let begun = Instant::now();
-        let result = AssertUnwindSafe(self.reconcile(&key)).catch_unwind().instrument(span.clone()).await;
-        let took = begun.elapsed();
+    async fn reconcile(self: Arc<Self>, key: Key) {
+        let plan = || self.store.read(|observed| addax_plan::plan(observed, &key, Timestamp::now()));
+        let reconcile = async { self.actor.execute(&key, plan).await.map(|requeue_at| requeue_at.map(clock::instant)) };
+        let outcome = self.store.metrics.observe(key.kind.as_str(), &key.name, reconcile, ActError::is_conflict).await;
         // The key still counts as running during this pause, so changes that arrive meanwhile are merged into one
         // reconcile.
         if matches!(key.kind, Kind::Node | Kind::InstanceManager) {
@@ -95,33 +86,6 @@ impl Controllers {
             )
             .await;
         }
-        let _entered = span.enter();
-        let outcome = match result {
-            Ok(Ok(requeue_at)) => Outcome::Done(requeue_at.map(clock::instant)),
-            Ok(Err(error @ ActError::Conflict { .. })) => {
-                tracing::debug!(%error, "conflict; retrying immediately");
-                Outcome::Conflict
-            }
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "reconcile failed; retrying with backoff");
-                Outcome::Failed
-            }
-            Err(_) => {
-                tracing::error!("reconcile panicked; retrying with backoff");
-                Outcome::Failed
-            }
-        };
-        self.store.counters.passed(key.kind, &outcome, took);
         self.store.queue(key.kind).done(&key, outcome);
-    }
-
-    async fn reconcile(&self, key: &Key) -> Result<Option<Timestamp>, ActError> {
-        self.actor.settle(key).await?;
-        let actions = self.store.read(|observed| addax_plan::plan(observed, key, Timestamp::now()));
-        if actions.is_empty() {
-            return Ok(None);
-        }
-        tracing::debug!(?actions, "planned");
-        self.actor.execute(key, actions).await
     }
 }

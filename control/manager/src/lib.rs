@@ -31,4 +31,4 @@ mod lease;
 pub mod metrics;
 
 pub use addax_credentials::tls::AgentTls;
-pub use bootstrap::{Manager, ManagerConfig, ManagerError};
+pub use bootstrap::{Manager, ManagerConfig, ManagerError, Singleton};

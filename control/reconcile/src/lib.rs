@@ -1,9 +1,30 @@
-//! The runtime that the controllers share.
+//! The runtime that the controllers share. A controller supplies its keys, its plans and a [`Table`] for each kind.
+//!
+//! ```text
+//!   API server ──Watch──▶ Cache ──▶ Table ──wakes──▶ Queue ──▶ plan
+//!        ▲                  ▲ responses                          │
+//!        └──────────────── Writer ◀──────────────────────────────┘
+//! ```
+//!
+//! *Invariants.*
+//! 1. Read-your-writes: a plan sees every write of the earlier reconciles of its key, including writes whose response
+//!    was lost. Otherwise the cache may lag, independently for each object.
+//! 2. Every patch and deletion is a compare-and-swap, so a plan of a stale cache causes a conflict instead of a write.
+//!
+//! Objects pass through this crate as JSON ([`RawObject`]), so that it is compiled once instead of once for each kind.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod cache;
 pub mod events;
+pub mod metrics;
 pub mod queue;
+mod watch;
+mod writer;
 
-pub use api::{Untyped, named};
+pub use api::{Error, REQUEST_TIMEOUT, RawObject, Request, Untyped, named};
+pub use cache::{Cache, Revision, Table};
+pub use metrics::Metrics;
+pub use watch::{Watch, fill_caches};
+pub use writer::{ObjectRef, Writer, Writes};

@@ -4,10 +4,13 @@ use super::*;
 use addax_api::{NAMESPACE, Setting, SettingSpec, Volume, VolumeSpec, crds};
 use addax_apiserver::fault::{Fault, FaultHook, Outcome};
 use addax_apiserver::{Embedded, ServerConfig};
-use addax_plan::model::action::Severity;
+use addax_plan::model::action::{Object, Severity};
 use addax_plan::model::observed::{Tabled, ThisNode};
 use k8s_openapi::api::events::v1::Event;
-use kube::api::ObjectMeta;
+use kube::Api;
+use kube::api::{DeleteParams, Patch, PatchParams};
+
+use crate::datastore::caches;
 
 struct World {
     actor: Actor,
@@ -24,7 +27,7 @@ async fn world_with(faults: FaultHook) -> World {
     let store = Arc::new(Datastore::new(ThisNode { name: "n1".to_owned(), ..ThisNode::default() }));
     let agents = Arc::new(Agents::new(store.clone(), None).unwrap());
     World {
-        actor: Actor::new(store.clone(), agents, client.clone(), NAMESPACE.to_owned()),
+        actor: Actor::new(store.clone(), &caches(&store), agents, client.clone(), NAMESPACE.to_owned()),
         store,
         volumes: Api::namespaced(client.clone(), NAMESPACE),
         events: Api::namespaced(client, NAMESPACE),
@@ -41,7 +44,7 @@ impl World {
     async fn volume(&self, name: &str) -> ObjectRef {
         let volume = Volume::new(name, VolumeSpec::with_size(1 << 20));
         let volume = self.volumes.create(&PostParams::default(), &volume).await.unwrap();
-        self.store.watched(volume.clone());
+        self.store.put(volume.clone());
         volume.reference()
     }
 
@@ -56,7 +59,7 @@ impl World {
     }
 
     async fn act(&self, actions: Vec<Action>) -> Result<Option<Timestamp>, ActError> {
-        self.actor.execute(&key(), actions).await
+        self.actor.execute(&key(), || actions).await
     }
 }
 
@@ -73,7 +76,7 @@ fn grow(object: &ObjectRef) -> Action {
 }
 
 fn is_conflict(result: &Result<Option<Timestamp>, ActError>) -> bool {
-    matches!(result, Err(ActError::Conflict { .. }))
+    result.as_ref().is_err_and(ActError::is_conflict)
 }
 
 #[tokio::test]
@@ -100,7 +103,6 @@ async fn a_stale_write_is_a_conflict_and_refreshes_the_cache() {
     let old = world.volume("v").await;
     let new = world.touch("v").await;
     for action in [own(&old, "n1"), grow(&old), Action::Delete { object: old.clone() }] {
-        world.store.apply_deleted_response::<Volume>("v", "nobody");
         assert!(is_conflict(&world.act(vec![action]).await));
         assert_eq!(world.here("v").as_ref(), Some(&new));
     }
@@ -166,13 +168,11 @@ async fn creating_an_existing_object_refreshes_the_cache() {
         vec![Action::Create(Box::new(Object::Setting(setting)))]
     };
     world.act(setting()).await.unwrap();
-    let uid = world.store.uid::<Setting>("default-replica-count").unwrap();
-    world.store.watched_deletion(
-        Kind::Setting,
-        &ObjectMeta { name: Some("default-replica-count".to_owned()), uid: Some(uid), ..ObjectMeta::default() },
-    );
+    let is_cached = || world.store.read(|observed| observed.settings.get("default-replica-count").is_some());
+    assert!(is_cached());
+    world.store.remove::<Setting>("default-replica-count");
     assert!(is_conflict(&world.act(setting()).await));
-    assert!(world.store.uid::<Setting>("default-replica-count").is_some());
+    assert!(is_cached());
 }
 
 #[tokio::test]
@@ -183,11 +183,15 @@ async fn a_write_whose_answer_is_lost_is_read_before_the_next_plan() {
     });
     let world = world_with(lose).await;
     let object = world.volume("v").await;
-    assert!(matches!(world.act(vec![own(&object, "n1")]).await, Err(ActError::Api { .. })));
+    assert!(matches!(world.act(vec![own(&object, "n1")]).await, Err(ActError::Request(Error::Api { .. }))));
     assert_eq!(world.here("v"), Some(object.clone()));
-    world.actor.settle(&key()).await.unwrap();
+    world.act(Vec::new()).await.unwrap();
     assert_ne!(world.here("v"), Some(object));
-    assert!(world.actor.lock().is_empty());
+    // The object is read only once.
+    let read = world.here("v");
+    world.touch("v").await;
+    world.act(Vec::new()).await.unwrap();
+    assert_eq!(world.here("v"), read);
 }
 
 #[tokio::test]
@@ -241,7 +245,7 @@ async fn nothing_is_erased_while_the_namespace_is_being_deleted() {
     let namespaces = Api::<k8s_openapi::api::core::v1::Namespace>::all(client.clone());
     let namespace = json!({"metadata": {"name": "other", "finalizers": ["example.com/hold"]}});
     namespaces.create(&PostParams::default(), &serde_json::from_value(namespace).unwrap()).await.unwrap();
-    let actor = Actor::new(world.store.clone(), world.actor.agents.clone(), client, "other".to_owned());
+    let actor = Actor::new(world.store.clone(), &[], world.actor.agents.clone(), client, "other".to_owned());
     let calls = [
         AgentCall::DeleteReplica { name: "r".to_owned(), disk: "d".to_owned(), record: None },
         AgentCall::DeleteReplicaSnapshot { replica: "r".to_owned(), uuid: "u".to_owned() },

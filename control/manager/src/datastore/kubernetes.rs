@@ -5,7 +5,6 @@
 //! requested only once. No plan waits for these watches.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 
 use addax_api::NAMESPACE;
@@ -18,13 +17,12 @@ use addax_reconcile::{Untyped, named};
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::DynamicObject;
-use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event, watcher};
+use kube::runtime::watcher::{Config, Event};
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Datastore, watch};
+use super::Datastore;
 
 /// The key of the taint that makes Kubernetes release a node's pods and volumes, and the value that marks it as added
 /// by a manager.
@@ -39,30 +37,28 @@ async fn follow<T: PartialEq>(
     extract: fn(&DynamicObject) -> Option<T>,
     tell: impl Fn(&BTreeMap<String, T>),
 ) {
-    let (mut known, config) = (BTreeMap::new(), watcher::Config::default().fields(&fields));
-    loop {
-        let mut events = pin!(watcher(kind.api.clone(), config.clone()).default_backoff());
-        while let Some(event) = watch::next(store, &mut events).await {
-            let (object, is_there, is_listing) = match event {
-                Ok(Event::InitApply(object)) => (object, true, true),
-                Ok(Event::Apply(object)) => (object, true, false),
-                Ok(Event::Delete(object)) => (object, false, false),
-                Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return,
-                other => {
-                    match other {
-                        Ok(Event::Init) => known.clear(),
-                        Ok(_) => tell(&known),
-                        Err(error) => watch::report(store, &kind.kind, &error),
-                    }
-                    continue;
-                }
-            };
-            let (uid, new) = (object.uid().unwrap_or_default(), extract(&object).filter(|_| is_there));
-            let differs = known.remove(&uid) != new;
-            known.extend(new.map(|new| (uid, new)));
-            if differs && !is_listing {
-                tell(&known);
+    let mut known = BTreeMap::new();
+    let mut watch = store.watch(kind, Config::default().fields(&fields));
+    while let Some(event) = watch.next_if_served().await {
+        let (object, is_there, is_listing) = match event {
+            Event::InitApply(object) => (object, true, true),
+            Event::Apply(object) => (object, true, false),
+            Event::Delete(object) => (object, false, false),
+            Event::Init => {
+                known.clear();
+                continue;
             }
+            Event::InitDone => {
+                tell(&known);
+                continue;
+            }
+        };
+        let uid = object.uid().unwrap_or_default();
+        let new = object.decode::<DynamicObject>().ok().and_then(|object| extract(&object)).filter(|_| is_there);
+        let differs = known.remove(&uid) != new;
+        known.extend(new.map(|new| (uid, new)));
+        if differs && !is_listing {
+            tell(&known);
         }
     }
 }

@@ -9,17 +9,13 @@
 //!
 //! *Invariants.*
 //! 1. The mutex is never held across an await or during I/O.
-//! 2. Read-your-writes: the API server's responses are stored, and an older version never replaces a newer one. A late
-//!    response never restores an object whose deletion the watch has reported: a response for an uncached object is
-//!    dropped unless it is newer than the watch's position.
+//! 2. Only the caches of `addax_reconcile` change the API objects, and they provide read-your-writes.
 //! 3. Every change queues the keys that `addax_plan::related` returns for the cache both before and after the change.
 //!
 //! *Failures.* After a watch is lost, the kind is listed again and the cache is replaced by the list. Until then the
-//! cache is stale, which only causes conflicts. A plan that panics leaves the cache unchanged, and mutex poisoning is
-//! ignored.
+//! cache is stale, which only causes conflicts.
 
 mod agents;
-mod kinds;
 pub(crate) mod kubernetes;
 mod leases;
 mod objects;
@@ -27,21 +23,19 @@ pub(crate) mod secrets;
 pub(crate) mod watch;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, ThisNode};
 use addax_plan::related;
+use addax_reconcile::Metrics;
 use addax_reconcile::queue::Queue;
 use jiff::Timestamp;
 use tokio::sync::Notify;
 
-pub(crate) use addax_plan::with_kind;
 pub(crate) use agents::{AgentChange, AgentInstance, Refusal};
-pub use kinds::Stored;
 pub(crate) use leases::renew_interval;
-
-use crate::metrics::Counters;
+pub(crate) use objects::{caches, resource};
 
 /// The cache, the work queues and the change notifications.
 #[derive(Debug)]
@@ -57,20 +51,16 @@ pub struct Datastore {
     /// A lease has become valid or invalid.
     pub(crate) leases_changed: Notify,
     /// The watches have stalled and must be restarted.
-    pub(crate) watches_stale: Notify,
+    pub(crate) watches_stale: Arc<Notify>,
     /// Whether this node is the first live node in the order of names.
     pub(crate) is_first: tokio::sync::watch::Sender<bool>,
-    /// Counters for metrics.
-    pub(crate) counters: Counters,
+    /// The metrics of reconciles and watches.
+    pub(crate) metrics: Metrics,
 }
 
 #[derive(Debug, Default)]
 struct State {
     observed: Observed,
-    /// The highest version that each kind's watch has reported.
-    positions: BTreeMap<Kind, u64>,
-    /// UIDs of objects whose deletion a response has reported before the watch.
-    ended: HashMap<Key, String>,
     /// The holder identity of this manager's lease.
     identity: String,
     /// The latest renewal time of each lease.
@@ -94,9 +84,9 @@ impl Datastore {
             nodes_changed: Notify::new(),
             attachments_changed: Notify::new(),
             leases_changed: Notify::new(),
-            watches_stale: Notify::new(),
+            watches_stale: Arc::default(),
             is_first: tokio::sync::watch::Sender::new(false),
-            counters: Counters::default(),
+            metrics: Metrics::default(),
         }
     }
 
@@ -123,7 +113,6 @@ impl Datastore {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Changes are single calls that do not panic half-way; a panicking plan only reads.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

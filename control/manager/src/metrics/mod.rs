@@ -10,14 +10,7 @@ mod cluster;
 mod io;
 mod serve;
 
-use std::time::Duration;
-
-use addax_plan::model::action::Kind;
-use addax_reconcile::queue::Outcome;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
+use addax_reconcile::metrics::{RECONCILE_SECONDS, RECONCILES, WATCH_INTERRUPTIONS};
 
 pub use serve::MetricsConfig;
 pub(crate) use serve::serve;
@@ -41,10 +34,6 @@ pub struct MetricInfo {
 const fn metric(name: &'static str, type_: &'static str, labels: &'static str, help: &'static str) -> MetricInfo {
     MetricInfo { name, type_, labels, help }
 }
-
-const RECONCILE_SECONDS: &str = "reconcile_seconds";
-const RECONCILES: &str = "reconciles";
-const WATCH_INTERRUPTIONS: &str = "watch_interruptions";
 
 /// Every metric, in the order of the documentation page.
 pub const METRICS: &[MetricInfo] = &[
@@ -151,6 +140,8 @@ pub fn reference() -> String {
         let end = if info.type_ == "counter" { "_total" } else { "" };
         page += &format!("| `{PREFIX}_{}{end}` | {} | {} | {} |\n", info.name, info.type_, info.labels, info.help);
     }
+    page += "\nThe manager that runs the backup controller also counts its reconciles and watches, with kinds such as \
+     `backup/Restore`.\n";
     page += "\nAlerts based on these metrics are in `deploy/monitoring/alerts.yaml`, and a Grafana dashboard is in \
      the same directory.\n`addax top` shows the I/O of volumes in a terminal. I/O counters reset when an \
      engine restarts.\n\nIf `OTEL_EXPORTER_OTLP_ENDPOINT` is set (gRPC), a \
@@ -158,52 +149,6 @@ pub fn reference() -> String {
      switches logs to JSON. The log lines of one reconcile share its `id`.\n\nThis page is generated from \
      the source code: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";
     page
-}
-
-type Labels<const N: usize> = [(&'static str, &'static str); N];
-
-/// Metrics that are updated as events occur.
-#[derive(Debug)]
-pub(crate) struct Counters {
-    seconds: Family<Labels<1>, Histogram>,
-    passes: Family<Labels<2>, Counter>,
-    interruptions: Family<[(&'static str, String); 1], Counter>,
-}
-
-impl Default for Counters {
-    fn default() -> Self {
-        // The buckets range from half a millisecond to about half a minute.
-        let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0005, 4.0, 9));
-        Self {
-            seconds: Family::new_with_constructor(histogram),
-            passes: Family::default(),
-            interruptions: Family::default(),
-        }
-    }
-}
-
-impl Counters {
-    /// Records a finished reconcile.
-    pub(crate) fn passed(&self, kind: Kind, outcome: &Outcome, took: Duration) {
-        let outcome = match outcome {
-            Outcome::Done(_) => "done",
-            Outcome::Conflict => "conflict",
-            Outcome::Failed => "failed",
-        };
-        self.seconds.get_or_create(&[("kind", kind.as_str())]).observe(took.as_secs_f64());
-        self.passes.get_or_create(&[("kind", kind.as_str()), ("outcome", outcome)]).inc();
-    }
-
-    /// A watch was interrupted.
-    pub(crate) fn interrupted(&self, kind: &str) {
-        self.interruptions.get_or_create(&[("kind", kind.to_owned())]).inc();
-    }
-
-    fn register(&self, registry: &mut Registry) {
-        registry.register(RECONCILE_SECONDS, help(RECONCILE_SECONDS), self.seconds.clone());
-        registry.register(RECONCILES, help(RECONCILES), self.passes.clone());
-        registry.register(WATCH_INTERRUPTIONS, help(WATCH_INTERRUPTIONS), self.interruptions.clone());
-    }
 }
 
 #[cfg(test)]

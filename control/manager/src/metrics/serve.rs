@@ -31,7 +31,7 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Builds the registry of all metrics for one scrape.
 pub(super) fn registry(store: &Arc<Datastore>, io: pb::GetIoStatsResponse) -> Registry {
     let mut registry = Registry::with_prefix(PREFIX);
-    store.counters.register(&mut registry);
+    store.metrics.register(&mut registry, super::help);
     registry.register_collector(Box::new(Cluster(store.clone())));
     registry.register_collector(Box::new(Io(io)));
     registry

@@ -10,6 +10,7 @@ use addax_api::restore::{RestoreStatus, Standby};
 use addax_api::volume::Robustness;
 use addax_api::{Node, NodeSpec, RecurringJob, RecurringJobSpec, Time, Volume, VolumeConfig, VolumeSpec, VolumeStatus};
 use addax_plan::model::observed::ThisNode;
+use futures::FutureExt;
 use jiff::Timestamp;
 use prometheus_client::encoding::text::encode;
 
@@ -37,23 +38,23 @@ fn store() -> Arc<Datastore> {
         ..VolumeStatus::default()
     });
     volume.spec.standby = Some(Standby::Follow);
-    store.watched(volume);
+    store.put(volume);
     let mut other = Volume::new("elsewhere", VolumeSpec::with_size(1 << 20));
     owned(&mut other.status, |status| status.owner_id = "n2".to_owned());
-    store.watched(other);
+    store.put(other);
     let mut node = Node::new("n1", NodeSpec::default());
     owned(&mut node.status, |status| {
         status.owner_id = "n1".to_owned();
         status.disk_status.entry("disk-1".to_owned()).or_default().storage_maximum = 5;
     });
-    store.watched(node);
+    store.put(node);
     let mut job = RecurringJob::new("nightly", RecurringJobSpec::new(Task::Snapshot, "@daily"));
     let last_schedule_time = Some(Time(Timestamp::UNIX_EPOCH));
     job.status =
         Some(RecurringJobStatus { owner_id: "n1".to_owned(), last_schedule_time, ..RecurringJobStatus::default() });
-    store.watched(job);
-    store.counters.passed(Kind::Volume, &Outcome::Conflict, Duration::from_millis(3));
-    store.counters.interrupted("Volume");
+    store.put(job);
+    store.metrics.observe("Volume", "data", async { Err("stale") }, |_| true).now_or_never().unwrap();
+    store.metrics.interrupted("Volume");
     store
 }
 

@@ -21,6 +21,7 @@ use addax_api::{
     VolumeConfig,
 };
 use jiff::Timestamp;
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::model::kubernetes::Write;
@@ -142,7 +143,8 @@ pub struct ObjectRef {
 }
 
 /// An object to create. `metadata` holds name, namespace, labels, finalizers and owner references.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(untagged)]
 pub enum Object {
     /// An adopted volume.
     Volume(Box<Volume>),

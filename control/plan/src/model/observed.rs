@@ -669,11 +669,6 @@ impl<T: Tabled> Table<T> {
         self.objects.get(name).map(Arc::as_ref)
     }
 
-    /// A shared reference to the object of that name.
-    pub fn share(&self, name: &str) -> Option<Arc<T>> {
-        self.objects.get(name).cloned()
-    }
-
     /// The object of that name, together with the name borrowed from the table.
     pub fn get_key(&self, name: &str) -> Option<(&str, &T)> {
         self.objects.get_key_value(name).map(|(key, object)| (key.as_str(), object.as_ref()))

@@ -3,8 +3,8 @@
 //!
 //! A server is slow to start, so the scenarios of each server run sequentially on one cluster, which is
 //! [reset](Cluster::tidy) after each scenario and recreated after a failure. The scenarios on the real server need Go,
-//! so they are ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what the
-//! managers do.
+//! so they are ignored by default and belong to the `kubernetes` tier.
+//! `RUST_LOG=addax_manager=debug,addax_reconcile=debug` shows what the managers do.
 #![allow(clippy::unwrap_used)]
 
 /// Lists the scenarios of a module; one that is not listed is dead code.

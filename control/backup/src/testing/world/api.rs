@@ -130,7 +130,7 @@ impl Api {
         let (Action::Create { object, .. } | Action::Patch { object, .. } | Action::Delete { object }) = &action else {
             return true;
         };
-        (kind(&object.resource.kind).perform)(self, action)
+        (kind(&object.kind).perform)(self, action)
     }
 
     fn perform_on<K: Wakes>(&mut self, action: Action) -> bool {

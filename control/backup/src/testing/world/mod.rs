@@ -256,9 +256,9 @@ impl World {
 /// Describes an action in one line.
 fn summarize(action: &Action) -> String {
     match action {
-        Action::Create { object, body } => format!("create {} {} {}", object.resource.kind, object.name, body["spec"]),
-        Action::Patch { object, patch, .. } => format!("patch {} {} {patch}", object.resource.kind, object.name),
-        Action::Delete { object } => format!("delete {} {}", object.resource.kind, object.name),
+        Action::Create { object, body } => format!("create {} {} {}", object.kind, object.name, body["spec"]),
+        Action::Patch { object, patch, .. } => format!("patch {} {} {patch}", object.kind, object.name),
+        Action::Delete { object } => format!("delete {} {}", object.kind, object.name),
         Action::Event { object, reason, message, .. } => format!("event {reason} of {}: {message}", object.name),
         Action::StartJob { task, .. } => format!("start {task:?}"),
         Action::CancelJob { id } => format!("forget {id}"),
