@@ -1,4 +1,5 @@
 // Runs the browser tests and the benchmark with the system's Chromium. Each starts its own local cluster; see tests/cluster.ts.
+// The unit tests need neither.
 import { execSync } from "node:child_process";
 import { defineConfig } from "@playwright/test";
 
@@ -12,6 +13,7 @@ export default defineConfig({
   reporter: "list",
   projects: [
     { name: "tests", testMatch: "*.test.ts" },
+    { name: "unit", testMatch: "*.unit.ts" },
     { name: "bench", testMatch: "*.bench.ts" },
   ],
   use: {
@@ -19,7 +21,7 @@ export default defineConfig({
     viewport: { width: 1440, height: 900 },
     contextOptions: { reducedMotion: "reduce" },
     launchOptions: {
-      executablePath: process.env.CHROMIUM ?? execSync("command -v chromium", { encoding: "utf8" }).trim(),
+      executablePath: process.env.CHROMIUM ?? execSync("command -v chromium || true", { encoding: "utf8" }).trim(),
       args: ["--disable-background-networking", "--disable-component-update", "--disable-quic", "--disable-gpu"],
     },
   },

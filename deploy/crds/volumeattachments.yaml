@@ -88,13 +88,16 @@ spec:
                             Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
                             must then connect to the new address, as `addax connect` does.
                           type: boolean
-                        hostSecret:
+                        hostSecrets:
+                          additionalProperties:
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                            type: string
                           description: |-
-                            Name of the Secret with which these hosts must authenticate. An entry in the volume's `hostSecrets` takes
-                            precedence.
-                          maxLength: 253
-                          pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
-                          type: string
+                            Maps the NQN of a host in `allowedHosts` to the name of the Secret with which it must authenticate. An entry in
+                            the volume's `hostSecrets` takes precedence.
+                          maxProperties: 64
+                          type: object
                       type: object
                     type:
                       description: Type of the requester, which determines the ticket's priority.

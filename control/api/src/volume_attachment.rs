@@ -79,11 +79,11 @@ pub struct TicketParameters {
     #[schemars(length(max = 64), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
 
-    /// Name of the Secret with which these hosts must authenticate. An entry in the volume's `hostSecrets` takes
-    /// precedence.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
-    pub host_secret: String,
+    /// Maps the NQN of a host in `allowedHosts` to the name of the Secret with which it must authenticate. An entry in
+    /// the volume's `hostSecrets` takes precedence.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64, "additionalProperties" = {"type": "string", "maxLength": 253, "pattern": SECRET_NAME}))]
+    pub host_secrets: BTreeMap<String, String>,
 
     /// Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
     /// must then connect to the new address, as `addax connect` does.
@@ -92,6 +92,12 @@ pub struct TicketParameters {
 }
 
 impl TicketParameters {
+    /// Returns the allowed hosts that must authenticate, each with the name of its Secret. Entries for other hosts have
+    /// no effect, because concurrent merge patches can leave them behind.
+    pub fn secrets(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.host_secrets.iter().filter(|(host, _)| self.allowed_hosts.contains(host))
+    }
+
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }

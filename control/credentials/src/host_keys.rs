@@ -132,7 +132,8 @@ pub fn needed_on_node<'a>(
         .map(|engine| engine.spec.access_policy.host_secrets.values());
     let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
     let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
-        volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values()).chain([&ticket.parameters.host_secret])
+        let of_volume = volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values());
+        of_volume.chain(ticket.parameters.secrets().map(|(_, secret)| secret))
     });
-    of_engine.into_iter().flatten().chain(of_tickets).filter(|name| !name.is_empty())
+    of_engine.into_iter().flatten().chain(of_tickets)
 }

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
+use addax_api::kubernetes::csi_object_name;
 use addax_api::nqn::csi_host_nqn;
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{ResourceExt, VolumeAttachment};
@@ -90,7 +91,7 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, ca
     let parameters = match can.frontend {
         Frontend::Nvmf | Frontend::Rdma => TicketParameters {
             allowed_hosts: vec![csi_host_nqn(node)],
-            host_secret: if can.keys { addax_api::kubernetes::csi_object_name(node) } else { String::new() },
+            host_secrets: can.keys.then(|| (csi_host_nqn(node), csi_object_name(node))).into_iter().collect(),
             failover: false,
         },
         _ => TicketParameters::default(),

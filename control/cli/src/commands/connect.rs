@@ -27,6 +27,7 @@ use addax_api::contents::ContentsVersion;
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Endpoint;
+use addax_api::volume_attachment::TicketParameters;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
@@ -284,6 +285,17 @@ fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
     status.is_some_and(|status| status.denied_hosts.iter().any(|host| host == nqn))
 }
 
+/// Replaces a host in a ticket, and returns whether the ticket allowed it. The new host takes over the Secret, because
+/// any client could otherwise connect with its NQN.
+fn replace_host(parameters: &mut TicketParameters, old: &str, new: &str) -> bool {
+    let Some(host) = parameters.allowed_hosts.iter_mut().find(|host| *host == old) else { return false };
+    new.clone_into(host);
+    if let Some(secret) = parameters.host_secrets.remove(old) {
+        parameters.host_secrets.insert(new.to_owned(), secret);
+    }
+    true
+}
+
 /// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.
 ///
 /// The old device can never work again, because its users may have seen writes that were lost. Once it is removed, a
@@ -301,9 +313,10 @@ async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
     let (old, new) = if is_denied { (nqn, placeholder) } else { (placeholder, nqn) };
     let replace = async {
         let mut attachment = tickets::get(client, name).await?;
-        let mut hosts = attachment.spec.tickets.values_mut().flat_map(|ticket| &mut ticket.parameters.allowed_hosts);
-        let Some(host) = hosts.find(|host| **host == old) else { return Ok(is_denied) };
-        *host = new;
+        let mut all = attachment.spec.tickets.values_mut().map(|ticket| &mut ticket.parameters);
+        if !all.any(|parameters| replace_host(parameters, &old, &new)) {
+            return Ok(is_denied);
+        }
         // The resource version protects concurrent changes, such as a detach.
         match api::<VolumeAttachment>(client).replace(name, &PostParams::default(), &attachment).await {
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(true),
@@ -456,4 +469,22 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
     within(limit + API_TIMEOUT, detach).await.with_context(|| {
         format!("the device is removed, but the volume is still attached; run `addax volume detach {name}`")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_authenticates_with_the_secret_of_its_host() {
+        let allowing = |host: &str| TicketParameters {
+            allowed_hosts: vec![host.to_owned()],
+            host_secrets: [(host.to_owned(), "keys".to_owned())].into(),
+            failover: true,
+        };
+        let mut parameters = allowing("host");
+        assert!(!replace_host(&mut parameters, "other", "placeholder"));
+        assert!(replace_host(&mut parameters, "host", "placeholder"));
+        assert_eq!(parameters, allowing("placeholder"));
+    }
 }

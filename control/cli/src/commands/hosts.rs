@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use addax_api::name::engine_name;
 use addax_api::nqn::LOCAL_HOST;
+use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{Engine, EngineStatus, InstanceState, Volume, VolumeAttachment};
 use anyhow::{Result, ensure};
 use kube::{Client, ResourceExt};
@@ -39,9 +40,9 @@ pub(super) fn print(volume: &Volume) {
     }
 }
 
-/// Whether `host` stays allowed when the CLI's tickets are replaced by tickets for the hosts `new`, or are deleted.
+/// Whether `host` stays allowed when the CLI's ticket is replaced by one for the hosts `new`, or is deleted.
 fn stays(volume: &Volume, attachment: &VolumeAttachment, new: Option<&[String]>, host: &String) -> bool {
-    let others = attachment.spec.tickets.iter().filter(|(id, _)| !tickets::is_own(id)).map(|(_, ticket)| ticket);
+    let others = attachment.spec.tickets.iter().filter(|(id, _)| *id != TICKET_CLI).map(|(_, ticket)| ticket);
     let mut others = others.filter(|ticket| ticket.type_.is_for_hosts() && ticket.node_id == volume.spec.node_id);
     let needs_no_ticket = host == LOCAL_HOST || volume.spec.allowed_hosts.contains(host);
     new.is_some_and(|new| needs_no_ticket || new.contains(host))

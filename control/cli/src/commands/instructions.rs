@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::volume::Endpoint;
+use addax_api::volume_attachment::TICKET_CLI;
 use addax_standalone::layout::Layout;
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Secret;
@@ -67,11 +68,11 @@ impl KeyStore {
     pub async fn refresh(&self, client: &Client, volume: &str) -> Result<Vec<Host>> {
         let spec = api::<Volume>(client).get(volume).await.map_err(api_error)?.spec;
         let attachment = tickets::get(client, volume).await?;
-        let own: Vec<_> = attachment.spec.tickets.iter().filter(|(id, _)| tickets::is_own(id)).collect();
-        let node = own.first().map_or(&spec.node_id, |(_, ticket)| &ticket.node_id);
+        let own = attachment.spec.tickets.get(TICKET_CLI);
+        let node = own.map_or(&spec.node_id, |ticket| &ticket.node_id);
         let mut allowed = tickets::allowed(&spec, &attachment, node);
         allowed.retain(|host, _| {
-            spec.allowed_hosts.contains(host) || own.iter().any(|(_, own)| own.parameters.allowed_hosts.contains(host))
+            spec.allowed_hosts.contains(host) || own.is_some_and(|own| own.parameters.allowed_hosts.contains(host))
         });
         let mut secrets = BTreeMap::new();
         for (host, name) in allowed.iter().filter(|_| spec.frontend.transport().is_some()) {

@@ -1,10 +1,11 @@
-//! The attachment tickets of `addax volume attach`, and the choice of each host's keys.
+//! The attachment ticket of `addax volume attach`, and the choice of each host's keys.
 //!
-//! A ticket names one Secret, so the command writes one ticket per Secret: `cli`, `cli-2` and so on. By default each host has its
-//! own Secret for each volume. The Volume owns that Secret, so the API server deletes both together.
+//! By default each host has its own Secret for each volume. The Volume owns that Secret, so the API server deletes both
+//! together. The web UI writes the same ticket, and both clients are tested against `control/ui/tests/tickets.json`.
 //!
-//! *Invariants.* All of these tickets change in one request, so no host is ever allowed before its Secret is named. A host keeps
-//! its Secret, even across a detach, until `--host-secret` or `--no-auth` changes it.
+//! *Invariants.* One request sets the hosts and the Secret of each, so no host is allowed before its Secret is named, and
+//! the last of several concurrent requests wins. A host keeps its Secret, even across a detach, until `--host-secret` or
+//! `--no-auth` changes it.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ use uuid::Uuid;
 
 use super::{api, api_error, host_secret, ignore_not_found};
 
-/// Maximum number of this command's tickets. A VolumeAttachment holds 64, and other requesters need some.
-const TICKETS_MAX: usize = 32;
+/// Maximum number of hosts in a ticket.
+const HOSTS_MAX: usize = 64;
 
 /// The name of each host's Secret, by host NQN. `None` means that the host does not authenticate.
 pub type Secrets = BTreeMap<String, Option<String>>;
@@ -57,15 +58,6 @@ fn parse_nqn(text: &str) -> Result<String, String> {
     }
 }
 
-fn own_ids() -> impl Iterator<Item = String> {
-    std::iter::once(TICKET_CLI.to_owned()).chain((2..=TICKETS_MAX).map(|number| format!("{TICKET_CLI}-{number}")))
-}
-
-/// Whether `addax volume attach` writes the ticket of this name.
-pub fn is_own(id: &str) -> bool {
-    own_ids().any(|own| own == id)
-}
-
 /// The volume's attachment, which is empty if it does not exist yet.
 pub async fn get(client: &Client, volume: &str) -> Result<VolumeAttachment> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
@@ -79,9 +71,7 @@ pub fn allowed(spec: &VolumeSpec, attachment: &VolumeAttachment, node: &str) -> 
     for Ticket { parameters, .. } in attachment.spec.tickets.values().filter(|ticket| ticket.node_id == node) {
         for host in &parameters.allowed_hosts {
             let secret = hosts.entry(host.clone()).or_default();
-            if !parameters.host_secret.is_empty() {
-                *secret = Some(parameters.host_secret.clone());
-            }
+            *secret = parameters.host_secrets.get(host).cloned().or(secret.take());
         }
     }
     for (host, secret) in &mut hosts {
@@ -106,11 +96,32 @@ fn annotation(volume: &Volume, host: &str) -> String {
     format!("{GROUP}/host-secret-{}", host_id(volume, host))
 }
 
+/// The source of a host's keys.
+enum Choice {
+    /// The host does not authenticate.
+    Unauthenticated,
+    /// The volume or the request names this Secret.
+    Named(String),
+    /// The host keeps its previous Secret, or gets a generated one.
+    Default { previous: Option<String> },
+}
+
+fn choose(volume: &Volume, old: &VolumeAttachment, node: &str, args: &HostArgs, host: &str) -> Choice {
+    match volume.spec.host_secrets.get(host).or(args.host_secret.as_ref()) {
+        Some(secret) => Choice::Named(secret.clone()),
+        None if args.no_auth => Choice::Unauthenticated,
+        None => {
+            let current = allowed(&volume.spec, old, node).remove(host).flatten();
+            Choice::Default { previous: current.or_else(|| old.annotations().get(&annotation(volume, host)).cloned()) }
+        }
+    }
+}
+
 /// Returns the host's previous Secret if it still exists, and otherwise its generated one, which is created if necessary.
-async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: Option<&String>) -> Result<String> {
+async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: Option<String>) -> Result<String> {
     if let Some(name) = previous {
-        if api::<Secret>(client).get_opt(name).await.map_err(api_error)?.is_some() {
-            return Ok(name.clone());
+        if api::<Secret>(client).get_opt(&name).await.map_err(api_error)?.is_some() {
+            return Ok(name);
         }
         eprintln!("warning: Secret {name} no longer exists, so host {host} needs other keys to connect");
     }
@@ -122,29 +133,23 @@ async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: 
 /// Requests the volume on `node` for these hosts, and warns about every host whose access changes.
 pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) -> Result<()> {
     let (name, count) = (volume.name_any(), args.host_nqn.len());
-    ensure!(
-        count <= TICKETS_MAX || args.no_auth || args.host_secret.is_some(),
-        "--host-nqn: {count} hosts were given, but at most {TICKETS_MAX} can have their own keys; use --host-secret"
-    );
+    ensure!(count <= HOSTS_MAX, "--host-nqn: {count} hosts were given, but at most {HOSTS_MAX} can be allowed");
     if let Some(secret) = &args.host_secret {
         host_secret::find(client, secret).await?;
     }
     let old = get(client, &name).await?;
     let before = allowed(&volume.spec, &old, node);
-    let (mut secrets, mut annotations) = (Secrets::new(), Map::new());
+    let mut secrets = Secrets::new();
     for host in &args.host_nqn {
-        let key = annotation(volume, host);
-        let previous = before.get(host).and_then(Option::as_ref).or(old.annotations().get(&key));
-        let secret = match (volume.spec.host_secrets.get(host), &args.host_secret) {
-            (Some(secret), given) => {
-                if args.no_auth || given.as_ref().is_some_and(|given| given != secret) {
+        let secret = match choose(volume, &old, node, args, host) {
+            Choice::Unauthenticated => None,
+            Choice::Named(secret) => {
+                if args.no_auth || args.host_secret.as_ref().is_some_and(|given| *given != secret) {
                     eprintln!("warning: host {host} must use Secret {secret}, which the volume's hostSecrets names");
                 }
-                Some(secret.clone())
+                Some(secret)
             }
-            (None, Some(given)) => Some(given.clone()),
-            (None, None) if args.no_auth => None,
-            (None, None) => Some(default_secret(client, volume, host, previous).await?),
+            Choice::Default { previous } => Some(default_secret(client, volume, host, previous).await?),
         };
         if let Some(secret) = &secret {
             ensure!(
@@ -153,7 +158,6 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
                 "Secret {secret} requires TLS for host {host}, but volume {name} has frontend rdma, which has no TLS; \
                  use a Secret without the entry {ENTRY_PSK}, or frontend nvmf"
             );
-            annotations.insert(key, json!((*secret != generated_name(volume, host)).then_some(secret)));
         }
         secrets.insert(host.clone(), secret);
     }
@@ -166,26 +170,28 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
             result => drop(result.map_err(api_error)?),
         }
     }
-    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"tickets": tickets_patch(node, &secrets, args.failover)}});
+    let patch = request_patch(volume, &old, node, &secrets, args.failover);
     let new = attachments.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
     changes(&before, &allowed(&volume.spec, &new, node)).for_each(|change| eprintln!("warning: {change}"));
     Ok(())
 }
 
-/// A merge patch that replaces all of this command's tickets. Every field is given, because a merge keeps omitted ones.
-fn tickets_patch(node: &str, secrets: &Secrets, failover: bool) -> Map<String, Value> {
-    let mut groups: BTreeMap<Option<&String>, Vec<&String>> = BTreeMap::new();
+/// Returns the merge patch that replaces this command's ticket. A merge keeps omitted entries, so the patch has one for
+/// every field and every host. The result thus does not depend on what another client wrote after `old` was read.
+fn request_patch(volume: &Volume, old: &VolumeAttachment, node: &str, secrets: &Secrets, failover: bool) -> Value {
+    let earlier = old.spec.tickets.get(TICKET_CLI).into_iter().flat_map(|ticket| ticket.parameters.host_secrets.keys());
+    let mut host_secrets: Secrets = earlier.map(|host| (host.clone(), None)).collect();
+    host_secrets.extend(secrets.clone());
+    let mut annotations = Map::new();
     for (host, secret) in secrets {
-        groups.entry(secret.as_ref()).or_default().push(host);
+        let Some(secret) = secret else { continue };
+        annotations
+            .insert(annotation(volume, host), json!((*secret != generated_name(volume, host)).then_some(secret)));
     }
-    if groups.is_empty() {
-        groups.insert(None, Vec::new());
-    }
-    let mut tickets = groups.into_iter().map(|(secret, hosts)| {
-        let parameters = json!({"allowedHosts": hosts, "hostSecret": secret, "failover": failover.then_some(true)});
-        json!({"type": TicketType::Api, "nodeID": node, "parameters": parameters})
-    });
-    own_ids().map(|id| (id, tickets.next().unwrap_or_default())).collect()
+    let hosts: Vec<_> = secrets.keys().collect();
+    let parameters = json!({"allowedHosts": hosts, "hostSecrets": host_secrets, "failover": failover.then_some(true)});
+    let ticket = json!({"type": TicketType::Api, "nodeID": node, "parameters": parameters});
+    json!({"metadata": {"annotations": annotations}, "spec": {"tickets": {TICKET_CLI: ticket}}})
 }
 
 /// Describes each previously allowed host whose access has changed.
@@ -200,18 +206,15 @@ fn changes<'a>(before: &'a Secrets, after: &'a Secrets) -> impl Iterator<Item = 
     })
 }
 
-/// Points this command's tickets of `attachment` to another node.
-pub async fn move_to(client: &Client, attachment: &VolumeAttachment, node: &str) -> Result<()> {
-    let own = attachment.spec.tickets.keys().filter(|id| is_own(id));
-    let tickets: Map<_, _> = own.map(|id| (id.clone(), json!({"nodeID": node}))).collect();
-    let (name, patch) = (attachment.name_any(), Patch::Merge(json!({"spec": {"tickets": tickets}})));
-    api::<VolumeAttachment>(client).patch(&name, &PatchParams::default(), &patch).await.map(drop).map_err(api_error)
+/// Points this command's ticket to another node. After a concurrent detach, the API server rejects the incomplete ticket.
+pub async fn move_to(client: &Client, volume: &str, node: &str) -> Result<()> {
+    let patch = Patch::Merge(json!({"spec": {"tickets": {TICKET_CLI: {"nodeID": node}}}}));
+    api::<VolumeAttachment>(client).patch(volume, &PatchParams::default(), &patch).await.map(drop).map_err(api_error)
 }
 
-/// Deletes this command's tickets.
+/// Deletes this command's ticket.
 pub async fn withdraw(client: &Client, volume: &str) -> Result<()> {
-    let tickets: Map<_, _> = own_ids().map(|id| (id, Value::Null)).collect();
-    let patch = Patch::Merge(json!({"spec": {"tickets": tickets}}));
+    let patch = Patch::Merge(json!({"spec": {"tickets": {TICKET_CLI: null}}}));
     ignore_not_found(api::<VolumeAttachment>(client).patch(volume, &PatchParams::default(), &patch).await).map(drop)
 }
 
@@ -232,13 +235,40 @@ mod tests {
         };
         let ticket = |node, parameters| json!({"type": "api", "nodeID": node, "parameters": parameters});
         let tickets = json!({"volume": "v", "tickets": {
-            "cli": ticket("n1", json!({"allowedHosts": ["a", "b"], "hostSecret": "of-ticket"})),
+            "cli": ticket("n1", json!({"allowedHosts": ["a", "b"], "hostSecrets": {"a": "of-ticket", "b": "of-ticket"}})),
             "later": ticket("n1", json!({"allowedHosts": ["a"]})),
             "waiting": ticket("n2", json!({"allowedHosts": ["elsewhere"]})),
         }});
         let attachment = VolumeAttachment::new("v", serde_json::from_value(tickets).unwrap());
         let expected = secrets(&[("a", Some("of-ticket")), ("b", Some("of-volume")), ("open", None)]);
         assert_eq!(allowed(&spec, &attachment, "n1"), expected);
+    }
+
+    #[test]
+    fn requests_match_the_cases_that_the_web_ui_shares() {
+        let cases: Vec<Value> = serde_json::from_str(include_str!("../../../ui/tests/tickets.json")).unwrap();
+        for case in cases {
+            let volume: Volume = serde_json::from_value(case["volume"].clone()).unwrap();
+            let old: Option<VolumeAttachment> = serde_json::from_value(case["attachment"].clone()).unwrap();
+            let old = old.unwrap_or_else(|| VolumeAttachment::new("v", VolumeAttachmentSpec::default()));
+            let request = &case["request"];
+            let node = request["node"].as_str().unwrap();
+            let args = HostArgs {
+                host_nqn: serde_json::from_value(request["hosts"].clone()).unwrap(),
+                host_secret: request["secret"].as_str().map(str::to_owned),
+                no_auth: request["noAuth"] == true,
+                ..HostArgs::default()
+            };
+            let secret = |host: &str| match choose(&volume, &old, node, &args, host) {
+                Choice::Unauthenticated => None,
+                Choice::Named(secret) => Some(secret),
+                Choice::Default { previous } => previous.or_else(|| Some(generated_name(&volume, host))),
+            };
+            let secrets: Secrets = args.host_nqn.iter().map(|host| (host.clone(), secret(host))).collect();
+            let patch = request_patch(&volume, &old, node, &secrets, request["failover"] == true);
+            assert_eq!(json!(allowed(&volume.spec, &old, node)), case["allowedBefore"], "{}", case["name"]);
+            assert_eq!(patch, case["patch"], "{}", case["name"]);
+        }
     }
 
     #[test]

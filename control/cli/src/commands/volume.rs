@@ -726,16 +726,16 @@ async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
     let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
         bail!("volume {volume} was not attached by `addax volume attach`; move it through the client that attached it");
     };
-    let holds = |(id, other): &(&String, &Ticket)| !tickets::is_own(id) && other.node_id == ticket.node_id;
+    let holds = |(id, other): &(&String, &Ticket)| *id != TICKET_CLI && other.node_id == ticket.node_id;
     if ticket.node_id != node
         && let Some((holder, _)) = attachment.spec.tickets.iter().find(holds)
     {
         bail!("volume {volume}: ticket {holder} holds it on {} as well", ticket.node_id);
     }
-    tickets::move_to(client, &attachment, node).await
+    tickets::move_to(client, volume, node).await
 }
 
-/// Removes the CLI's tickets and waits until the volume is detached.
+/// Removes the CLI's ticket and waits until the volume is detached.
 pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()> {
     let volumes = api::<Volume>(client);
     existing::<Volume>(client, volume).await?;

@@ -52,8 +52,7 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
     let mut hosts = spec.allowed_hosts.clone();
     for asked in tickets.map(|ticket| &ticket.parameters) {
         hosts.extend(asked.allowed_hosts.iter().cloned());
-        let with_secret = asked.allowed_hosts.iter().filter(|_| !asked.host_secret.is_empty());
-        access_policy.host_secrets.extend(with_secret.map(|host| (host.clone(), asked.host_secret.clone())));
+        access_policy.host_secrets.extend(asked.secrets().map(|(host, secret)| (host.clone(), secret.clone())));
     }
     hosts.sort();
     hosts.dedup();

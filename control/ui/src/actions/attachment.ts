@@ -1,18 +1,15 @@
-// Attaching, moving and detaching volumes. The tickets and Secrets are those of `addax volume attach`, so that the UI and the
-// command can each continue the work of the other (see control/cli/src/commands/tickets.rs).
-//
-// All tickets change in one request, so no host is allowed before its Secret is named. Keys are never displayed.
+// Attaching, moving and detaching volumes with the ticket and the Secrets of `addax volume attach`. Keys are never displayed.
 import CRC32 from "crc-32";
-import { v5 } from "uuid";
 import { create, find, get, ignoring, ownedBy, patch, patchSpec } from "../api/objects";
 import type { Attachment, Volume } from "../api/types";
 import { parseList } from "../model/format";
 import { nameOf } from "../model/objects";
-import { LOCAL_HOST, allowedHosts, connectedHosts, isBeingErased, isRestoring } from "../model/volume";
+import { type Request, type Secrets, TICKET, choose, generatedName, requestPatch } from "../model/tickets";
+import { LOCAL_HOST, connectedHosts, isBeingErased, isRestoring } from "../model/volume";
 import { type Action, type Field, type Values, addax, ensure, flagsOf, objectsOf } from "./action";
 
-const TICKETS = Array.from({ length: 32 }, (_, index) => (index ? `cli-${index + 1}` : "cli"));
-const UUID_NAMESPACE_OID = "6ba7b812-9dad-11d1-80b4-00c04fd430c8";
+/** Maximum number of hosts in a ticket. */
+const HOSTS_MAX = 64;
 export const HOST_TICKET_TYPES = ["api", "csi-attacher"];
 
 export const ticketsOf = async (volume: string) =>
@@ -46,41 +43,32 @@ function newKey() {
   return `DHHC-1:00:${btoa(String.fromCharCode(...key))}:`;
 }
 
-/** Chooses the Secret of a host, and returns the annotation that preserves the choice across a detach. */
-async function chooseSecret(volume: Volume, attachment: Attachment | undefined, host: string, values: Values) {
-  // The UID keeps a later volume of the same name from inheriting keys.
-  const id = v5(`${volume.metadata.uid}/${host}`, UUID_NAMESPACE_OID).replaceAll("-", "").slice(16);
-  const [generated, annotation] = [`${nameOf(volume)}-host-${id}`, `addax.io/host-secret-${id}`];
-  let secret = volume.spec.hostSecrets?.[host] ?? values.secret;
-  if (!secret && values.noAuth) return { secret: "" };
-  if (!secret) {
-    const previous =
-      allowedHosts(volume, attachment, values.node).get(host) ?? attachment?.metadata.annotations?.[annotation];
-    secret = previous && (await find("Secret", previous)) ? previous : generated;
-    if (secret === generated) {
-      const data = { dhchapKey: btoa(newKey()), dhchapCtrlrKey: btoa(newKey()) };
-      const owners = ownedBy("Volume", volume);
-      // The second owner keeps the garbage collector from deleting the Secret while the volume's deletion is pending.
-      if (attachment) owners.ownerReferences.push(...ownedBy("VolumeAttachment", attachment).ownerReferences);
-      await ignoring(409, create("Secret", generated, { data }, owners));
-    }
+/** Returns the Secret of a host, and generates it if necessary. */
+async function provideSecret(volume: Volume, attachment: Attachment | undefined, request: Request, host: string) {
+  let { secret, isDefault } = choose(volume, attachment, request, host);
+  if (!secret) return null;
+  const generated = generatedName(volume, host);
+  if (isDefault && (secret === generated || !(await find("Secret", secret)))) {
+    secret = generated;
+    const data = { dhchapKey: btoa(newKey()), dhchapCtrlrKey: btoa(newKey()) };
+    const owners = ownedBy("Volume", volume);
+    // The second owner keeps the garbage collector from deleting the Secret while the volume's deletion is pending.
+    if (attachment) owners.ownerReferences.push(...ownedBy("VolumeAttachment", attachment).ownerReferences);
+    await ignoring(409, create("Secret", secret, { data }, owners));
   }
   if (volume.spec.frontend === "rdma") {
     const { data } = await get("Secret", secret);
     ensure(!data?.psk, `Secret ${secret} requires TLS, which frontend rdma lacks. Use a Secret without the entry psk.`);
   }
-  return { secret, annotations: { [annotation]: secret === generated ? null : secret } };
+  return secret;
 }
 
 async function requestAttachment(name: string, values: Values) {
   const { node } = values;
-  const hosts = parseList(values.hosts).sort();
+  const hosts = parseList(values.hosts);
   for (const host of hosts)
     ensure(/^(?=.{11,223}$)nqn\..*:/.test(host), `"${host}" is not an NQN. Use the form nqn.yyyy-mm.domain:name.`);
-  ensure(
-    hosts.length <= TICKETS.length || values.noAuth || values.secret,
-    `At most ${TICKETS.length} hosts can have their own keys. Name a shared Secret.`,
-  );
+  ensure(hosts.length <= HOSTS_MAX, `At most ${HOSTS_MAX} hosts can be allowed.`);
   const volume = await usableVolume(name);
   await requireNode(node, volume);
   const { frontend, nodeID } = volume.spec;
@@ -104,22 +92,11 @@ async function requestAttachment(name: string, values: Values) {
     );
   }
 
-  const groups = new Map<string, string[]>(hosts.length ? [] : [["", []]]);
-  const annotations = {};
-  for (const host of hosts) {
-    const choice = await chooseSecret(volume, attachment, host, values);
-    groups.set(choice.secret, [...(groups.get(choice.secret) ?? []), host]);
-    Object.assign(annotations, choice.annotations);
-  }
-  // Every field is given, because a merge patch keeps omitted ones.
-  const wanted = [...groups].map(([secret, allowedHosts]) => ({
-    type: "api",
-    nodeID: node,
-    parameters: { allowedHosts, hostSecret: secret || null, failover: values.failover ? true : null },
-  }));
-  const tickets = Object.fromEntries(TICKETS.map((id, index) => [id, wanted[index] ?? null]));
+  const request = { node, secret: values.secret, noAuth: !!values.noAuth, failover: !!values.failover };
+  const secrets: Secrets = {};
+  for (const host of hosts) secrets[host] = await provideSecret(volume, attachment, request, host);
   if (!attachment) await ignoring(409, create("VolumeAttachment", name, { spec: { volume: name } }));
-  await patch("VolumeAttachment", name, { metadata: { annotations }, spec: { tickets } });
+  await patch("VolumeAttachment", name, requestPatch(volume, attachment, request, secrets));
 }
 
 /** Warns about the hosts that use the volume and are not among those that stay allowed. */
@@ -203,19 +180,16 @@ export function move(volume: Volume): Action {
       await requireNode(node, await get("Volume", name));
       const { metadata, spec } = await get("VolumeAttachment", name);
       const tickets = Object.entries(spec.tickets ?? {});
-      const from = spec.tickets?.cli?.nodeID;
+      const from = spec.tickets?.[TICKET]?.nodeID;
       ensure(from, `Volume ${name} was attached by another client, such as Kubernetes. Move it through that client.`);
-      const holder = tickets.find(([id, ticket]) => !TICKETS.includes(id) && ticket.nodeID === from);
+      const holder = tickets.find(([id, ticket]) => id !== TICKET && ticket.nodeID === from);
       ensure(
         from === node || !holder,
         `Ticket ${holder?.[0]} also holds volume ${name} on ${from}. Try again when it is released.`,
       );
-      const moved = Object.fromEntries(
-        tickets.filter(([id]) => TICKETS.includes(id)).map(([id]) => [id, { nodeID: node }]),
-      );
       return patch("VolumeAttachment", name, {
         metadata: { resourceVersion: metadata.resourceVersion },
-        spec: { tickets: moved },
+        spec: { tickets: { [TICKET]: { nodeID: node } } },
       });
     },
   };
@@ -231,8 +205,7 @@ export function detach(volume: Volume): Action {
     warning: () => inUse(volume, []),
     command: () => addax("volume detach", name),
     async run() {
-      const tickets = Object.fromEntries(TICKETS.map((id) => [id, null]));
-      const left = await ignoring(404, patchSpec("VolumeAttachment", name, { tickets }));
+      const left = await ignoring(404, patchSpec("VolumeAttachment", name, { tickets: { [TICKET]: null } }));
       const holder = Object.entries(left?.spec.tickets ?? {}).find(([, ticket]) =>
         HOST_TICKET_TYPES.includes(ticket.type),
       );

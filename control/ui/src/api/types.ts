@@ -89,7 +89,7 @@ export type Volume = Resource<VolumeSpec, VolumeStatus>;
 export interface Ticket {
   type: string;
   nodeID: string;
-  parameters?: { allowedHosts?: string[]; hostSecret?: string };
+  parameters?: { allowedHosts?: string[]; hostSecrets?: Record<string, string> };
 }
 export type Attachment = Resource<{ tickets?: Record<string, Ticket> }>;
 export type Engine = Resource<

@@ -48,7 +48,7 @@ export function allowedHosts({ spec }: Volume, attachment: Attachment | undefine
     .sort()
     .map((id) => tickets[id])) {
     if (nodeID === node)
-      parameters?.allowedHosts?.forEach((host) => hosts.set(host, parameters.hostSecret || hosts.get(host)));
+      parameters?.allowedHosts?.forEach((host) => hosts.set(host, parameters.hostSecrets?.[host] ?? hosts.get(host)));
   }
   hosts.forEach((secret, host) => hosts.set(host, spec.hostSecrets?.[host] ?? secret));
   return hosts;

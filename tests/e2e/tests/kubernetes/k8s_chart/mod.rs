@@ -231,8 +231,7 @@ fn dry_runs(site: &Site) {
 fn credentials_are_limited(site: &Site) {
     site.cli(&format!("volume attach vol --node a --host-nqn {HOST}"));
     let tickets = site.objects.get("volumeattachments/vol")["spec"]["tickets"].take();
-    let secret =
-        tickets.as_object().unwrap().values().find_map(|ticket| ticket["parameters"]["hostSecret"].as_str()).unwrap();
+    let secret = tickets["cli"]["parameters"]["hostSecrets"][HOST].as_str().unwrap();
     let may_read = |node: &str, token: &str, name: &str| {
         let controller = ControllerClient::new(site.objects.client.clone(), site.root(node).join(token), None);
         site.objects.runtime.block_on(KeySource::Controller(controller).get(name, "vol", None)).is_ok()
