@@ -7,6 +7,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::Volume;
 use crate::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
@@ -46,6 +47,12 @@ impl ContentsVersion {
         }
     }
 
+    /// Returns the merge patch that replaces another version with this one. It has every field, because a merge keeps
+    /// omitted ones.
+    pub fn to_patch(&self) -> Value {
+        json!({"uuid": self.uuid, "generation": self.generation, "recoveryEpoch": self.recovery_epoch})
+    }
+
     /// Whether a device that was connected to the version `device` must not be used with this one.
     pub fn replaces(&self, device: &Self) -> bool {
         self.uuid != device.uuid || self.generation > device.generation || self.recovery_epoch > device.recovery_epoch
@@ -55,8 +62,6 @@ impl ContentsVersion {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
     use super::*;
     use crate::VolumeSpec;
 

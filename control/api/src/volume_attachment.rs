@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::SECRET_NAME;
 use crate::condition::Condition;
+use crate::contents::ContentsVersion;
 
 /// The ticket that `addax volume attach` writes.
 pub const TICKET_CLI: &str = "cli";
@@ -45,11 +46,18 @@ pub struct VolumeAttachmentSpec {
     #[schemars(extend("maxProperties" = 64))]
     pub tickets: BTreeMap<String, Ticket>,
 
-    /// Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` sets
-    /// it. After the contents were replaced, the host is not admitted until it has removed that device.
+    /// Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` and
+    /// the CSI driver set it. After the contents were replaced, the host is not admitted until it has removed that device.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
-    pub devices: BTreeMap<String, crate::contents::ContentsVersion>,
+    pub devices: BTreeMap<String, ContentsVersion>,
+}
+
+impl VolumeAttachmentSpec {
+    /// Whether the host may still have a block device from before a revert, a restore or a forced open.
+    pub fn has_stale_device(&self, host: &str, current: &ContentsVersion) -> bool {
+        self.devices.get(host).is_some_and(|device| current.replaces(device))
+    }
 }
 
 /// A request to attach the volume to a node.

@@ -1,10 +1,11 @@
 //! ControllerPublishVolume and ControllerUnpublishVolume, implemented with [`tickets`] or, for NFS, with [`shares`].
 //!
-//! *Invariants.* Publishing completes when the engine admits the node. Unpublishing completes when the engine denies
-//! it, so a node that is still running can no longer write. An engine on an unresponsive node is not waited for,
-//! because the next engine fences it.
+//! *Invariants.* Publishing completes when the engine admits the node, or waits only for the node to remove an old
+//! device. Unpublishing completes when the engine denies the node, so a node that is still running can no longer write.
+//! An engine on an unresponsive node is not waited for, because the next engine fences it.
 
 use addax_api::access::Frontend;
+use addax_api::contents::ContentsVersion;
 use addax_api::name::engine_name;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY};
@@ -113,10 +114,10 @@ impl Controller {
             }
         };
         let attachment = self.attachment(&id).await?;
-        if tickets::publish(&attachment, node, terms, can)?.is_some() {
+        if tickets::publish(&attachment, volume.uuid(), node, terms, can)?.is_some() {
             self.set_frontend(volume, can.frontend).await?;
         }
-        self.change(&id, |now| tickets::publish(now, node, terms, can)).await
+        self.change(&id, |now| tickets::publish(now, volume.uuid(), node, terms, can)).await
     }
 
     /// Sets the frontend of the volume's next engine.
@@ -148,8 +149,14 @@ impl Controller {
             }
             (Some(told), Some(engine)) if told.satisfied && admits(&engine, node) => Ok(None),
             _ => {
-                let why =
-                    pending_reason(&self.objects.get(id).await?, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
+                let volume: Volume = self.objects.get(id).await?;
+                // Staging removes an old device, and the kubelet stages a volume only after this call has completed.
+                let awaits_staging =
+                    attachment.spec.has_stale_device(&csi_host_nqn(node), &ContentsVersion::of(&volume));
+                if awaits_staging && told.is_some_and(|told| told.satisfied) {
+                    return Ok(None);
+                }
+                let why = pending_reason(&volume, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
                 let first = told.map(|told| told.message.as_str()).filter(|message| !message.is_empty());
                 Ok(Some(first.map_or(why, str::to_owned)))
             }

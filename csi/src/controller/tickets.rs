@@ -5,11 +5,13 @@
 //!
 //! *Invariants.* A second node gets a ticket only if all nodes requested shared access in the same mode. No node gets a
 //! ticket while another client has attached the volume for hosts. The engine moves only if every remaining node can
-//! follow it.
+//! follow it. A ticket for NVMe-oF is written together with the node's entry in `spec.devices`, and both are removed
+//! together (ADR 55).
 
 use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
+use addax_api::contents::ContentsVersion;
 use addax_api::kubernetes::csi_object_name;
 use addax_api::nqn::csi_host_nqn;
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
@@ -60,8 +62,14 @@ pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
         .map(|(name, _)| name.as_str())
 }
 
-/// Returns the patch that publishes the volume to a node, or `None` if it is already published there.
-pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, can: Abilities) -> Result<Option<Value>> {
+/// Returns the patch that publishes the volume with this `uuid` to a node, or `None` if it is already published there.
+pub fn publish(
+    attachment: &VolumeAttachment,
+    uuid: &str,
+    node: &str,
+    terms: PublishMode,
+    can: Abilities,
+) -> Result<Option<Value>> {
     let (volume, mut nodes) = (&attachment.spec.volume, nodes(attachment));
     let is_like = |other: &PublishMode| PublishMode { follows: terms.follows, ..*other } == terms;
     if let Some(has) = nodes.get(node) {
@@ -98,7 +106,12 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, ca
     };
     let ticket = Ticket { type_: TicketType::CsiAttacher, node_id: place.to_owned(), parameters };
     nodes.insert(node.to_owned(), terms);
-    Ok(Some(patch(attachment, &nodes, json!({ticket_name(node): ticket}))))
+    // After a forced detach, the node may still have a device of any age. The oldest version keeps engines from admitting
+    // the node to replaced contents until its plugin has checked that.
+    let oldest = ContentsVersion { uuid: uuid.to_owned(), ..ContentsVersion::default() };
+    let device = can.frontend.transport().map(|_| oldest.to_patch());
+    let spec = json!({"tickets": {ticket_name(node): ticket}, "devices": {csi_host_nqn(node): device}});
+    Ok(Some(patch(attachment, &nodes, spec)))
 }
 
 /// Returns the patch that unpublishes the volume from a node, or `None` if it is not published there.
@@ -110,15 +123,15 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
     if let Some(next) = nodes.keys().next().filter(|_| is_left_behind && nodes.values().all(|terms| terms.follows)) {
         nodes.keys().for_each(|other| tickets[ticket_name(other)] = json!({"nodeID": next}));
     }
-    Some(patch(attachment, &nodes, tickets))
+    Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
 }
 
 /// Builds a patch that applies only if the attachment has not changed since it was read.
-fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, PublishMode>, tickets: Value) -> Value {
+fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, PublishMode>, spec: Value) -> Value {
     let terms = (!nodes.is_empty()).then(|| json!(nodes).to_string());
     json!({
         "metadata": {"resourceVersion": attachment.resource_version(), "annotations": {names::TERMS: terms}},
-        "spec": {"tickets": tickets},
+        "spec": spec,
     })
 }
 
@@ -148,7 +161,7 @@ mod tests {
 
     fn with(all: &[(&str, PublishMode)]) -> VolumeAttachment {
         let empty = VolumeAttachment::new("v", VolumeAttachmentSpec { volume: "v".into(), ..Default::default() });
-        all.iter().fold(empty, |now, (node, terms)| after(&now, publish(&now, node, *terms, NVMF).unwrap()))
+        all.iter().fold(empty, |now, (node, terms)| after(&now, publish(&now, "uuid", node, *terms, NVMF).unwrap()))
     }
 
     #[test]
@@ -156,16 +169,36 @@ mod tests {
         let (alone, reading) = (PublishMode { shared: false, ..SHARED }, PublishMode { read_only: true, ..SHARED });
         for (first, second) in [(alone, alone), (alone, SHARED), (SHARED, alone), (reading, SHARED)] {
             assert_eq!(
-                publish(&with(&[("a", first)]), "b", second, NVMF).unwrap_err().code(),
+                publish(&with(&[("a", first)]), "uuid", "b", second, NVMF).unwrap_err().code(),
                 Code::FailedPrecondition
             );
         }
         let one = with(&[("a", SHARED)]);
-        assert!(publish(&one, "b", SHARED, Abilities { frontend: Frontend::Ublk, ..NVMF }).is_err());
-        assert_eq!(publish(&one, "a", SHARED, NVMF).unwrap(), None);
-        assert_eq!(publish(&one, "a", reading, NVMF).unwrap_err().code(), Code::AlreadyExists);
+        assert!(publish(&one, "uuid", "b", SHARED, Abilities { frontend: Frontend::Ublk, ..NVMF }).is_err());
+        assert_eq!(publish(&one, "uuid", "a", SHARED, NVMF).unwrap(), None);
+        assert_eq!(publish(&one, "uuid", "a", reading, NVMF).unwrap_err().code(), Code::AlreadyExists);
         let by_hand = after(&with(&[]), Some(json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "a"}}}})));
-        assert!(publish(&by_hand, "a", SHARED, NVMF).unwrap_err().message().contains("ticket cli"));
+        assert!(publish(&by_hand, "uuid", "a", SHARED, NVMF).unwrap_err().message().contains("ticket cli"));
+    }
+
+    #[test]
+    fn every_publication_assumes_a_device_of_the_oldest_contents() {
+        let host = csi_host_nqn("a");
+        let original = ContentsVersion { uuid: "uuid".into(), ..ContentsVersion::default() };
+        let reverted = ContentsVersion { generation: 4, ..original.clone() };
+        let published = with(&[("a", SHARED)]);
+        assert!(!published.spec.has_stale_device(&host, &original));
+        assert!(published.spec.has_stale_device(&host, &reverted));
+
+        let declaration = json!({"spec": {"devices": {&host: reverted.to_patch()}}});
+        let staged = after(&published, Some(declaration.clone()));
+        assert!(!staged.spec.has_stale_device(&host, &reverted));
+        let unpublished = after(&staged, unpublish(&staged, "a"));
+        assert!(unpublished.spec.devices.is_empty());
+
+        let delayed = after(&unpublished, Some(declaration));
+        let again = after(&delayed, publish(&delayed, "uuid", "a", SHARED, NVMF).unwrap());
+        assert_eq!(again.spec.devices[&host], original);
     }
 
     #[test]

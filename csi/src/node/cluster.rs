@@ -1,6 +1,7 @@
 //! The node plugin's interface to the cluster. All calls block.
 
 use addax_api::contents::ContentsVersion;
+use addax_api::nqn::csi_host_nqn;
 use addax_api::volume::Endpoint;
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use serde_json::json;
@@ -25,6 +26,8 @@ pub struct Access {
     pub sector_size: u32,
     /// Version of the volume's contents.
     pub contents: ContentsVersion,
+    /// Whether engines do not admit this node until it has called [`Cluster::declare_device`].
+    pub has_stale_device: bool,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
 }
@@ -38,6 +41,8 @@ pub trait Cluster: Send + Sync {
     /// Volume rather than on the node, because another node may finish formatting, and this node must not overwrite the
     /// data written after that.
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()>;
+    /// Records in the VolumeAttachment that this node has no device of a version older than `contents`.
+    fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()>;
 }
 
 /// Implementation backed by the API server.
@@ -56,6 +61,9 @@ impl Cluster for Api {
         Ok(found.map(|found| {
             let formatting = formatting_of(&found);
             let contents = ContentsVersion::of(&found);
+            let host = csi_host_nqn(&self.node);
+            let has_stale_device =
+                attachment.as_ref().is_some_and(|found| found.spec.has_stale_device(&host, &contents));
             let status = found.status.unwrap_or_default();
             Access {
                 is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
@@ -63,6 +71,7 @@ impl Cluster for Api {
                 size: status.config.map_or(0, |config| config.size.unsigned_abs()),
                 sector_size: found.spec.sector_size,
                 contents,
+                has_stale_device,
                 formatting,
             }
         }))
@@ -77,6 +86,11 @@ impl Cluster for Api {
         let marker = uuid.zip(found).map(|(uuid, found)| format!("{uuid} {}", history_of(&found)));
         let patch = json!({"metadata": {"annotations": {names::FORMATTING: marker}}});
         self.runtime.block_on(self.objects.patch::<Volume>(volume, patch)).map(drop)
+    }
+
+    fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()> {
+        let patch = json!({"spec": {"devices": {csi_host_nqn(&self.node): contents.to_patch()}}});
+        self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)).map(drop)
     }
 }
 

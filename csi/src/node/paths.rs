@@ -3,7 +3,8 @@
 //! *Invariants.* A device is used only if its NQN and UUID match the volume. With multipath, the old connection is
 //! deleted only after the new one is live, because the kernel removes a device with its last path. When a volume is
 //! unpublished from the node, its connections are deleted, so that I/O fails instead of blocking forever. They are
-//! also deleted when the volume's contents were replaced, because the device's caches no longer match them.
+//! also deleted when the volume's contents were replaced, because the device's caches no longer match them. Engines
+//! admit the node to replaced contents only after it has declared that this was done (ADR 55).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -82,6 +83,14 @@ impl Steps {
             if let Some(record) = self.stale_record(volume, &access)? {
                 self.disconnect(&self.connections(volume)?)?;
                 self.save(volume, &Record { contents: None, ..record })?;
+            }
+            if access.has_stale_device {
+                // Only a recorded version shows that an existing connection belongs to the current contents.
+                if self.load(volume)?.is_none_or(|record| record.contents.is_none()) {
+                    self.disconnect(&self.connections(volume)?)?;
+                }
+                // The engine admits this node shortly afterwards. Until then, the connection is refused and retried.
+                self.cluster.declare_device(volume, &access.contents)?;
             }
             let reached = match &access.endpoint {
                 None => Err(Status::unavailable("no engine is serving it")),

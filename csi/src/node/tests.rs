@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use addax_api::access::Transport;
+use addax_api::contents::ContentsVersion;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
 use tonic::Code;
 
 use super::cluster::{Access, Cluster};
 use super::content::Format;
-use super::host::{FileSystem, HostKeys, Key};
+use super::host::{Change, FileSystem, HostKeys, Key};
 use super::steps::{Stage, Steps};
 use crate::capability::VolumeAccess;
 use crate::testing::host::{Disk, Layer, Machine};
@@ -34,6 +35,13 @@ impl Cluster for OneVolume {
     fn mark(&self, _: &str, uuid: Option<&str>) -> Result<()> {
         self.1.lock().unwrap().formatting = uuid.map(str::to_owned);
         Ok(self.0.state().point("Mark")?)
+    }
+
+    fn declare_device(&self, _: &str, contents: &ContentsVersion) -> Result<()> {
+        assert!(self.0.state().connections.is_empty(), "the kernel would reconnect the old device");
+        let mut access = self.1.lock().unwrap();
+        access.has_stale_device = access.contents.replaces(contents);
+        Ok(())
     }
 }
 
@@ -328,6 +336,25 @@ fn a_mounted_device_is_not_used_after_the_contents_were_replaced() {
         scene.check(Call::Stage);
         let count = |change: &str| scene.machine.changes().iter().filter(|name| *name == change).count();
         assert_eq!([count("Disconnect"), count("Unmount")], [1, 1]);
+    }
+}
+
+#[test]
+fn a_node_asks_for_admission_to_replaced_contents_only_after_it_removed_its_old_device() {
+    for has_record in [true, false] {
+        let scene = Scene::new(false, false);
+        scene.calls(&[Call::Stage]);
+        if !has_record {
+            scene.steps.change(Change::Unmount { path: &scene.desired.path }).unwrap();
+            std::fs::remove_file(scene.steps.state.join("v.json")).unwrap();
+        }
+        // The plugin was down while the volume was detached, reverted and published again.
+        scene.machine.state().connections[0].serves = false;
+        scene.cluster.1.lock().unwrap().contents.generation += 1;
+        scene.cluster.1.lock().unwrap().has_stale_device = true;
+        scene.calls(&[Call::Stage]);
+        scene.check(Call::Stage);
+        assert!(!scene.cluster.1.lock().unwrap().has_stale_device);
     }
 }
 

@@ -217,10 +217,7 @@ async fn within<T>(limit: Duration, requests: impl Future<Output = Result<T>>) -
 
 /// Records in the VolumeAttachment to which contents this host's device is connected, or that it has no device.
 async fn declare_device(client: &Client, name: &str, nqn: &str, contents: Option<&ContentsVersion>) -> Result<()> {
-    // Every field is given, because a merge keeps omitted ones.
-    let device = contents.map(|ContentsVersion { uuid, generation, recovery_epoch }| {
-        json!({"uuid": uuid, "generation": generation, "recoveryEpoch": recovery_epoch})
-    });
+    let device = contents.map(ContentsVersion::to_patch);
     let patch = Patch::Merge(json!({"spec": {"devices": {nqn: device}}}));
     ignore_not_found(api::<VolumeAttachment>(client).patch(name, &PatchParams::default(), &patch).await).map(drop)
 }

@@ -30,8 +30,8 @@ pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &
 
 /// Whether the host still has a block device from before a revert, a restore or a forced open.
 fn has_stale_device(pass: &Pass<'_>, host: &str) -> bool {
-    let device = pass.observed.attachments.get(pass.name).and_then(|found| found.spec.devices.get(host));
-    device.is_some_and(|device| ContentsVersion::of(&pass.new).replaces(device))
+    let attachment = pass.observed.attachments.get(pass.name);
+    attachment.is_some_and(|found| found.spec.has_stale_device(host, &ContentsVersion::of(&pass.new)))
 }
 
 /// The allowed hosts and the access policy for a new engine on that node.
@@ -118,7 +118,8 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
     } else if let Some(hosts) = stale {
         let message = format!(
             "host {hosts} is not admitted, because it may still have a device from before the volume was reverted, restored \
-             or forced open; run `addax connect {}` on the host, which replaces that device",
+             or forced open; run `addax connect {}` on the host, which replaces that device; the CSI node plugin \
+             does this when a pod starts",
             pass.name
         );
         pass.set_condition(CONDITION_ACCESSIBLE, false, "StaleDevice", &message);

@@ -41,7 +41,7 @@ use crate::controller::tickets::{self, PublishMode};
 use crate::node::record;
 use crate::node::steps::{Passphrases, Stage};
 use crate::objects::Backoff;
-use crate::{Abilities, Map, Result};
+use crate::{Map, Result};
 
 /// No other ticket has this mode, because nodes cannot share a writable file system directly.
 const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false };
@@ -319,7 +319,7 @@ impl Worker {
         if volume.spec.frontend != steps.can.frontend && !keeps_rdma {
             objects.patch::<Volume>(name, json!({"spec": {"frontend": steps.can.frontend}})).await?;
         }
-        self.update_tickets(Some(steps.can)).await?;
+        self.update_tickets(Some(&volume)).await?;
         let timeout = Backoff::new();
         loop {
             self.advance(Phase::Starting, START_TIMEOUT)?;
@@ -341,8 +341,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Adds this node's ticket, or removes it if `wanted` is `None`. The elected node also removes its predecessor's.
-    async fn update_tickets(&self, wanted: Option<Abilities>) -> Result<()> {
+    /// Adds this node's ticket for the volume, or removes it if `wanted` is `None`. The elected node also removes its predecessor's.
+    async fn update_tickets(&self, wanted: Option<&Volume>) -> Result<()> {
         let (Context { objects, node, .. }, name) = (&*self.context, self.volume.as_str());
         let timeout = Backoff::new();
         loop {
@@ -356,7 +356,9 @@ impl Worker {
                 .find(|(holder, mode)| *mode == MODE && if holder == node { wanted.is_none() } else { is_elected });
             let patch = match (obsolete, wanted) {
                 (Some((holder, _)), _) => tickets::unpublish(&attachment, &holder),
-                (None, Some(can)) if is_elected => tickets::publish(&attachment, node, MODE, can)?,
+                (None, Some(volume)) if is_elected => {
+                    tickets::publish(&attachment, volume.uuid(), node, MODE, self.context.steps.can)?
+                }
                 (None, Some(_)) => return Err(Status::cancelled("another node has taken over the share")),
                 (None, None) => None,
             };
