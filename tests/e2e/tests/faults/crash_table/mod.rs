@@ -1,5 +1,5 @@
 //! The crash table, row by row, and the failure that each rule prevents (the `else_` tests), on real processes: kill
-//! -9, SIGSTOP, packet loss, a slow membership store and a hanging disk. The table in `docs/CONSISTENCY.md` lists what
+//! -9, SIGSTOP, packet loss, a slow membership store and a hanging disk. The table in `docs/design/testing.md` lists what
 //! each test shows and what real processes cannot show.
 //!
 //! *Method.* All tests share one cluster of three nodes, each in its own network namespace. Every test has its own
