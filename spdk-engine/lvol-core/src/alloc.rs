@@ -5,6 +5,8 @@
 //! * The lowest free index is allocated first, as in SPDK. A hint avoids a full scan.
 //! * A cluster is "zeroed" only if it was durably zeroed after its last use. After a load, no cluster is known to be
 //!   zeroed.
+//! * Every allocated data cluster has one owner, and only that owner frees it. The load excludes blobs that share a
+//!   cluster, so the content of a disk cannot violate this invariant.
 
 use blobstore_format::Bits;
 use std::collections::HashSet;
@@ -82,10 +84,11 @@ impl Clusters {
 
     /// Frees a cluster with unknown content.
     pub(crate) fn give_back(&mut self, cluster: u32) {
-        if self.used.clear(cluster) {
-            self.free += 1;
-            self.hint = self.hint.min(cluster);
-        }
+        // A second owner would share the cluster with the next volume that allocates it.
+        let was_used = self.used.clear(cluster);
+        assert!(was_used, "invariant violated: cluster {cluster} is freed twice");
+        self.free += 1;
+        self.hint = self.hint.min(cluster);
     }
 
     /// Frees a cleared cluster. `durable` means that a crash cannot restore its old content.
@@ -128,6 +131,25 @@ impl Clusters {
         self.free += total.saturating_sub(self.used.len());
         self.used.resize(total);
         self.zeroed.resize(total);
+    }
+
+    /// Checks the allocator against `owned`, the clusters that volumes own.
+    #[cfg(feature = "testing")]
+    pub(crate) fn check_invariants(&self, owned: impl IntoIterator<Item = u32>) -> Result<(), String> {
+        if let Some(cluster) = owned.into_iter().find(|cluster| !self.used.get(*cluster)) {
+            return Err(format!("cluster {cluster} has an owner, but is free"));
+        }
+        let mut cleared = self.zeroed.iter().chain(self.clearing.union(&self.flushing).copied());
+        if let Some(cluster) = cleared.find(|cluster| self.used.get(*cluster)) {
+            return Err(format!("cluster {cluster} is in use, but counts as zeroed"));
+        }
+        if self.free != self.used.len() - self.used.count() {
+            return Err(format!("{} clusters count as free, which contradicts the allocation mask", self.free));
+        }
+        match self.used.first_clear(0) {
+            Some(cluster) if cluster < self.hint => Err(format!("the allocator skips the free cluster {cluster}")),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -225,6 +247,15 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "cluster 3 is freed twice")]
+    fn a_cluster_cannot_be_freed_twice() {
+        let mut clusters = Clusters::new(10, 3);
+        let cluster = clusters.take().unwrap().cluster;
+        clusters.give_back(cluster);
+        clusters.give_back(cluster);
+    }
+
+    #[test]
     fn page_zero_is_for_roots_only() {
         let mut pages = Pages::from_used(Bits::new(4));
         assert_eq!(pages.take_for_extents(), Some(1));
@@ -246,9 +277,8 @@ mod tests {
             for (take, n) in ops {
                 if take {
                     prop_assert_eq!(clusters.take().map(|t| t.cluster), free.pop_first());
-                } else if n >= 2 {
+                } else if n >= 2 && free.insert(n) {
                     clusters.give_back(n);
-                    free.insert(n);
                 }
                 prop_assert_eq!(clusters.free() as usize, free.len());
             }

@@ -611,7 +611,8 @@ pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
-/// Copies each lvol's allocation into the model and checks that no cluster is owned twice or leaked.
+/// Copies each lvol's allocation into the model and checks that no cluster is owned twice, leaked, or both owned
+/// and free.
 ///
 /// # Errors
 /// The first difference.
@@ -635,6 +636,7 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
         }
         model.take_allocation(vol, &own)?;
     }
+    store.inner.state.borrow().clusters.check_invariants(owned.iter().copied())?;
     let used = info.total_data_clusters - info.free_clusters;
     if used == owned.len() as u64 {
         Ok(())
