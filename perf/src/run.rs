@@ -114,7 +114,8 @@ where
         .map_err(|e| Failure::Io(format!("cannot allocate buffers: {e}")))?;
     let cpus = target.cores.0.clone();
     let (rpc_socket, rebuild_limit) = (PathBuf::new(), std::sync::Arc::default());
-    let options = Options { rpc_socket, cpus: cpus.clone(), interrupt_mode: false, rebuild_limit };
+    let options =
+        Options { rpc_socket, cpus: cpus.clone(), interrupt_mode: false, rebuild_limit, check_invariants: false };
     let config = StartConfig { cpus, pool, options, pin: !target.no_pin };
     let outcome = Rc::new(RefCell::new(None));
     let slot = Rc::clone(&outcome);

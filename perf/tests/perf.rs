@@ -64,7 +64,13 @@ fn target_process() {
     let policy = MapPolicy { hugepages: Hugepages::Never, ..MapPolicy::default() };
     let pool = BufPool::new(PoolConfig { small, large, policy }).unwrap();
     let rebuild_limit = std::sync::Arc::default();
-    let options = Options { rpc_socket: PathBuf::new(), cpus: vec![0], interrupt_mode: true, rebuild_limit };
+    let options = Options {
+        rpc_socket: PathBuf::new(),
+        cpus: vec![0],
+        interrupt_mode: true,
+        rebuild_limit,
+        check_invariants: false,
+    };
     let config = StartConfig { cpus: vec![0], pool, options, pin: false };
     let init = move |app: App| {
         app.core().clone().spawn(async move {

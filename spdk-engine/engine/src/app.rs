@@ -32,6 +32,8 @@ pub struct Options {
     pub interrupt_mode: bool,
     /// Combined bandwidth limit of all rebuilds.
     pub rebuild_limit: Arc<RebuildLimit>,
+    /// Whether mirrors check their invariants after every input, and panic at a violation. Only simulators set it.
+    pub check_invariants: bool,
 }
 
 struct AppInner {

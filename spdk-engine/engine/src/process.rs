@@ -203,6 +203,7 @@ fn start(args: Args, reload: Reload, platform: Rc<dyn Platform>) -> Result<ExitC
         cpus: args.cpumask.0.clone(),
         interrupt_mode: args.interrupt_mode,
         rebuild_limit: Arc::new(RebuildLimit::new(args.rebuild_mib_per_s)),
+        check_invariants: false,
     };
     block_signals()?;
     let process = Rc::new(Process { platform, server: RefCell::default(), failed: Cell::new(false) });

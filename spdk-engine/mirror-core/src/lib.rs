@@ -51,6 +51,8 @@
 //! 4. `S` never becomes empty and never falls below `minInSync`. Acknowledgements freeze instead.
 //! 5. No command succeeds after [`Action::Stopped`].
 //!
+//! [`Mirror::check_invariants`] checks the state behind these invariants and those of the modules.
+//!
 //! *Failures.*
 //! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
 //!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If most but
@@ -81,6 +83,7 @@ mod bitmap;
 pub mod events;
 pub mod format;
 mod integrity;
+mod invariants;
 pub mod io;
 pub mod membership;
 mod mirror;
@@ -98,6 +101,7 @@ pub use crate::events::{
 pub use crate::injected_bugs::InjectedBug;
 pub use crate::integrity::checksums::{SumOptions, checksum};
 pub use crate::integrity::scrub::{Found, ScrubStatus};
+pub use crate::invariants::Violation;
 pub use crate::io::fast_path::{Answered, Sent};
 pub use crate::io::flushes::{ignores_flushes, instance_ignoring_flushes};
 pub use crate::membership::record::{

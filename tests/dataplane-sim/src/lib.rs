@@ -9,6 +9,7 @@
 //! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults.
 //!
 //! *Failures.* A failing run reports the violation and its seed. `--trace` prints every event with its simulated time.
+//! The mirrors and the opener check their invariants after every input, and a violation ends the process with a panic.
 #![forbid(unsafe_code)]
 
 pub mod disk;

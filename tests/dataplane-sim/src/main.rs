@@ -37,6 +37,8 @@ fn main() -> ExitCode {
     let run = if args.power_cuts { dataplane_sim::power_cuts::run } else { dataplane_sim::run };
     let mode = if args.power_cuts { " --power-cuts" } else { "" };
     for seed in args.seeds.clone() {
+        // The engines report a violated invariant with a panic, which does not name the seed.
+        std::panic::set_hook(Box::new(move |panic| eprintln!("seed {seed}{mode} panicked: {panic}")));
         match run(seed, args.trace, args.broken) {
             Ok(outcome) => {
                 sum.commands += outcome.commands;

@@ -199,6 +199,7 @@ impl Fleet {
                     cpus: vec![0],
                     interrupt_mode: false,
                     rebuild_limit: Arc::default(),
+                    check_invariants: true,
                 };
                 let app = App::new(reactor.core().clone(), Rc::new(site.network.net(number)), options);
                 app.set_phase(Phase::Runtime);

@@ -154,6 +154,9 @@ impl Volume {
         loop {
             let mut actions = Vec::new();
             opener.apply(self.core.now(), input, &mut actions);
+            if let Err(violation) = opener.check_invariants() {
+                panic!("opener: {violation}");
+            }
             for action in actions {
                 match action {
                     OpenAction::ReadRecord => pending.push(Box::pin(async move {

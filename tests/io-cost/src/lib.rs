@@ -134,6 +134,7 @@ impl Step {
             cpus: vec![0],
             interrupt_mode: false,
             rebuild_limit: std::sync::Arc::default(),
+            check_invariants: false,
         };
         let app = App::new(reactor.core().clone(), Rc::new(self.world.net(address_of(node).ip())), options);
         app.set_phase(Phase::Runtime);

@@ -479,6 +479,7 @@ impl World {
         let Job::Opening(opener) = &mut process.job else { return };
         let mut actions = Vec::new();
         opener.apply(now, input, &mut actions);
+        self.check_invariants(me);
         for action in actions {
             self.open_action(me, action);
         }
@@ -866,6 +867,7 @@ impl World {
         let extents = core.active_extents();
         core.apply(now, input, &mut actions);
         self.outcome.extents += core.active_extents().saturating_sub(extents);
+        self.check_invariants(me);
         for action in actions {
             self.core_action(me, action);
         }

@@ -3,9 +3,10 @@
 //! *What it is.* Two engines, three replicas with disks and sessions, one membership store, and a network that delays,
 //! drops and partitions. Hosts write unique values and retry, and one host keeps reading from a superseded engine. A
 //! manager opens the volume on another node when it suspects the engine. The engines run the product's own
-//! `mirror_core::Core` and `mirror_core::Opener`. The seed determines the whole run.
+//! `mirror_core::Mirror` and `mirror_core::Opener`. The seed determines the whole run.
 //!
 //! *Checks.*
+//! - The invariants of the mirror and the opener hold after every input ([`mirror_core::Mirror::check_invariants`]).
 //! - Each block is linearizable: no acknowledged write is lost, no read is stale, and no read returns an older value
 //!   than an earlier read ([`history`]).
 //! - Every record that the membership store accepts is a valid successor: the in-sync set is never empty or below its
@@ -69,4 +70,6 @@ pub use faults::{Fault, FaultKind, Restore, Shutdown};
 pub use model_bug::ModelBug;
 pub use shrink::{Shrunk, shrink};
 pub use sim_rng::Rng;
+#[cfg(feature = "injected-bugs")]
+pub use world::find_by_invariants;
 pub use world::{Outcome, Scenario, run};

@@ -24,6 +24,9 @@ struct Args {
     /// Skip the checks of on-disk write-intent bitmaps, and check only what hosts observe.
     #[arg(long)]
     no_check_bits: bool,
+    /// Skip the checks of the invariants of the mirror and the opener.
+    #[arg(long)]
+    no_check_invariants: bool,
     /// Do not minimize a failing run.
     #[arg(long)]
     no_shrink: bool,
@@ -37,6 +40,10 @@ struct Args {
     #[cfg(feature = "injected-bugs")]
     #[arg(long, value_parser = parse_bug)]
     bug: Option<mirror_core::InjectedBug>,
+    /// Inject each bug of the mirror in turn, and report whether its invariants and assertions alone find the bug.
+    #[cfg(feature = "injected-bugs")]
+    #[arg(long)]
+    report_invariants: bool,
 }
 
 fn parse_model_bug(text: &str) -> Result<ModelBug, String> {
@@ -64,6 +71,11 @@ fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    #[cfg(feature = "injected-bugs")]
+    if args.report_invariants {
+        report_invariants(&args.seeds);
+        return ExitCode::SUCCESS;
+    }
     let (mut total, mut failed) = (Outcome::default(), 0u64);
     let began = std::time::Instant::now();
     for seed in args.seeds.clone() {
@@ -72,6 +84,7 @@ fn main() -> ExitCode {
             trace: args.trace,
             model_bug: args.model_bug,
             check_bits: !args.no_check_bits,
+            check_invariants: !args.no_check_invariants,
             #[cfg(feature = "injected-bugs")]
             bug: args.bug,
             ..Scenario::new(seed)
@@ -121,6 +134,22 @@ fn main() -> ExitCode {
         total.escapes
     );
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(feature = "injected-bugs")]
+fn report_invariants(seeds: &std::ops::Range<u64>) {
+    let bugs = mirror_core::InjectedBug::ALL;
+    let mut found = 0;
+    for bug in bugs {
+        match mirror_sim::find_by_invariants(*bug, seeds.clone()) {
+            Some((seed, violation)) => {
+                found += 1;
+                println!("{bug:?}: seed {seed}: {violation}");
+            }
+            None => println!("{bug:?}: not found"),
+        }
+    }
+    println!("seeds {seeds:?}: the invariants and assertions find {found} of {} injected bugs", bugs.len());
 }
 
 fn add(total: &mut Outcome, one: &Outcome) {

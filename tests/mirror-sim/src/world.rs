@@ -13,6 +13,7 @@ use std::sync::Arc;
 use mirror_core::{
     Checkpoints, Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, HostId, HostResult, IoId,
     LegError, LegId, Lineage, MetaOp, Op, ReplicaFacts, ReplicaId, SnapshotId, UnservedEpoch, UpdateId, UpdateOutcome,
+    Violation,
 };
 
 use mirror_core::format::{Geometry, SumsArea};
@@ -20,7 +21,7 @@ use mirror_core::format::{Geometry, SumsArea};
 use crate::Rng;
 use crate::client::{Client, ClientOp, DEPTH_MAX};
 use crate::delta::Changes;
-use crate::engine::Node;
+use crate::engine::{Job, Node};
 use crate::expand::Sizes;
 use crate::faults::{Fault, FaultKind, MS, Restore, draw};
 use crate::history::{FIRST_STAMP, History, Stamp};
@@ -64,6 +65,8 @@ pub struct Scenario {
     /// Also check the on-disk write-intent bitmaps whenever data is sent or a bit is cleared. Otherwise a violation is
     /// detected only when a host reads wrong data.
     pub check_bits: bool,
+    /// Check the invariants of the mirror and the opener after every input, and report their failed assertions.
+    pub check_invariants: bool,
     /// Bug to inject into the mirror state machine.
     #[cfg(feature = "injected-bugs")]
     pub bug: Option<mirror_core::InjectedBug>,
@@ -90,6 +93,7 @@ impl Scenario {
             trace: false,
             model_bug: None,
             check_bits: true,
+            check_invariants: true,
             #[cfg(feature = "injected-bugs")]
             bug: None,
         }
@@ -101,6 +105,8 @@ impl Scenario {
 pub struct Outcome {
     /// The first rule violation, if any.
     pub violation: Option<String>,
+    /// The first invariant or assertion of the mirror or the opener that was violated, if any.
+    pub invariant: Option<Violation>,
     /// Faults that were injected.
     pub faults: Vec<Fault>,
     /// Commands that hosts issued.
@@ -446,6 +452,16 @@ pub fn run(scenario: &Scenario) -> Outcome {
     world.outcome
 }
 
+/// Returns the first of `seeds` in which the mirror's own invariants and assertions reveal `bug`, and the violation.
+/// A run that only the simulator's checks reject does not count.
+#[cfg(feature = "injected-bugs")]
+pub fn find_by_invariants(bug: mirror_core::InjectedBug, mut seeds: std::ops::Range<u64>) -> Option<(u64, Violation)> {
+    seeds.find_map(|seed| {
+        let outcome = run(&Scenario { bug: Some(bug), check_bits: false, ..Scenario::new(seed) });
+        outcome.invariant.map(|violation| (seed, violation))
+    })
+}
+
 /// Returns the index of a replica.
 pub(crate) fn replica_index(replica: &ReplicaId) -> usize {
     replica.as_str().trim_start_matches('r').parse().unwrap_or(0)
@@ -583,6 +599,22 @@ impl World {
     pub(crate) fn fail(&mut self, what: String) {
         self.trace(|| format!("VIOLATION {what}"));
         self.outcome.violation.get_or_insert(what);
+    }
+
+    /// Checks the invariants of an engine's state machine after an input.
+    pub(crate) fn check_invariants(&mut self, me: EngineRef) {
+        if !self.scenario.check_invariants {
+            return;
+        }
+        let result = match self.process(me).map(|process| &process.job) {
+            Some(Job::Opening(opener)) => opener.check_invariants(),
+            Some(Job::Serving(core)) => core.check_invariants(),
+            _ => Ok(()),
+        };
+        if let Err(violation) = result {
+            self.outcome.invariant.get_or_insert(violation);
+            self.fail(format!("{me:?}: {violation}"));
+        }
     }
 
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {

@@ -84,6 +84,7 @@ impl World {
             cpus: (0..data_cores).collect(),
             interrupt_mode: false,
             rebuild_limit: std::sync::Arc::default(),
+            check_invariants: false,
         };
         let app = App::new(reactors[0].core().clone(), Rc::new(KernelNet), options);
         app.set_phase(Phase::Runtime);

@@ -38,6 +38,7 @@ use crate::bitmap::extents::Extents;
 use crate::events::Nanos;
 use crate::format::{BITS_PER_BLOCK, Geometry, RegionBits, STAMPS_PER_BLOCK};
 use crate::integrity::checksums::Sums;
+use crate::invariants::{Violation, ensure};
 use crate::membership::record::Epoch;
 use crate::mirror::params::Options;
 use crate::rebuild::generations::Stamps;
@@ -51,6 +52,10 @@ const COVERED: u8 = 4;
 
 /// Maximum number of extents that one round clears. It bounds the time for which a round occupies the reactor.
 const EXTENTS_PER_ROUND: u32 = 128;
+
+/// Maximum number of regions for which [`Bitmap::check_invariants`] scans the bitmap. The scan follows every input, so
+/// it would make tests with large volumes slow.
+const CHECKED_REGIONS_MAX: u32 = 1024;
 
 /// A table entry: one active region, or the active regions of an extent.
 #[derive(Debug, Clone, Copy)]
@@ -523,6 +528,39 @@ impl Bitmap {
         }
         self.pending.clear();
         self.clear_cooled();
+    }
+
+    /// Checks the table against the bits. `writes` is the number of marked commands, counted once per region.
+    pub(crate) fn check_invariants(&self, writes: u32) -> Result<(), Violation> {
+        if self.geometry.regions() > CHECKED_REGIONS_MAX {
+            return Ok(());
+        }
+        let mut active = 0;
+        for (region, index) in (0u32..).zip(&self.index) {
+            active += u32::from(*index != 0);
+            let may_differ = *index != 0 || self.inherited.contains(region);
+            ensure(
+                self.bits.contains(region) == may_differ,
+                "exactly the active and dirty regions have a bit (rule 18)",
+            )?;
+            ensure(
+                !may_differ || self.stamps.is_current(region),
+                "an active or dirty region has the current generation (rule 9)",
+            )?;
+        }
+        let mut members = 0;
+        let mut counted = 0;
+        let mut pending = 0;
+        for live in self.entries() {
+            members += u32::from(live.members);
+            counted += live.writes;
+            pending += usize::from(!live.ready);
+            ensure(live.writes == 0 || live.flags == 0, "a round excludes regions that are being written (rule 18)")?;
+        }
+        ensure(active == self.active && members == self.active, "every active region belongs to one table entry")?;
+        ensure(counted == writes, "the table counts every write in flight (rule 18)")?;
+        ensure(pending == self.pending.len(), "every table entry is ready or waits for its bit")?;
+        ensure(self.inherited.count() == self.inherited_left, "the bitmap counts its dirty regions")
     }
 }
 

@@ -30,10 +30,12 @@ use std::sync::Arc;
 use crate::LEGS_MAX;
 use crate::events::{Action, DropReason, Event, IoId, LegError, LegId, MetaOp, Nanos};
 use crate::format::{
-    Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits,
-    encode_bits, newest_superblock,
+    BITS_PER_BLOCK, Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock,
+    decode_bits, encode_bits, newest_superblock,
 };
 use crate::integrity::checksum_io::PageSpace;
+use crate::invariants::{Violation, ensure};
+use crate::io::host::HostOp;
 use crate::membership::record::Config;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{IoEntry, Leg, LegMask, MetaPart, Owner, Role};
@@ -57,6 +59,13 @@ pub(crate) struct BlockCopy {
     pub(crate) durable: u64,
     /// Version in flight, or 0 if there is none.
     pub(crate) sent: u64,
+}
+
+impl BlockCopy {
+    /// Whether the durable version is known to be older than `version`.
+    fn is_older_than(self, version: u64) -> bool {
+        (1..version).contains(&self.durable)
+    }
 }
 
 /// Known state of a leg's metadata area.
@@ -244,6 +253,23 @@ impl Mirror {
         areas
             .filter(|m| !self.injects_skip_of_failed_meta(m))
             .all(|m| m.superblock.durable >= version && self.carries_stamps(m))
+    }
+
+    pub(crate) fn check_stored_record(&self) -> Result<(), Violation> {
+        let mut areas = self.legs.iter().filter(is_staying).filter_map(|leg| leg.meta.as_deref());
+        let is_stored = !self.meta.carried || areas.all(|meta| !meta.superblock.is_older_than(self.meta.required));
+        ensure(is_stored, "acknowledgements wait until the in-sync replicas have stored the record (rule 6)")
+    }
+
+    /// Checks the write-intent bits of a command whose data may have been sent.
+    pub(crate) fn check_write_intent(&self, op: &HostOp) -> Result<(), Violation> {
+        let Some(bitmap) = self.bitmap.as_ref().filter(|_| op.op.changes_blocks()) else { return Ok(()) };
+        let (first, last) = bitmap.geometry.regions_of(op.lba, op.blocks);
+        ensure(op.marked && bitmap.is_ready((first, last)), "a running write keeps its regions ready (rule 18)")?;
+        let needs = bitmap.place(first).map_or(0, |place| bitmap.live[place].needs);
+        let mut areas = self.legs.iter().filter(is_staying).filter_map(usable);
+        let is_durable = areas.all(|meta| !meta.blocks[(first / BITS_PER_BLOCK) as usize].is_older_than(needs));
+        ensure(is_durable, "data is sent only after its bit is durable on the in-sync replicas (rule 18)")
     }
 
     /// Injected bug (rule 21): ignores a replica that cannot store the record.

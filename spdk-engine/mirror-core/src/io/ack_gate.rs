@@ -72,7 +72,6 @@ impl Gate {
 
     /// Starts a membership update. No other update may be pending.
     pub(crate) fn propose(&mut self, next: Config, reason: UpdateReason) -> UpdateId {
-        debug_assert!(self.pending.is_none(), "one update at a time");
         let id = self.fresh_id();
         self.pending = Some(PendingUpdate { id, next, reason, retry_at: None });
         id
@@ -85,6 +84,7 @@ impl Gate {
         }
         let id = self.fresh_id();
         let pending = self.pending.as_mut()?;
+        // Each attempt has its own ID, so that a late response to an earlier attempt cannot schedule a second retry.
         pending.id = id;
         pending.retry_at = None;
         Some((id, pending.next.clone(), pending.reason))

@@ -140,6 +140,15 @@ impl HostOps {
         self.slots.get_mut(slot as usize).filter(|o| o.stage != Stage::Free)
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &HostOp> {
+        self.slots.iter().filter(|op| op.stage != Stage::Free)
+    }
+
+    /// Whether every write and flush has completed or is paused.
+    pub(crate) fn changes_are_drained(&self) -> bool {
+        self.iter().all(|op| op.op == Op::Read || op.stage == Stage::Held)
+    }
+
     pub(crate) fn set_stage(&mut self, slot: u32, stage: Stage) {
         if let Some(op) = self.get_mut(slot) {
             op.stage = stage;
@@ -460,6 +469,9 @@ impl Mirror {
     /// Completes a host command and unblocks the commands that wait for its range.
     pub(crate) fn answer(&mut self, slot: u32, result: HostResult, out: &mut Vec<Action>) {
         if let Some(op) = self.host.remove(slot) {
+            if result.is_ok() {
+                self.assert_may_acknowledge(op.op, op.need.without(op.ok));
+            }
             self.lease.held -= usize::from(op.stage == Stage::Confirming);
             self.pace.host_done(self.now, slot, op.op);
             out.push(Action::HostDone { id: op.id, result });
@@ -467,9 +479,12 @@ impl Mirror {
                 if result.is_err() {
                     self.fill_sums(op.lba, op.blocks, false);
                 }
+                // Only now may the bits be cleared. Until the command completes, the replicas may differ in its range.
                 self.unmark(op.lba, op.blocks);
             }
             if let Some(key) = op.lock {
+                // The lock is held until the acknowledgement, not just until the legs complete. Otherwise a read could
+                // return data that a failover then loses (rule 3).
                 self.release_lock(key);
             }
         }
@@ -519,7 +534,7 @@ impl Mirror {
         let end = lba + u64::from(blocks);
         let overlaps = |o: &&HostOp| o.lba < end && lba < o.lba + u64::from(o.blocks);
         let settled = |o: &&HostOp| o.settled && o.stage == Stage::Running;
-        let ops = (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).filter(settled).filter(overlaps);
+        let ops = self.host.iter().filter(settled).filter(overlaps);
         let have = ops.fold(LegMask::ALL, |have, op| have.and(op.ok));
         LegMask::ALL.without(have)
     }

@@ -25,6 +25,7 @@
 //! [`FAILED_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
 
 use crate::events::{Action, BlockRange, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
+use crate::invariants::{Violation, ensure};
 use crate::io::host::Stage;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner};
@@ -160,8 +161,12 @@ impl Mirror {
         if self.lease.held == 0 {
             return None;
         }
-        let held = (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).map(|o| o.hold_until);
+        let held = self.host.iter().map(|o| o.hold_until);
         held.chain(self.legs.iter().map(|l| l.probe_after).filter(|at| *at > self.now)).min()
+    }
+
+    pub(crate) fn check_lease(&self) -> Result<(), Violation> {
+        ensure(self.lease.valid_until <= self.lease_end(), "the cached lease does not outlast the lease (rule 16)")
     }
 
     /// Injected bug: ignores the read lease (rule 16).

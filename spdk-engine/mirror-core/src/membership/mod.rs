@@ -356,7 +356,7 @@ impl Mirror {
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.marks.is_idle()
-            && (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).all(is_started_read)
+            && self.host.iter().all(is_started_read)
     }
 
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
@@ -371,6 +371,8 @@ impl Mirror {
             .chain(self.broken())
             .chain(self.checkpoints.due)
             .chain(self.verification_deadline())
+            // An expired deadline can remain, such as that of a lost replica that may not leave. Waking up for it would
+            // spin.
             .filter(|at| *at > now)
             .min()
     }
@@ -385,6 +387,7 @@ impl Mirror {
         } else {
             self.plan_update().map(|(next, reason)| {
                 let next = self.with_checkpoints(next);
+                self.assert_may_propose(&next);
                 let update = self.gate.propose(next.clone(), reason);
                 (update, next, reason)
             })
@@ -430,6 +433,8 @@ impl Mirror {
         }
         let leaving = self.legs.iter().filter(|l| l.role == Role::Member && l.eject.is_some());
         let mut next = self.next_config();
+        // A failed write can mark more replicas than strict mode lets leave. The others stay required, so the volume
+        // freezes instead of acknowledging on too few replicas.
         for leg in leaving.take(self.may_leave()) {
             next.in_sync.remove(&leg.replica);
         }

@@ -89,6 +89,7 @@ impl Mirror {
     /// Returns the membership update that records a clean close, once all other steps are done.
     pub(crate) fn plan_close(&self) -> Option<(Config, UpdateReason)> {
         (self.life == Lifecycle::ClosingUpdate).then(|| {
+            // `k` stays, because no set changes. The version still changes, because it includes `clean`.
             let mut next = self.gate.config.clone();
             next.clean = true;
             (next, UpdateReason::Close)

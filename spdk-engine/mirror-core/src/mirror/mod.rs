@@ -145,6 +145,9 @@ pub struct Mirror {
     pub(crate) steady_until: Nanos,
     pub(crate) full_passes: u64,
     armed: Option<Nanos>,
+    /// The first assertion that an injected bug has violated.
+    #[cfg(feature = "injected-bugs")]
+    pub(crate) failed_assertion: Option<crate::Violation>,
     /// Disables the fast path.
     #[cfg(test)]
     pub(crate) fast_path_disabled: bool,
@@ -172,6 +175,8 @@ impl Mirror {
         let region_slots = if bitmap.is_some() { options.copy_queue_depth } else { 0 };
         let regions = bitmap.as_ref().map_or(0, |w| w.geometry.regions());
         let unit = bitmap.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
+        // One range per command, rebuild window and resync slot, and one for the scrub. The lock table then does not
+        // allocate while hosts wait.
         let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
         let flushes_wait = bitmap.is_some() && legs.iter().any(|l| l.changed);
         let writes_wait = bitmap.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
@@ -225,6 +230,8 @@ impl Mirror {
             steady_until: 0,
             full_passes: 0,
             armed: None,
+            #[cfg(feature = "injected-bugs")]
+            failed_assertion: None,
             #[cfg(test)]
             fast_path_disabled: false,
         };
@@ -259,6 +266,7 @@ impl Mirror {
     pub fn apply(&mut self, now: Nanos, input: Input, out: &mut Vec<Action>) {
         self.now = now;
         if matches!(self.life, Lifecycle::Stopped | Lifecycle::Closed) {
+            // Requests still need a response, because the driver waits for exactly one.
             self.apply_finished(input, out);
             return;
         }

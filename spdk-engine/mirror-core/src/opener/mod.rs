@@ -62,6 +62,7 @@ use self::power::Recorded;
 use crate::LEGS_MAX;
 use crate::events::{LegId, Nanos, UpdateId, UpdateOutcome};
 use crate::format::{RegionBits, Superblock};
+use crate::invariants::{Violation, ensure};
 use crate::membership::record::{Config, Epoch, ReplicaId};
 use crate::mirror::params::{LegInit, OpenParams, Options};
 
@@ -195,6 +196,39 @@ impl Opener {
         }
     }
 
+    /// Checks the state between two inputs.
+    ///
+    /// # Errors
+    /// Returns the first violated invariant.
+    pub fn check_invariants(&self) -> Result<(), Violation> {
+        if let Phase::Raising(cas) | Phase::Deciding(cas) = &self.phase {
+            ensure(cas.base.check_successor(&cas.next).is_ok(), "an update is a valid successor (rules 6 and 8)")?;
+        }
+        let Some(config) = self.config.as_ref().filter(|_| !self.is_finished()) else {
+            let is_early = self.is_finished() || self.candidates.is_empty();
+            return ensure(is_early, "no replica is activated before the epoch is committed (rule 15)");
+        };
+        let is_own = config.engine_incarnation == self.params.engine_incarnation;
+        ensure(is_own && !config.clean, "the raised record names this engine and is not clean (rule 15)")?;
+        let is_promoted = |replica| self.candidates.get(replica).is_some_and(|candidate| candidate.promoted);
+        ensure(self.legs.iter().all(|leg| is_promoted(&leg.replica)), "only activated replicas are used (rule 13)")?;
+        match &self.phase {
+            Phase::Connecting { until } => {
+                let (promoted, _) = self.count_members(config);
+                ensure(promoted >= members_needed(config), "enough in-sync replicas are activated (rule 15)")?;
+                let is_fenced = promoted == config.in_sync.len() || self.was_clean || self.follows_dead;
+                let earliest = self.old_lease_end.map(|end| end.saturating_add(self.params.waits.connect_wait_ns));
+                let has_waited = earliest.is_some_and(|earliest| earliest <= *until);
+                ensure(is_fenced || has_waited, "the open waits for the old engine's read lease (rule 16)")
+            }
+            Phase::Deciding(cas) => {
+                let may_stay = |replica| config.in_sync.contains(replica) && is_promoted(replica);
+                ensure(cas.next.in_sync.iter().all(may_stay), "only activated replicas stay in sync (rule 15)")
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn apply_start(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         if matches!(self.phase, Phase::New) {
             self.give_up_at = now.saturating_add(self.params.waits.give_up_ns);
@@ -248,6 +282,8 @@ impl Opener {
             return Err(OpenError::Lineage { expected: expected.clone(), found: record.lineage.clone() });
         }
         let replicas = record.in_sync.len() + record.rebuilding.len();
+        // Checked before the epoch is raised, so that a record that the mirror cannot serve does not fence a running
+        // engine.
         if replicas > LEGS_MAX {
             return Err(OpenError::TooManyReplicas(replicas));
         }
@@ -363,6 +399,7 @@ impl Opener {
         if !matches!(self.phase, Phase::Connecting { .. }) {
             return self.apply_connected_again(now, leg, up, out);
         }
+        // The limit keeps an invalid ID from overflowing the shift. Such an ID matches no leg below.
         let bit = 1u32 << leg.0.min(31);
         if let Some(init) = self.legs.iter_mut().find(|l| l.leg == leg)
             && self.connected & bit == 0

@@ -32,6 +32,7 @@ use crate::bitmap::persist::LegMeta;
 use crate::bitmap::resync::Regions;
 use crate::events::{Action, BlockRange, ExpandError, LegError, LegId, Nanos, Op, Payload, UpdateReason};
 use crate::format::{Geometry, RegionBits};
+use crate::invariants::{Violation, ensure};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -178,8 +179,7 @@ impl Mirror {
         if self.expansion.as_ref().is_none_or(|e| e.stage != Stage::Draining) {
             return;
         }
-        let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
-        let drained = !(0..self.host.slots()).any(changes);
+        let drained = self.host.changes_are_drained();
         let idle = self.repairs.is_idle() && self.regions.is_idle() && self.inherited_left() == 0;
         if drained && idle && self.gate.pending.is_none() && self.cover_writes() {
             self.set_expansion(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
@@ -292,6 +292,13 @@ impl Mirror {
             self.host.set_stage(slot, HostStage::Waiting);
             self.admit(slot);
         }
+    }
+
+    pub(crate) fn check_expansion(&self) -> Result<(), Violation> {
+        let Some(expansion) = &self.expansion else { return Ok(()) };
+        ensure(!self.has_rebuild_targets(), "no rebuild runs during an expansion (rule 20)")?;
+        let may_write = matches!(expansion.stage, Stage::Draining | Stage::Publishing);
+        ensure(may_write || self.host.changes_are_drained(), "writes are paused while the layout changes (rule 20)")
     }
 
     /// Injected bug (rule 20): publishes the size before it is recorded.

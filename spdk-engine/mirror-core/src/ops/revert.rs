@@ -34,6 +34,7 @@
 use std::collections::BTreeSet;
 
 use crate::events::{Action, DropReason, Nanos, RevertError, StopReason, UpdateReason};
+use crate::invariants::{Violation, ensure};
 use crate::membership::record::{Config, Head, HeadId, ReplicaId, TreeVersion};
 use crate::mirror::legs::{Leg, Role};
 use crate::mirror::{Lifecycle, Mirror};
@@ -214,6 +215,18 @@ impl Mirror {
         if let Some(revert) = self.revert.take() {
             self.rescan = true;
             out.push(Action::RevertDone { id: revert.head.id, result: Err(error) });
+        }
+    }
+
+    pub(crate) fn check_revert(&self) -> Result<(), Violation> {
+        let is_reverting = self.revert.is_some() || self.meta.reverted;
+        ensure(!is_reverting || self.host.is_empty(), "no command runs until the replicas store a revert (rule 21)")?;
+        match self.revert.as_ref().map(|revert| &revert.stage) {
+            Some(Stage::Recording { prepared }) if self.is_recording_revert() => ensure(
+                self.gate.config.in_sync.is_subset(prepared),
+                "every in-sync replica has a recorded head (rule 19)",
+            ),
+            _ => Ok(()),
         }
     }
 

@@ -24,6 +24,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, SnapshotError, UpdateReason};
+use crate::invariants::{Violation, ensure};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, LastSnapshot, ReplicaId, SnapshotId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -195,8 +196,7 @@ impl Mirror {
         if self.snapshot.as_ref().is_none_or(|s| s.stage != Stage::Draining) {
             return;
         }
-        let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
-        let drained = !(0..self.host.slots()).any(changes) || self.injects_no_pause();
+        let drained = self.host.changes_are_drained() || self.injects_no_pause();
         let equal = self.inherited_left() == 0 || self.injects_snapshot_while_dirty();
         // A pending membership update may still change the in-sync set.
         if drained && equal && self.repairs.is_idle() && self.gate.pending.is_none() {
@@ -296,6 +296,21 @@ impl Mirror {
         for slot in std::mem::take(&mut snapshot.waiting) {
             self.host.set_stage(slot, HostStage::Waiting);
             self.admit(slot);
+        }
+    }
+
+    pub(crate) fn check_snapshot(&self) -> Result<(), Violation> {
+        match self.snapshot.as_ref().map(|snapshot| &snapshot.stage) {
+            Some(Stage::Flushing { .. } | Stage::Held) => {
+                let is_paused = self.holds_changes() && self.host.changes_are_drained();
+                ensure(is_paused, "writes are paused while the replicas take a snapshot (rule 19)")?;
+                ensure(self.inherited_left() == 0, "no region is dirty while the replicas take a snapshot (rule 19)")
+            }
+            Some(Stage::Recording { taken }) if self.is_recording() => ensure(
+                self.gate.config.in_sync.is_subset(taken),
+                "every in-sync replica has a recorded snapshot (rule 19)",
+            ),
+            _ => Ok(()),
         }
     }
 

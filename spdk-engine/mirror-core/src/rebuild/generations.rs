@@ -82,6 +82,11 @@ impl Stamps {
         self.values.get(region as usize).copied().unwrap_or(Stamp::UNKNOWN)
     }
 
+    /// Whether a region has the current generation or a later one.
+    pub(crate) fn is_current(&self, region: u32) -> bool {
+        self.get(region) >= self.now()
+    }
+
     pub(crate) fn is_known(&self) -> bool {
         self.known
     }

@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload};
 use crate::format::RegionBits;
+use crate::invariants::{Violation, ensure};
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::params::Options;
@@ -314,6 +315,26 @@ impl Copies {
 }
 
 impl Mirror {
+    pub(crate) fn check_copies(&self) -> Result<(), Violation> {
+        let Copies { jobs, runs, windows, .. } = &self.copies;
+        let in_use = || windows.iter().filter(|window| !matches!(window.stage, Stage::Free | Stage::Draining));
+        for window in in_use() {
+            let is_locked = window.lock.is_some_and(|key| window.stage == Stage::Locking || self.locks.is_granted(key));
+            ensure(is_locked, "a copy holds its range lock from its read until its write (rule 10)")?;
+        }
+        for (at, run) in runs.iter().enumerate() {
+            let count = in_use().filter(|window| window.run == at).count();
+            ensure(run.windows as usize == count, "a run counts its windows")?;
+        }
+        for job in jobs {
+            let is_target = |leg: &Leg| leg.unequal || matches!(leg.role, Role::Copying | Role::Flushing);
+            ensure(self.legs.get(job.leg).is_some_and(is_target), "a job copies only to a replica that lacks data")?;
+            let count = runs.iter().filter(|run| run.targets.contains(job.leg)).count();
+            ensure(job.active as usize == count, "a job counts its runs")?;
+        }
+        Ok(())
+    }
+
     /// Ends a leg's job and removes the leg from all windows.
     pub(crate) fn end_copy(&mut self, leg: LegId) {
         self.copies.jobs.retain(|j| j.leg != leg);

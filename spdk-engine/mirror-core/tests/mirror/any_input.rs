@@ -91,6 +91,7 @@ impl Any {
     fn input(&mut self, input: Input) {
         let mut out = Vec::new();
         self.core.apply(self.now, input, &mut out);
+        self.core.check_invariants().unwrap();
         let mut dropped = Vec::new();
         for action in out {
             match action {

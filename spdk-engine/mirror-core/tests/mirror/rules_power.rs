@@ -44,6 +44,7 @@ impl Opening {
 
     fn input(&mut self, input: OpenInput) {
         self.opener.apply(self.now, input, &mut self.out);
+        self.opener.check_invariants().unwrap();
     }
 
     fn commit(&mut self) {

@@ -70,6 +70,7 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
     for now in (1..10_000).map(|step| step * 10 * MS) {
         let mut out = Vec::new();
         opener.apply(now, inputs.pop_front().unwrap_or(OpenInput::Tick), &mut out);
+        opener.check_invariants().unwrap();
         for action in out {
             match action {
                 OpenAction::ReadRecord => inputs.push_back(OpenInput::RecordRead { result: Ok(record.clone()) }),

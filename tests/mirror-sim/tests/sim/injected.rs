@@ -50,10 +50,12 @@ impl Switch for ModelBug {
 ///
 /// With `check_bits`, the on-disk metadata is checked too. Otherwise only host observations and the state after a clean
 /// close are checked.
+///
+/// The mirror's own invariants are not checked, because they would end the run before the checks under test can fail.
 fn first_failure(bug: impl Switch, check_bits: bool, by: &[&str]) -> Option<(u64, Scenario, mirror_sim::Outcome)> {
     let known = KNOWN_SEEDS.iter().filter(|(name, _)| *name == format!("{bug:?}")).map(|(_, seed)| *seed);
     known.chain(0..SEEDS).find_map(|seed| {
-        let scenario = bug.inject(Scenario { check_bits, ..Scenario::new(seed) });
+        let scenario = bug.inject(Scenario { check_bits, check_invariants: false, ..Scenario::new(seed) });
         let outcome = run(&scenario);
         let is_expected = outcome.violation.as_ref().is_some_and(|found| by.iter().any(|what| found.contains(what)));
         is_expected.then_some((seed, scenario, outcome))

@@ -238,12 +238,13 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     }
     let name = request.name.clone();
     let limit = Arc::clone(&app.options().rebuild_limit);
+    let checks_invariants = app.options().check_invariants;
     let opened = app.core().call(home, move |core| -> Result<(), String> {
         let mut chans = Vec::new();
         for (leg, replica, entries) in entries {
             chans.push((leg, replica, entries.open(core).map_err(|e| e.to_string())?));
         }
-        let device = Device::open(core, name, params, chans, limit).map_err(|e| e.to_string())?;
+        let device = Device::open(core, name, params, chans, limit, checks_invariants).map_err(|e| e.to_string())?;
         Table::insert(core, &device);
         Ok(())
     });

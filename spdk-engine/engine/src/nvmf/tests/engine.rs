@@ -52,6 +52,7 @@ impl Engine {
                 cpus: vec![0, 1],
                 interrupt_mode: false,
                 rebuild_limit: std::sync::Arc::default(),
+                check_invariants: false,
             };
             let pool = nvmf::session::tests::host::pool(64, 32);
             let config = StartConfig { cpus: vec![0, 1], pool, options, pin: false };

@@ -116,7 +116,7 @@ impl Mirror {
         let entry = self.io.answered(place, leg);
         self.legs.record_completed(self.now, leg, entry, Ok(()));
         if ends {
-            return self.end_alone(slot).map(Answered::Host);
+            return self.end_alone(slot, ok).map(Answered::Host);
         }
         let op = self.host.get_mut(slot)?;
         op.sent.remove(leg);
@@ -138,10 +138,11 @@ impl Mirror {
         holds && op.lock.is_some_and(|key| self.locks.is_alone(key))
     }
 
-    /// Completes a command whose range has no waiters.
+    /// Completes a command whose range has no waiters. `ok` are the legs that have completed it.
     #[inline(always)]
-    fn end_alone(&mut self, slot: u32) -> Option<HostId> {
+    fn end_alone(&mut self, slot: u32, ok: LegMask) -> Option<HostId> {
         let op = self.host.remove(slot)?;
+        self.assert_may_acknowledge(op.op, op.need.without(ok));
         if op.marked {
             self.unmark(op.lba, op.blocks);
         }

@@ -154,6 +154,7 @@ impl Three {
         self.cores[2].steady_until = 0;
         for (core, out) in self.cores.iter_mut().zip(&mut all) {
             core.apply(self.now, input.clone(), out);
+            core.check_invariants().unwrap();
         }
         let [quick, general, full] = all;
         assert_eq!(quick, general, "{input:?}");

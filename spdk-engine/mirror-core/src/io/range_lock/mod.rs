@@ -27,6 +27,7 @@
 //!
 //! *Failures.* `release` and `settle` ignore a stale key and grant nothing.
 
+use crate::invariants::{Violation, ensure};
 use crate::io::range_filter::RangeFilter;
 
 /// Purpose of a range lock.
@@ -365,6 +366,27 @@ impl<T: Copy> RangeLocks<T> {
     fn position(&self, key: LockKey) -> Option<usize> {
         let position = *self.positions.get(key.slot as usize)? as usize;
         self.ranges.get(position).is_some_and(|r| r.seq == key.seq).then_some(position)
+    }
+
+    /// Returns the owners of all ranges, granted or waiting.
+    pub(crate) fn owners(&self) -> impl Iterator<Item = T> {
+        self.ranges.iter().map(|range| range.owner)
+    }
+
+    pub(crate) fn check_invariants(&self) -> Result<(), Violation> {
+        ensure(self.ranges.len() + self.free.len() == self.positions.len(), "every lock slot is in use or free")?;
+        for (at, range) in self.ranges.iter().enumerate() {
+            ensure(self.positions[range.slot as usize] as usize == at, "the key of a lock finds its range")?;
+            ensure(!self.range_filter.is_free(range.start, range.end), "the range filter contains every range")?;
+            for other in self.ranges[..at].iter().filter(|other| other.overlaps(range.start, range.end)) {
+                ensure(range.overlapped && other.overlapped, "overlapping ranges do not take the fast path")?;
+                // The table does not record which range was granted first, so one permitted order is enough.
+                let exclusive = conflicts(range.held, other.held) && conflicts(other.held, range.held);
+                let both_granted = range.blockers == 0 && other.blockers == 0;
+                ensure(!(exclusive && both_granted), "conflicting ranges are not both granted (rules 2 and 3)")?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the number of ranges, granted or waiting.

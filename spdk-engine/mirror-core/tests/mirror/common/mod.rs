@@ -222,6 +222,7 @@ impl Bench {
     pub fn input(&mut self, input: Input) {
         let mut out = Vec::new();
         self.core.apply(self.now, input, &mut out);
+        self.core.check_invariants().unwrap();
         for action in out {
             match action {
                 Action::LegIo { leg, io, op, lba, blocks, payload: Payload::Probe } => {

@@ -60,6 +60,7 @@ impl Bench {
     pub fn input(&mut self, input: OpenInput) {
         self.out.clear();
         self.opener.apply(self.now, input, &mut self.out);
+        self.opener.check_invariants().unwrap();
     }
 
     pub fn record(&mut self, record: Config) {

@@ -24,6 +24,8 @@ impl World {
         let Job::Serving(core) = &mut process.job else { return };
         let mut actions = Vec::new();
         core.apply(now, input, &mut actions);
+        let checked = core.check_invariants();
+        self.report(checked);
         actions.into_iter().for_each(|action| self.act(e, action));
     }
 
@@ -33,7 +35,16 @@ impl World {
         let Job::Opening(opener) = &mut process.job else { return };
         let mut actions = Vec::new();
         opener.apply(now, input, &mut actions);
+        let checked = opener.check_invariants();
+        self.report(checked);
         actions.into_iter().for_each(|action| self.act_opening(e, action));
+    }
+
+    /// Fails on a violated invariant. With an injected bug, the model's own checks are under test and must find it.
+    fn report(&mut self, checked: Result<(), mirror_core::Violation>) {
+        if let (Err(violation), None) = (checked, self.bounds.bug) {
+            self.violation.get_or_insert(violation.to_string());
+        }
     }
 
     fn act_opening(&mut self, e: usize, action: OpenAction) {

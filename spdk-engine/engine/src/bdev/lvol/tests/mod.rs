@@ -52,6 +52,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         cpus: vec![0, 1],
         interrupt_mode: true,
         rebuild_limit: std::sync::Arc::default(),
+        check_invariants: false,
     };
     let finished: Rc<RefCell<bool>> = Rc::default();
     let inside = Rc::clone(&finished);

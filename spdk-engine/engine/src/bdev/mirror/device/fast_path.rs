@@ -1,7 +1,7 @@
 //! The mirror's per-I/O data path.
 //!
 //! A [`Port`] is a leg's channel together with its completion sink. An I/O's tag is the state machine's own I/O ID, so
-//! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Core::submit_fast`): it is submitted to all
+//! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Mirror::submit_fast`): it is submitted to all
 //! its legs in one step, and completions are counted without an action list. All other I/O goes through
 //! [`Device::input_at`]. The state machine accepts all commands of a poll iteration and selects their legs before the
 //! first is submitted, because copying data in between would evict the state machine's tables from the CPU cache.
@@ -69,6 +69,7 @@ impl Device {
     pub(super) fn begin(self: &Rc<Self>, core: &Core, id: HostId, op: Op, BlockRange { lba, blocks }: BlockRange) {
         let now = self.advance(core.now());
         let sent = self.machine.borrow_mut().submit_fast(now, id, op, lba, blocks);
+        self.check_invariants();
         match sent {
             Some(sent) => {
                 if self.checksums_enabled && matches!(op, Op::Write { .. }) {
@@ -148,6 +149,7 @@ impl IoSink for Port {
         if status.is_success() && (!device.checksums_enabled || device.is_verified(self.leg, io)) {
             let now = device.advance(core.completion_clock());
             let answered = device.machine.borrow_mut().complete_fast(now, self.leg, io, LATE_NS);
+            device.check_invariants();
             match answered {
                 Some(Answered::Waits) => return,
                 Some(Answered::Host(id)) => return device.answer(core, id),

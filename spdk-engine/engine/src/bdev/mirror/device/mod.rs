@@ -156,6 +156,8 @@ pub struct Device {
     block_size: u32,
     /// Whether checksums are enabled for the volume. If not, the state machine is never consulted about them.
     checksums_enabled: bool,
+    /// See [`crate::app::Options::check_invariants`].
+    checks_invariants: bool,
     machine: RefCell<mirror_core::Mirror>,
     hosts: RefCell<Slab<Io>>,
     /// Host I/Os that the state machine has accepted but that are not submitted yet.
@@ -215,6 +217,7 @@ impl Device {
         params: OpenParams,
         chans: Vec<(LegId, String, LegChans)>,
         limit: Arc<RebuildLimit>,
+        checks_invariants: bool,
     ) -> Result<Rc<Self>, mirror_core::CoreError> {
         let in_sync: Vec<String> = params.config.in_sync.iter().map(ToString::to_string).collect();
         let rebuild_targets: Vec<_> = params
@@ -229,6 +232,7 @@ impl Device {
             name,
             block_size,
             checksums_enabled: params.options.sums.is_some_and(|sums| sums.kept),
+            checks_invariants,
             machine: RefCell::new(mirror_core::Mirror::open(params)?),
             hosts: RefCell::default(),
             decided: RefCell::default(),
@@ -533,11 +537,22 @@ impl Device {
         // Take the empty buffer to reuse its allocation. An action that triggers a nested input gets a new buffer.
         let mut out = self.actions.take();
         self.machine.borrow_mut().apply(now, input, &mut out);
+        self.check_invariants();
         for action in out.drain(..) {
             self.act(core, action);
         }
         self.actions.replace(out);
         self.admit_waiting(core);
+    }
+
+    /// Checks the state machine after an input, if the checks are enabled.
+    #[inline(always)]
+    fn check_invariants(&self) {
+        if self.checks_invariants
+            && let Err(violation) = self.machine.borrow().check_invariants()
+        {
+            panic!("mirror {}: {violation}", self.name);
+        }
     }
 
     fn admit_waiting(self: &Rc<Self>, core: &Core) {
