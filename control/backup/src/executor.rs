@@ -75,7 +75,7 @@ async fn run_with(config: Config, metrics: Metrics) {
     if !is_needed(&store.lock()) {
         volume_watches.shutdown().await;
         volumes.iter().for_each(|cache| cache.clear());
-        store.until(|observed| is_needed(observed)).await;
+        store.until_needed().await;
         volume_watches = fill_caches(&volumes, &config.client, NAMESPACE, &metrics, &never_restart).await;
     }
     let _volume_watches = volume_watches;

@@ -16,7 +16,7 @@ use addax_reconcile::queue::Queue;
 use addax_reconcile::{Cache, RawObject, Revision, Table};
 use jiff::Timestamp;
 use kube::api::ApiResource;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
@@ -28,7 +28,7 @@ pub struct Store {
     observed: Mutex<Observed>,
     /// The keys to plan.
     pub queue: Queue<Key>,
-    changes: watch::Sender<()>,
+    changed: Notify,
 }
 
 impl Store {
@@ -42,10 +42,11 @@ impl Store {
         keys.into_iter().for_each(|key| self.queue.add(key));
     }
 
-    /// Waits until the watched objects meet the condition.
-    pub async fn until(&self, holds: impl Fn(&mut Observed) -> bool) {
-        let mut changes = self.changes.subscribe();
-        while !holds(&mut self.lock()) && changes.changed().await.is_ok() {}
+    /// Waits until [`is_needed`] holds.
+    pub async fn until_needed(&self) {
+        while !is_needed(&self.lock()) {
+            self.changed.notified().await;
+        }
     }
 }
 
@@ -238,34 +239,23 @@ impl Wakes for InstanceManager {
     }
 }
 
+macro_rules! caches {
+    ($store:ident: $($kind:ident)*) => {
+        vec![$(Arc::new(Cache::new(
+            ApiResource::erase::<$kind>(&()),
+            Box::new(Objects::<$kind>($store.clone(), PhantomData)),
+        ))),*]
+    };
+}
+
 /// The caches of the kinds that are always watched. A cluster without backups has next to none of these objects.
 pub fn backup_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
-    vec![
-        cache::<BackupTarget>(store),
-        cache::<BackupVolume>(store),
-        cache::<Backup>(store),
-        cache::<BackupBackingImage>(store),
-        cache::<SystemBackup>(store),
-        cache::<SystemRestore>(store),
-        cache::<RecurringJob>(store),
-        cache::<BackingImage>(store),
-    ]
+    caches!(store: BackupTarget BackupVolume Backup BackupBackingImage SystemBackup SystemRestore RecurringJob BackingImage)
 }
 
 /// The caches of the kinds that are watched only once [`is_needed`] holds.
 pub fn volume_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
-    vec![
-        cache::<Volume>(store),
-        cache::<VolumeAttachment>(store),
-        cache::<Snapshot>(store),
-        cache::<Replica>(store),
-        cache::<Node>(store),
-        cache::<InstanceManager>(store),
-    ]
-}
-
-fn cache<K: Wakes>(store: &Arc<Store>) -> Arc<Cache> {
-    Arc::new(Cache::new(ApiResource::erase::<K>(&()), Box::new(Objects::<K>(store.clone(), PhantomData))))
+    caches!(store: Volume VolumeAttachment Snapshot Replica Node InstanceManager)
 }
 
 /// The store's objects of kind `K`.
@@ -276,8 +266,7 @@ impl<K: Wakes> Objects<K> {
         let mut observed = self.0.lock();
         let now = observed.set_time(Timestamp::now());
         self.0.wake(record(&mut observed, name, new, now));
-        drop(observed);
-        self.0.changes.send_replace(());
+        self.0.changed.notify_one();
     }
 }
 

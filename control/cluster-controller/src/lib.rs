@@ -27,7 +27,7 @@ use addax_api::{LABEL_NODE, NAMESPACE};
 use addax_credentials::Error;
 use addax_credentials::tls::AgentTls;
 use addax_reconcile::queue::delay;
-use addax_reconcile::{Metrics, Untyped, Watch, named};
+use addax_reconcile::{Untyped, named};
 use futures::future::LocalBoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
@@ -121,12 +121,9 @@ pub fn run<'a>(
 }
 
 fn changes(kind: Untyped, config: Config) -> BoxStream<'static, ()> {
-    let watch = Watch::new(kind, config, &Metrics::default(), &Arc::default());
-    let next = |mut watch: Watch| async move {
-        watch.next().await;
-        Some(((), watch))
-    };
-    stream::unfold(watch, next).boxed()
+    let events = addax_reconcile::watch(&kind, config, Arc::default());
+    let kind = kind.kind;
+    events.map(move |event| event.map_or_else(|error| tracing::warn!(kind, %error, "watch interrupted"), drop)).boxed()
 }
 
 async fn reconcile_loop(name: &str, changes: impl Stream<Item = ()>, reconcile: impl AsyncFn() -> Result<(), Error>) {

@@ -117,35 +117,29 @@ impl Manager {
         singleton: Option<Singleton>,
     ) -> BoxFuture<'static, Result<(), ManagerError>> {
         // A boxed future is compiled in this crate, and not in every crate that awaits it.
-        Box::pin(Self::run_to_end(config, shutdown, singleton))
-    }
-
-    async fn run_to_end(
-        config: ManagerConfig,
-        shutdown: CancellationToken,
-        singleton: Option<Singleton>,
-    ) -> Result<(), ManagerError> {
-        let manager = Self::new(config)?;
-        let mut is_first = manager.store.is_first.subscribe();
-        let elected = async {
-            let Some(singleton) = &singleton else { return };
-            while is_first.wait_for(|is_first| *is_first).await.is_ok() {
-                let work = async {
-                    singleton(manager.store.metrics.clone()).await;
-                    std::future::pending().await
-                };
-                tokio::select! {
-                    () = work => {}
-                    _ = is_first.wait_for(|is_first| !*is_first) => {}
+        Box::pin(async move {
+            let manager = Self::new(config)?;
+            let mut is_first = manager.store.is_first.subscribe();
+            let elected = async {
+                let Some(singleton) = &singleton else { return };
+                while is_first.wait_for(|is_first| *is_first).await.is_ok() {
+                    let work = async {
+                        singleton(manager.store.metrics.clone()).await;
+                        std::future::pending().await
+                    };
+                    tokio::select! {
+                        () = work => {}
+                        _ = is_first.wait_for(|is_first| !*is_first) => {}
+                    }
                 }
-            }
-        };
-        tokio::join!(manager.serve(&shutdown), shutdown.run_until_cancelled(elected));
-        // Reconciles have finished or were abandoned, so the background tasks can stop.
-        manager.end.disarm().cancel();
-        manager.tasks.close();
-        manager.tasks.wait().await;
-        Ok(())
+            };
+            tokio::join!(manager.serve(&shutdown), shutdown.run_until_cancelled(elected));
+            // Reconciles have finished or were abandoned, so the background tasks can stop.
+            manager.end.disarm().cancel();
+            manager.tasks.close();
+            manager.tasks.wait().await;
+            Ok(())
+        })
     }
 
     fn new(config: ManagerConfig) -> Result<Self, ManagerError> {

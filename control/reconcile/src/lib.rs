@@ -1,7 +1,7 @@
 //! The runtime that the controllers share. A controller supplies its keys, its plans and a [`Table`] for each kind.
 //!
 //! ```text
-//!   API server ──Watch──▶ Cache ──▶ Table ──wakes──▶ Queue ──▶ plan
+//!   API server ──watch──▶ Cache ──▶ Table ──wakes──▶ Queue ──▶ plan
 //!        ▲                  ▲ responses                          │
 //!        └──────────────── Writer ◀──────────────────────────────┘
 //! ```
@@ -26,5 +26,5 @@ mod writer;
 pub use api::{Error, REQUEST_TIMEOUT, RawObject, Request, Untyped, named};
 pub use cache::{Cache, Revision, Table};
 pub use metrics::Metrics;
-pub use watch::{Watch, fill_caches};
+pub use watch::{fill_caches, watch};
 pub use writer::{ObjectRef, Writer, Writes};

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kube::runtime::watcher;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -90,8 +91,13 @@ impl Metrics {
         outcome
     }
 
-    /// Counts an interruption of a watch.
-    pub fn interrupted(&self, kind: &str) {
+    /// Logs and counts an interruption of a watch.
+    pub fn interrupted(&self, kind: &str, error: &watcher::Error) {
+        match error {
+            // The server routinely expires watches.
+            watcher::Error::WatchError(status) if status.code == 410 => tracing::debug!(kind, "the watch expired"),
+            _ => tracing::warn!(kind, %error, "the watch was interrupted"),
+        }
         self.interruptions.get_or_create(&[("kind", format!("{}{kind}", self.prefix))]).inc();
     }
 }

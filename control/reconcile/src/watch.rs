@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use kube::Client;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{Config, Error, Event, watcher};
@@ -18,73 +18,22 @@ use crate::cache::{Cache, List};
 use crate::metrics::Metrics;
 use crate::queue::delay;
 
-type Events = BoxStream<'static, Result<Event<RawObject>, Error>>;
-
-/// The endless sequence of the events of one kind.
-pub struct Watch {
-    api: Untyped,
+/// The endless sequence of the events of the objects that `config` selects. The caller passes errors to
+/// [`Metrics::interrupted`] and continues.
+///
+/// Notifying the waiters of `restart` replaces a connection that has stalled silently, beginning with a new list.
+pub fn watch(
+    api: &Untyped,
     config: Config,
-    events: Events,
-    metrics: Metrics,
     restart: Arc<Notify>,
+) -> BoxStream<'static, Result<Event<RawObject>, Error>> {
+    let api = api.raw.clone();
+    let connect =
+        move || watcher(api.clone(), config.clone()).default_backoff().take_until(restart.clone().notified_owned());
+    stream::repeat_with(connect).flatten().boxed()
 }
 
-impl Watch {
-    /// Watches the objects that `config` selects. Notifying the waiters of `restart` replaces a connection that has
-    /// stalled silently, beginning with a new list.
-    pub fn new(api: Untyped, config: Config, metrics: &Metrics, restart: &Arc<Notify>) -> Self {
-        Self { events: events(&api, &config), api, config, metrics: metrics.clone(), restart: restart.clone() }
-    }
-
-    /// Returns the next event.
-    pub async fn next(&mut self) -> Event<RawObject> {
-        loop {
-            match self.try_next().await {
-                Ok(event) => return event,
-                Err(error) => self.report(&error),
-            }
-        }
-    }
-
-    /// Returns the next event, or `None` if the API server does not have the kind.
-    pub async fn next_if_served(&mut self) -> Option<Event<RawObject>> {
-        loop {
-            match self.try_next().await {
-                Ok(event) => return Some(event),
-                Err(Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return None,
-                Err(error) => self.report(&error),
-            }
-        }
-    }
-
-    async fn try_next(&mut self) -> Result<Event<RawObject>, Error> {
-        loop {
-            tokio::select! {
-                Some(event) = self.events.next() => return event,
-                () = self.restart.notified() => {}
-            }
-            self.events = events(&self.api, &self.config);
-        }
-    }
-
-    fn report(&self, error: &Error) {
-        let kind = self.api.kind.as_str();
-        self.metrics.interrupted(kind);
-        match error {
-            // The server routinely expires watches.
-            Error::WatchError(status) if status.code == 410 => {
-                tracing::debug!(kind, "the watch expired; restarting it");
-            }
-            _ => tracing::warn!(kind, %error, "the watch was interrupted"),
-        }
-    }
-}
-
-fn events(api: &Untyped, config: &Config) -> Events {
-    watcher(api.raw.clone(), config.clone()).default_backoff().boxed()
-}
-
-/// Starts a [`Watch`] for each cache, and returns once all have listed their kinds, so that no plan sees a partial cache.
+/// Starts a [`watch`] for each cache, and returns once all have listed their kinds, so that no plan sees a partial cache.
 /// The caches stay current until the result is dropped.
 pub async fn fill_caches(
     caches: &[Arc<Cache>],
@@ -98,7 +47,7 @@ pub async fn fill_caches(
     for cache in caches {
         let api = Untyped::new(client, Some(namespace), &cache.resource);
         let listed = CancellationToken::new();
-        watches.spawn(follow(cache.clone(), Watch::new(api, Config::default(), metrics, restart), listed.clone()));
+        watches.spawn(follow(cache.clone(), api, metrics.clone(), restart.clone(), listed.clone()));
         lists.push(listed);
     }
     for listed in lists {
@@ -107,17 +56,18 @@ pub async fn fill_caches(
     watches
 }
 
-async fn follow(cache: Arc<Cache>, mut watch: Watch, listed: CancellationToken) {
+async fn follow(cache: Arc<Cache>, api: Untyped, metrics: Metrics, restart: Arc<Notify>, listed: CancellationToken) {
     let mut list = List::default();
-    loop {
-        match watch.next().await {
-            Event::Init => list = List::default(),
-            Event::InitApply(object) => cache.listed(&mut list, &object),
-            Event::InitDone => {
+    let mut events = watch(&api, Config::default(), restart);
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(Event::Init) => list = List::default(),
+            Ok(Event::InitApply(object)) => cache.listed(&mut list, &object),
+            Ok(Event::InitDone) => {
                 let unconfirmed = cache.finish_list(&std::mem::take(&mut list));
                 for name in unconfirmed {
                     for failures in 0.. {
-                        match cache.refresh(&watch.api, &name).await {
+                        match cache.refresh(&api, &name).await {
                             Ok(_) => break,
                             Err(error) => tracing::warn!(%error, "cannot get the object; retrying"),
                         }
@@ -126,8 +76,9 @@ async fn follow(cache: Arc<Cache>, mut watch: Watch, listed: CancellationToken) 
                 }
                 listed.cancel();
             }
-            Event::Apply(object) => cache.watched(&object),
-            Event::Delete(object) => cache.watched_deletion(&object),
+            Ok(Event::Apply(object)) => cache.watched(&object),
+            Ok(Event::Delete(object)) => cache.watched_deletion(&object),
+            Err(error) => metrics.interrupted(&api.kind, &error),
         }
     }
 }

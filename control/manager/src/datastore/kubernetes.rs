@@ -13,11 +13,12 @@ use addax_plan::model::action::{Key, Kind};
 use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::related;
-use addax_reconcile::{Untyped, named};
+use addax_reconcile::{RawObject, Untyped, named, watch};
+use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::DynamicObject;
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::{Config, Error, Event};
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
@@ -38,27 +39,27 @@ async fn follow<T: PartialEq>(
     tell: impl Fn(&BTreeMap<String, T>),
 ) {
     let mut known = BTreeMap::new();
-    let mut watch = store.watch(kind, Config::default().fields(&fields));
-    while let Some(event) = watch.next_if_served().await {
-        let (object, is_there, is_listing) = match event {
-            Event::InitApply(object) => (object, true, true),
-            Event::Apply(object) => (object, true, false),
-            Event::Delete(object) => (object, false, false),
-            Event::Init => {
-                known.clear();
-                continue;
-            }
-            Event::InitDone => {
-                tell(&known);
-                continue;
-            }
-        };
+    let mut events = watch(&kind, Config::default().fields(&fields), store.watches_stale.clone());
+    // Stores the new state of an object, and returns whether it differs.
+    let update = |known: &mut BTreeMap<String, T>, object: &RawObject, exists: bool| {
         let uid = object.uid().unwrap_or_default();
-        let new = object.decode::<DynamicObject>().ok().and_then(|object| extract(&object)).filter(|_| is_there);
+        let new = object.decode::<DynamicObject>().ok().and_then(|object| extract(&object)).filter(|_| exists);
         let differs = known.remove(&uid) != new;
         known.extend(new.map(|new| (uid, new)));
-        if differs && !is_listing {
-            tell(&known);
+        differs
+    };
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(Event::Init) => known.clear(),
+            Ok(Event::InitApply(object)) => _ = update(&mut known, &object, true),
+            Ok(Event::InitDone) => tell(&known),
+            Ok(ref event @ (Event::Apply(ref object) | Event::Delete(ref object))) => {
+                if update(&mut known, object, matches!(event, Event::Apply(_))) {
+                    tell(&known);
+                }
+            }
+            Err(Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return,
+            Err(error) => store.metrics.interrupted(&kind.kind, &error),
         }
     }
 }

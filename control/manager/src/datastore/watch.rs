@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use addax_api::LABEL_NODE;
-use addax_reconcile::{RawObject, Untyped, Watch};
+use addax_reconcile::{RawObject, Untyped, watch};
+use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::runtime::watcher::{Config, Event};
@@ -13,29 +14,23 @@ use tokio_util::sync::CancellationToken;
 
 use super::Datastore;
 
-impl Datastore {
-    /// Creates a watch that is counted in the metrics and restarted with the others.
-    pub(super) fn watch(&self, api: Untyped, config: Config) -> Watch {
-        Watch::new(api, config, &self.metrics, &self.watches_stale)
-    }
-}
-
 /// Runs until the future is dropped. Cancels `listed` when the first list is complete.
 pub(crate) async fn follow_leases(store: Arc<Datastore>, leases: Untyped, listed: CancellationToken) {
-    let mut watch = store.watch(leases, Config::default().labels(LABEL_NODE));
+    let mut events = watch(&leases, Config::default().labels(LABEL_NODE), store.watches_stale.clone());
     let mut list = Vec::new();
-    loop {
-        match watch.next().await {
-            Event::Init => list.clear(),
-            Event::InitApply(object) => list.extend(decode(&object)),
-            Event::InitDone => {
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(Event::Init) => list.clear(),
+            Ok(Event::InitApply(object)) => list.extend(decode(&object)),
+            Ok(Event::InitDone) => {
                 store.leases_listed(&std::mem::take(&mut list), Timestamp::now());
                 listed.cancel();
             }
-            Event::Apply(object) => {
+            Ok(Event::Apply(object)) => {
                 decode(&object).iter().for_each(|lease| store.lease_watched(lease, Timestamp::now()))
             }
-            Event::Delete(object) => store.lease_ended(object.name()),
+            Ok(Event::Delete(object)) => store.lease_ended(object.name()),
+            Err(error) => store.metrics.interrupted(&leases.kind, &error),
         }
     }
 }

@@ -54,7 +54,7 @@ fn store() -> Arc<Datastore> {
         Some(RecurringJobStatus { owner_id: "n1".to_owned(), last_schedule_time, ..RecurringJobStatus::default() });
     store.put(job);
     store.metrics.observe("Volume", "data", async { Err("stale") }, |_| true).now_or_never().unwrap();
-    store.metrics.interrupted("Volume");
+    store.metrics.interrupted("Volume", &kube::runtime::watcher::Error::NoResourceVersion);
     store
 }
 
