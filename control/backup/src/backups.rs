@@ -291,7 +291,7 @@ impl<'a> Source<'a> {
         (failures as usize).checked_rem(replicas.len()).map(|index| replicas[index]).ok_or_else(|| {
             let snapshot = name(self.snapshot);
             Obstacle::Retrying(format!(
-                "no in-sync replica with snapshot {snapshot} is on a ready node that runs addax-engine or addax-spdk"
+                "no in-sync replica with snapshot {snapshot} is on a ready node whose data plane is up"
             ))
         })
     }

@@ -126,7 +126,7 @@ impl<'a> Import<'_, 'a> {
         } else if let Some(other) = other {
             self.status.node_id = other.to_owned();
         } else {
-            self.status.error = "no ready node runs addax-engine or addax-spdk".to_owned();
+            self.status.error = "no ready node has a running data plane".to_owned();
         }
         None
     }

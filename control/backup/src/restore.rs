@@ -573,7 +573,7 @@ impl<'a> Pass<'_, 'a> {
             return Ok(());
         }
         let is_stuck = self.node.is_none() && self.state() != VolumeState::Creating;
-        let why = is_stuck.then_some("no in-sync replica is on a ready node that runs addax-engine");
+        let why = is_stuck.then_some("no in-sync replica is on a ready node whose data plane is up");
         let why = why.or(attachment_obstacle(self.old)).unwrap_or_default();
         // These obstacles are part of every attachment, so they cause no event.
         self.status.error = why.to_owned();

@@ -45,7 +45,7 @@ impl FromStr for DataPlane {
         match text {
             "builtin" => Ok(Self::Builtin),
             "spdk" => Ok(Self::Spdk),
-            path if let Err(error) = check_program(Path::new(path)) => Err(error.to_string()),
+            path if let Err(error) = check_program(Path::new(path)) => Err(error.into()),
             path => match Path::new(path).canonicalize() {
                 Ok(binary) if binary.is_file() => Ok(Self::Binary(binary)),
                 Ok(_) => bail!("{path} is not a regular file"),

@@ -532,10 +532,8 @@ impl Work<'_> {
             // The session only reads superblocks, so it needs no encryption.
             keys: Keys::generate(false).map_err(|error| error.to_string())?,
         };
-        let promoted =
-            self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
-        let attached =
-            build::attach(self.plane, &identity, member, &promoted.data_plane_incarnation, &self.context.peers).await;
+        self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
+        let attached = build::attach(self.plane, &identity, member, &self.context.peers).await;
         if !attached.map_err(|error| format!("the connection to it failed: {error}"))? {
             return Ok(None);
         }

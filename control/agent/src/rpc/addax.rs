@@ -1,4 +1,4 @@
-//! RPC methods that only `addax-engine` has: information, mirrors and events.
+//! RPC methods that only Addax's data planes have: information, mirrors and events.
 //!
 //! This module has the types and calls of the `addax_*` methods.
 //!

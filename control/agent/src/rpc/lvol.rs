@@ -95,7 +95,7 @@ pub struct LvolRelatives {
 }
 
 impl Client {
-    /// Copies one part of the difference between two snapshots. Requires `addax-engine`.
+    /// Copies one part of the difference between two snapshots.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -107,8 +107,7 @@ impl Client {
         self.call_as("addax_lvol_copy_difference", json!(part), deadline).await
     }
 
-    /// Lists the clusters from `first` in which a snapshot may differ from `base`, or from zeroes. Requires
-    /// `addax-engine`.
+    /// Lists the clusters from `first` in which a snapshot may differ from `base`, or from zeroes.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -128,7 +127,7 @@ impl Client {
     }
 
     /// Rebases an lvol onto a snapshot without changing its data, copying at most `max_clusters`. Returns the number of
-    /// clusters left, which is 0 when done. Requires `addax-engine`.
+    /// clusters left, which is 0 when done.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -137,7 +136,7 @@ impl Client {
         self.call_as::<Rebased>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
     }
 
-    /// Returns the number of clusters that an lvol reads from its ancestors. Requires `addax-engine`.
+    /// Returns the number of clusters that an lvol reads from its ancestors.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -147,7 +146,7 @@ impl Client {
     }
 
     /// Copies at most `max` of the clusters that an lvol reads from its ancestors. Returns the cluster at which to
-    /// continue, or `None` once the lvol has no parent. Requires `addax-engine`.
+    /// continue, or `None` once the lvol has no parent.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -178,7 +177,7 @@ impl Client {
         Ok(LvolRelatives { size: block_size.saturating_mul(num_blocks), ..driver_specific.lvol })
     }
 
-    /// The label of an lvol; empty if it has none. Only `addax-engine` has this method.
+    /// The label of an lvol; empty if it has none.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -186,7 +185,7 @@ impl Client {
         self.call_as("addax_lvol_get_label", json!(LvolName { lvol_name: lvol.to_string() }), CALL_DEADLINE).await
     }
 
-    /// Replaces the label of an lvol durably. Only `addax-engine` has this method.
+    /// Replaces the label of an lvol durably.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -195,7 +194,7 @@ impl Client {
         self.call("addax_lvol_set_label", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Renames an lvol. Only `addax-engine` can rename a `snapshot`.
+    /// Renames an lvol.
     ///
     /// # Errors
     /// See [`RpcError`].

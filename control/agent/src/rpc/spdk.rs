@@ -194,7 +194,7 @@ pub struct AttachParams {
     pub reconnect_delay_sec: u32,
     /// Seconds until I/O fails while the connection is lost. With 0, I/O waits until the controller is deleted.
     pub fast_io_fail_timeout_sec: u32,
-    /// Fail the I/O of a lost connection immediately and never replay it. Requires `addax-engine`.
+    /// Fail the I/O of a lost connection immediately and never replay it.
     #[serde(skip_serializing_if = "is_false")]
     pub addax_no_replay: bool,
 }
