@@ -1,7 +1,7 @@
 //! Every injected bug must be detected within 20 000 seeds. A simulator that cannot fail proves nothing.
 
 use mirror_core::InjectedBug;
-use mirror_sim::{ModelBug, Scenario, run, shrink};
+use mirror_sim::{ModelBug, Scenario, find_by_invariants, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
@@ -18,7 +18,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("Rule16IdleOverstated", 503),
     ("Rule16LastOwnerDead", 771),
     ("Rule17LateCommands", 593),
-    ("Rule18ReadInherited", 472),
+    ("Rule18ReadInherited", 118),
     ("Rule19SnapshotUnflushed", 556),
     ("Rule21ReadUnfenced", 14205),
     ("Rule21ReadsBeforeCarried", 6774),
@@ -363,6 +363,35 @@ fn every_bug_is_injected() {
     assert!(missing.is_empty(), "no test injects {missing:?}");
     for rule in 1..=24 {
         assert!(all.iter().any(|bug| bug.contains(&format!("Rule{rule:02}"))), "rule {rule} is never broken");
+    }
+}
+
+/// Shows that the invariants can fail. `mirror-sim --report-invariants` prints this list.
+#[test]
+fn the_invariants_alone_find_bugs_that_show_in_the_state_of_the_mirror() {
+    let bugs = [
+        InjectedBug::Rule01AckFirst,
+        InjectedBug::Rule02NoOverlapOrder,
+        InjectedBug::Rule03ReadsDoNotWait,
+        InjectedBug::Rule06AckBeforeUpdate,
+        InjectedBug::Rule06StrictShrinks,
+        InjectedBug::Rule10CopiedUnlocked,
+        InjectedBug::Rule08SameNumber,
+        InjectedBug::Rule09DirtyNotStamped,
+        InjectedBug::Rule10JoinWithoutMirroring,
+        InjectedBug::Rule15OpenKeepsUnpromoted,
+        InjectedBug::Rule16NoReadGate,
+        InjectedBug::Rule16NoWait,
+        InjectedBug::Rule18DataBeforeBits,
+        InjectedBug::Rule18ClearThoughWritten,
+        InjectedBug::Rule19SnapshotWhileInherited,
+        InjectedBug::Rule19SnapshotUnderWrites,
+        InjectedBug::Rule19MissedStays,
+        InjectedBug::Rule19UnpreparedStays,
+        InjectedBug::Rule21ReadsBeforeCarried,
+    ];
+    for bug in bugs {
+        assert!(find_by_invariants(bug, 0..SEEDS).is_some(), "no invariant reveals {bug:?} within {SEEDS} seeds");
     }
 }
 
