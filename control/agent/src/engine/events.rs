@@ -81,12 +81,12 @@ fn dispatch(engines: &Engines, event: &Event) {
         Event::Progress { replica, copied_blocks, total_blocks, .. } => {
             signals.set_progress(replica, *copied_blocks, *total_blocks);
         }
-        Event::MembershipUpdate { .. } => signals.swaps.notify_one(),
+        Event::MembershipUpdate { .. } => signals.updates.notify_one(),
         Event::Checkpoint { .. } => signals.checkpoints.notify_one(),
         Event::Reservations { .. } => signals.reservations.notify_one(),
         _ => {
             // A lost leg may be followed by a membership update, and checking costs only one call.
-            signals.swaps.notify_one();
+            signals.updates.notify_one();
             signals.stale();
         }
     }

@@ -42,7 +42,7 @@ impl MembershipUpdater {
                     match self.serve(&config, &pending).await {
                         Ok(()) => continue,
                         Err(reason) => {
-                            tracing::warn!(volume = %self.identity.volume, swap = pending.update, %reason, "the membership update did not complete");
+                            tracing::warn!(volume = %self.identity.volume, update = pending.update, %reason, "the membership update did not complete");
                             pause = Some(PAUSE);
                         }
                     }
@@ -56,7 +56,7 @@ impl MembershipUpdater {
             let wait = async {
                 match pause {
                     Some(pause) => tokio::time::sleep(pause).await,
-                    None => self.signals.swaps.notified().await,
+                    None => self.signals.updates.notified().await,
                 }
             };
             tokio::select! {
@@ -81,9 +81,9 @@ impl MembershipUpdater {
             }
             mirror_core::UpdateOutcome::Unknown => (UpdateOutcome::Unknown, None),
         };
-        tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = ?result,
+        tracing::info!(volume = %self.identity.volume, update = pending.update, reason = %pending.reason, outcome = ?result,
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,
-            "swap");
+            "membership update");
         let answered = self
             .device
             .client

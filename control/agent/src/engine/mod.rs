@@ -131,7 +131,7 @@ pub struct EngineContext {
 #[derive(Debug, Default)]
 struct Signals {
     /// The mirror may have a pending membership update.
-    swaps: Notify,
+    updates: Notify,
     /// The mirror may have checkpoints that the membership record lacks.
     checkpoints: Notify,
     /// The namespace may have a pending reservation change.
@@ -478,7 +478,7 @@ impl Engines {
 
     fn wake_all(&self) {
         for handle in self.lock().values() {
-            handle.signals.swaps.notify_one();
+            handle.signals.updates.notify_one();
             handle.signals.checkpoints.notify_one();
             handle.signals.reservations.notify_one();
             handle.signals.connections.notify_one();

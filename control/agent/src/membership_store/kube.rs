@@ -30,8 +30,8 @@ use addax_api::{NAMESPACE, Volume, VolumeConfig, VolumeStatus};
 use serde_json::json;
 
 use super::{
-    Conclusion, History, MembershipStore, READ_DEADLINE, SWAP_DEADLINE, UpdateDecision, WriteOutcome, config_to_record,
-    decide_checkpoints, decide_update, record_to_config,
+    Conclusion, History, MembershipStore, READ_DEADLINE, UPDATE_DEADLINE, UpdateDecision, WriteOutcome,
+    config_to_record, decide_checkpoints, decide_update, record_to_config,
 };
 
 /// Maximum number of concurrent requests.
@@ -299,7 +299,7 @@ impl MembershipStore for KubeStore {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(UpdateOutcome::Unknown) })
+        Box::pin(async move { timeout(UPDATE_DEADLINE, attempts).await.unwrap_or(UpdateOutcome::Unknown) })
     }
 
     fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome> {
@@ -311,7 +311,7 @@ impl MembershipStore for KubeStore {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
+        Box::pin(async move { timeout(UPDATE_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>> {
@@ -351,7 +351,7 @@ impl MembershipStore for KubeStore {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
+        Box::pin(async move { timeout(UPDATE_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 
     fn conclude<'a>(
@@ -367,7 +367,7 @@ impl MembershipStore for KubeStore {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
+        Box::pin(async move { timeout(UPDATE_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 }
 

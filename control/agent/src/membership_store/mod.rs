@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* `Committed` is returned only if this proposal, or an earlier attempt of it, wrote the record.
 //! `Refused` is returned only with the record that was read, and only if no request sent for this call can still
-//! commit. Every other outcome is `Unknown`. No call takes longer than [`SWAP_DEADLINE`].
+//! commit. Every other outcome is `Unknown`. No call takes longer than [`UPDATE_DEADLINE`].
 //!
 //! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
 //! replica that stays in sync.
@@ -35,7 +35,7 @@ use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 
 /// Overall deadline of a membership update. After it, the outcome is unknown.
-pub const SWAP_DEADLINE: Duration = Duration::from_secs(5);
+pub const UPDATE_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a read.
 pub const READ_DEADLINE: Duration = Duration::from_secs(5);
 

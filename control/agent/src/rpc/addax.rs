@@ -177,12 +177,12 @@ impl Client {
     pub async fn addax_mirror_complete_update(
         &self,
         name: &str,
-        swap: u64,
+        update: u64,
         outcome: UpdateOutcome,
         config: Option<&MirrorConfig>,
     ) -> Result<(), RpcError> {
         let config = config.cloned().map(RequestConfig);
-        let params = json!(request::CompleteUpdate { name: name.to_owned(), update: swap, outcome, config });
+        let params = json!(request::CompleteUpdate { name: name.to_owned(), update, outcome, config });
         self.call("addax_mirror_complete_update", params, CALL_DEADLINE).await.map(drop)
     }
 

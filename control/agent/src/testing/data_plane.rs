@@ -54,7 +54,7 @@ pub(crate) struct FakeMirror {
     pub(crate) config: Value,
     pub(crate) legs: Vec<Value>,
     pub(crate) pending: Option<Value>,
-    pub(crate) next_swap: u64,
+    pub(crate) next_update: u64,
     pub(crate) hosts_must_detach: bool,
 }
 
@@ -431,7 +431,7 @@ impl FakePlane {
             return Err((-19, "No such device".to_owned()));
         }
         self.request_membership_update(name, |next| next["clean"] = json!(true));
-        self.swapped(name, |mirror| mirror.state = "closed".to_owned()).await;
+        self.updated(name, |mirror| mirror.state = "closed".to_owned()).await;
         Ok(json!(true))
     }
 
@@ -449,14 +449,14 @@ impl FakePlane {
             next["size"] = params["size_bytes"].clone();
             next["config_number"] = json!(next["config_number"].as_u64().unwrap() + 1);
         });
-        match self.swapped(name, |mirror| mirror.state.clone()).await.as_str() {
+        match self.updated(name, |mirror| mirror.state.clone()).await.as_str() {
             "open" => Ok(json!(true)),
             _ => Err((-19, "No such device".to_owned())),
         }
     }
 
     /// Waits until the mirror's membership update has completed.
-    async fn swapped<T>(&self, name: &str, then: impl FnOnce(&mut FakeMirror) -> T) -> T {
+    async fn updated<T>(&self, name: &str, then: impl FnOnce(&mut FakeMirror) -> T) -> T {
         loop {
             let notified = self.changed.notified();
             {
@@ -479,8 +479,8 @@ impl FakeState {
     /// Queues a mirror's request for a membership update.
     fn propose(&mut self, name: &str, next: Value) {
         let mirror = self.mirrors.get_mut(name).unwrap();
-        let pending = json!({"update": mirror.next_swap, "next": next, "reason": "test"});
-        mirror.next_swap += 1;
+        let pending = json!({"update": mirror.next_update, "next": next, "reason": "test"});
+        mirror.next_update += 1;
         mirror.pending = Some(pending.clone());
         let mut event = pending;
         event["type"] = json!("membership_update");
@@ -849,7 +849,7 @@ impl FakeState {
                 let config = params["config"].clone();
                 let hosts_must_detach = params["hosts_must_detach"].as_bool().unwrap();
                 let state = "open".to_owned();
-                let mirror = FakeMirror { state, config, legs, pending: None, next_swap: 1, hosts_must_detach };
+                let mirror = FakeMirror { state, config, legs, pending: None, next_update: 1, hosts_must_detach };
                 self.mirrors.insert(name.to_owned(), mirror);
                 Ok(json!(name))
             }
@@ -910,15 +910,15 @@ impl FakeState {
             }
             "addax_mirror_complete_update" => {
                 let mirror = self.mirrors.get_mut(name).ok_or_else(absent)?;
-                let pending = mirror.pending.take().ok_or((-22, "no such swap".to_owned()))?;
+                let pending = mirror.pending.take().ok_or((-22, "no such update".to_owned()))?;
                 match params["outcome"].as_str().unwrap() {
                     "committed" => mirror.config = pending["next"].clone(),
                     "refused" => mirror.state = "stopped".to_owned(),
                     // Retry with a new request number, as the real mirror does.
                     _ => {
                         let mut again = pending;
-                        again["update"] = json!(mirror.next_swap);
-                        mirror.next_swap += 1;
+                        again["update"] = json!(mirror.next_update);
+                        mirror.next_update += 1;
                         mirror.pending = Some(again.clone());
                         again["type"] = json!("membership_update");
                         again["name"] = json!(name);

@@ -140,7 +140,7 @@ struct Open {
     path: String,
     /// Whether the close has started, after which no host may write.
     closing: bool,
-    stop_swaps: CancellationToken,
+    stop_updates: CancellationToken,
 }
 
 impl Open {
@@ -153,7 +153,7 @@ impl Open {
 
     /// Stops the background tasks. The device itself keeps running.
     fn release(&self) {
-        self.stop_swaps.cancel();
+        self.stop_updates.cancel();
     }
 }
 

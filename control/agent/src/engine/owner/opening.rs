@@ -232,19 +232,19 @@ impl Owner {
             self.desired.facts_recorded = false;
         }
         self.note_served(&opened).await;
-        let stop_swaps = self.context.shutdown.child_token();
+        let stop_updates = self.context.shutdown.child_token();
         let server = MembershipUpdater {
             device: opened.device.clone(),
             membership_store: self.context.membership_store.clone(),
             identity: opened.identity.clone(),
             signals: self.signals.clone(),
-            stop: stop_swaps.clone(),
+            stop: stop_updates.clone(),
         };
         if self.desired.reservations && opened.plane.can(Capability::Reservations) {
             let (client, membership_store) = (opened.plane.client.clone(), server.membership_store.clone());
             let keep =
                 frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
-            tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
+            tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));
         }
         let keep = checkpoints::keep_recorded(
             self.desired.volume.clone(),
@@ -252,9 +252,9 @@ impl Owner {
             server.membership_store.clone(),
             self.signals.clone(),
         );
-        tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
+        tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));
         let watch = frontend::connections::watch(opened.plane.clone(), self.desired.clone(), self.signals.clone());
-        tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(watch));
+        tokio::spawn(stop_updates.clone().run_until_cancelled_owned(watch));
         // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
@@ -276,7 +276,7 @@ impl Owner {
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),
             closing: opened.closing,
-            stop_swaps,
+            stop_updates,
         }));
         self.settle_replica_count().await;
         self.export().await;

@@ -362,7 +362,7 @@ async fn membership_updates_are_committed_and_unknown_outcomes_settled() {
 }
 
 #[tokio::test]
-async fn a_swap_against_a_newer_epoch_ends_the_engine_and_it_stays_ended() {
+async fn an_update_against_a_newer_epoch_ends_the_engine_and_it_stays_ended() {
     let cluster = cluster(2).await;
     cluster.open(0).await;
     // Another node takes the volume over.
@@ -732,7 +732,7 @@ async fn a_new_agent_adopts_the_mirror_that_runs() {
 }
 
 #[tokio::test]
-async fn a_swap_that_was_pending_when_the_agent_died_is_served_by_the_next() {
+async fn an_update_that_was_pending_when_the_agent_died_is_served_by_the_next() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
     cluster.nodes[0].shutdown.cancel();

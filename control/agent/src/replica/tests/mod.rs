@@ -718,7 +718,7 @@ async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_
             node.replicas.discard_head("v-r-1", head).await.unwrap();
         } else {
             node.replicas.delete_snapshot("v-r-1", Uuid::from_u128(9)).await.unwrap();
-            assert_eq!(node.lvols().len(), before.len() + 1, "the swap that names it may be under way");
+            assert_eq!(node.lvols().len(), before.len() + 1, "the update that names it may be under way");
             node.replicas.promote("v-r-1", promotion(4, "e4")).await.unwrap();
             node.replicas.delete_snapshot("v-r-1", Uuid::from_u128(9)).await.unwrap();
         }
