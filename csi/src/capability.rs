@@ -82,7 +82,8 @@ impl VolumeAccess {
             AccessType::Block(_) => return Ok(Self { block: true, ..how }),
             AccessType::Mount(mount) => mount,
         };
-        let (file_system, nfs) = (FileSystem::named(&mount.fs_type), mode == Mode::MultiNodeMultiWriter);
+        let file_system = FileSystem::named(&mount.fs_type);
+        let nfs = mode == Mode::MultiNodeMultiWriter;
         if nfs && file_system == Some(FileSystem::Btrfs) {
             return Err(refused(".fs_type is \"btrfs\": a ReadWriteMany file system must be ext4 or xfs"));
         }

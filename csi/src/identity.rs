@@ -14,7 +14,8 @@ pub struct Identity {
 #[tonic::async_trait]
 impl pb::identity_server::Identity for Identity {
     async fn get_plugin_info(&self, _: Request<pb::GetPluginInfoRequest>) -> RpcResult<pb::GetPluginInfoResponse> {
-        let (name, vendor_version) = (CSI_DRIVER.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+        let name = CSI_DRIVER.to_owned();
+        let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
         Ok(Response::new(pb::GetPluginInfoResponse { name, vendor_version, manifest: Map::new() }))
     }
 

@@ -68,9 +68,11 @@ pub(crate) fn check_request(how: &VolumeAccess, options: &[String]) -> Result<()
 }
 
 fn check(file_system: FileSystem, options: &[String]) -> Result<(), String> {
-    let (table, name) = (allowed(file_system), file_system.name());
+    let table = allowed(file_system);
+    let name = file_system.name();
     for pair in options.chunks(2) {
-        let (option, value) = (&pair[0], pair.get(1).map_or("", String::as_str));
+        let option = &pair[0];
+        let value = pair.get(1).map_or("", String::as_str);
         let Some((_, suboptions)) = table.iter().find(|(known, _)| known == option) else {
             let all = table.iter().map(|(known, _)| *known).collect::<Vec<_>>().join(", ");
             return Err(format!(

@@ -263,7 +263,8 @@ impl PoolConfig {
     fn region_bytes(&self) -> Result<usize, PoolError> {
         check_bytes("small", self.small.bytes, 0)?;
         check_bytes("large", self.large.bytes, self.small.bytes)?;
-        let (small, large) = (self.small.count, self.large.count);
+        let small = self.small.count;
+        let large = self.large.count;
         if small > MAX_COUNT || small == 0 && large == 0 {
             return Err(PoolError::Count { class: "small", count: small });
         }

@@ -92,10 +92,13 @@ mod tests {
         #[test]
         fn both_implementations_agree_with_slices(from in 0..LEN / 2, to in 0..LEN / 2, count in prop_oneof![0usize..70, 0..LEN / 2]) {
             let bytes: Vec<u8> = (0..LEN).map(|at| (at % 251) as u8).collect();
-            let (mut expected, mut native, mut portable) = (bytes.clone(), bytes.clone(), bytes);
+            let mut expected = bytes.clone();
+            let mut native = bytes.clone();
+            let mut portable = bytes;
             expected.copy_within(from..from + count, to);
             expected[from..from + count / 2].fill(255);
-            let (one, other) = (native.as_mut_ptr(), portable.as_mut_ptr());
+            let one = native.as_mut_ptr();
+            let other = portable.as_mut_ptr();
             // SAFETY: offsets and counts are below half the length of the vectors, which are not borrowed meanwhile.
             unsafe {
                 copy(one.add(from), one.add(to), count);

@@ -321,7 +321,8 @@ mod tests {
         fn a_release_never_takes_pages_of_others(steps in proptest::collection::vec(step(), 1..24)) {
             let dir = tempfile::tempdir().unwrap();
             let reserver = reserver(&dir, Model::new(50, 10));
-            let (mut added, mut floor) = (0, None::<u64>);
+            let mut added = 0;
+            let mut floor = None::<u64>;
             for step in steps {
                 let before = reserver.kernel().size(POOL);
                 match step {
@@ -341,7 +342,8 @@ mod tests {
                         prop_assert_eq!(reserver.kernel().size(POOL), before - released);
                         prop_assert!(released <= added);
                         prop_assert!(released == 0 || Some(before - released) >= floor);
-                        (added, floor) = (0, None);
+                        added = 0;
+                        floor = None;
                     }
                     Step::Resize(pages) => reserver.kernel().set_persistent(POOL, pages).unwrap(),
                 }

@@ -58,7 +58,10 @@ impl fmt::Display for Status {
         write!(f, "{:<5} {:>8} {:>8} {:>8} {:>8} {:>8}", "NODE", "SIZE", "TOTAL", "FREE", "SURPLUS", "OURS")?;
         for row in &self.pools {
             let PoolId { node, page_size } = row.pool;
-            let (total, free, surplus, ours) = (row.total, row.free, row.surplus, row.reserved_by_us);
+            let total = row.total;
+            let free = row.free;
+            let surplus = row.surplus;
+            let ours = row.reserved_by_us;
             write!(f, "\n{node:<5} {page_size:>8} {total:>8} {free:>8} {surplus:>8} {ours:>8}")?;
         }
         Ok(())

@@ -162,8 +162,9 @@ impl LoadReport {
     /// Aggregates the reports of all workers.
     #[must_use]
     pub fn new(workers: &[WorkerReport]) -> Self {
-        let (mut read, mut write, mut total) =
-            (Measurements::default(), Measurements::default(), Measurements::default());
+        let mut read = Measurements::default();
+        let mut write = Measurements::default();
+        let mut total = Measurements::default();
         for worker in workers {
             merge(&mut read, &worker.read);
             merge(&mut write, &worker.write);

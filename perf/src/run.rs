@@ -113,7 +113,8 @@ where
     let pool = BufPool::new(PoolConfig { small, large: ClassConfig { bytes: 16 << 10, count: 0 }, policy })
         .map_err(|e| Failure::Io(format!("cannot allocate buffers: {e}")))?;
     let cpus = target.cores.0.clone();
-    let (rpc_socket, rebuild_limit) = (PathBuf::new(), std::sync::Arc::default());
+    let rpc_socket = PathBuf::new();
+    let rebuild_limit = std::sync::Arc::default();
     let options =
         Options { rpc_socket, cpus: cpus.clone(), interrupt_mode: false, rebuild_limit, check_invariants: false };
     let config = StartConfig { cpus, pool, options, pin: !target.no_pin };
@@ -257,7 +258,8 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
         return Err(Failure::Usage("the namespace is read-only: only reads are possible".to_owned()));
     }
     let count = target.cores.0.len() as u64;
-    let (first, extents) = (offset / load.bs, bytes / load.bs);
+    let first = offset / load.bs;
+    let extents = bytes / load.bs;
     let part = |worker: u64| {
         let limit = match load.limit() {
             Limit::Bytes(all) => Limit::Bytes(all / count + if worker < all % count { 1 } else { 0 }),

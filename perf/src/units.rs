@@ -71,12 +71,14 @@ pub struct Bytes(pub f64);
 
 impl fmt::Display for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut value, mut unit) = (self.0, "B");
+        let mut value = self.0;
+        let mut unit = "B";
         for larger in ["KiB", "MiB", "GiB", "TiB"] {
             if value < 1024.0 {
                 break;
             }
-            (value, unit) = (value / 1024.0, larger);
+            value /= 1024.0;
+            unit = larger;
         }
         let digits = if unit == "B" || value.fract() == 0.0 { 0 } else { 1 };
         write!(f, "{value:.digits$} {unit}")

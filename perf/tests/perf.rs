@@ -58,7 +58,8 @@ async fn serve(app: &App, image: &Path, port: u16) -> Result<(), String> {
 fn target_process() {
     let Ok(what) = std::env::var(SERVE) else { return };
     let (port, image) = what.split_once(' ').unwrap();
-    let (port, image) = (port.parse().unwrap(), PathBuf::from(image));
+    let port = port.parse().unwrap();
+    let image = PathBuf::from(image);
     let small = ClassConfig { bytes: 8 << 10, count: 256 };
     let large = ClassConfig { bytes: 132 << 10, count: 64 };
     let policy = MapPolicy { hugepages: Hugepages::Never, ..MapPolicy::default() };

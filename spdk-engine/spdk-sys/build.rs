@@ -56,7 +56,8 @@ mod link {
         if !output.status.success() {
             return Err(format!("SPDK in {dir} is not fully built: {}", String::from_utf8_lossy(&output.stderr)).into());
         }
-        let (flags, mut seen) = (String::from_utf8(output.stdout)?, HashSet::new());
+        let flags = String::from_utf8(output.stdout)?;
+        let mut seen = HashSet::new();
         for flag in flags.split_whitespace().filter(|flag| seen.insert(*flag)) {
             if let Some(path) = flag.strip_prefix("-L") {
                 println!("cargo::rustc-link-search=native={path}");

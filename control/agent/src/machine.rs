@@ -109,7 +109,8 @@ mod tests {
     #[test]
     fn unreadable_or_invalid_id_is_unknown() {
         let dir = tempfile::tempdir().unwrap();
-        let (identity, boot) = (dir.path().join("identity"), dir.path().join("boot"));
+        let identity = dir.path().join("identity");
+        let boot = dir.path().join("boot");
         fs::write(&boot, "one\n").unwrap();
         let found = Machine::read(&identity, &boot);
         assert_eq!((found.identity(), found.boot()), ("", "one"));
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn real_machine_has_a_boot_id() {
-        let (one, two) = (Machine::this(), Machine::this());
+        let one = Machine::this();
+        let two = Machine::this();
         assert!(!one.boot().is_empty() && one == two);
     }
 }

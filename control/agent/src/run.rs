@@ -184,7 +184,8 @@ impl Agent {
         config.data_plane.program.as_deref().map_or(Ok(()), supervise::check_program)?;
         let runtime_dir = config.runtime_dir.clone();
         let unusable = |source| RunError::RuntimeDir { path: config.runtime_dir.clone(), source };
-        let (made, boot) = (runtime_dir.clone(), machine.boot().to_owned());
+        let made = runtime_dir.clone();
+        let boot = machine.boot().to_owned();
         let prepare = move || {
             std::fs::create_dir_all(&made)?;
             reserve::create(&made);
@@ -305,7 +306,9 @@ impl Agent {
         // Cancelling `shutdown` also cancels its child `tasks`, which ends the watch streams so that the connections
         // can drain.
         addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, |stream, handshake| {
-            let (tls, router, shutdown) = (tls.clone(), router.clone(), shutdown.clone());
+            let tls = tls.clone();
+            let router = router.clone();
+            let shutdown = shutdown.clone();
             let prepare = move |caller: Option<Identity>| {
                 handshake.complete();
                 move |extensions: &mut axum::http::Extensions| drop(extensions.insert(caller.clone()))

@@ -33,7 +33,8 @@ pub fn convert(object: &Value, api_version: &str) -> Option<Value> {
         (GROUP, PREVIEW) => Some(true),
         _ => None,
     };
-    let (from, to) = (is_preview(object["apiVersion"].as_str()?)?, is_preview(api_version)?);
+    let from = is_preview(object["apiVersion"].as_str()?)?;
+    let to = is_preview(api_version)?;
     let mut object = Some(object).filter(|object| object["kind"] == "RecurringJob")?.clone();
     object["apiVersion"] = api_version.into();
     let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut).filter(|_| from != to) else {
@@ -53,7 +54,8 @@ pub fn convert(object: &Value, api_version: &str) -> Option<Value> {
 /// Adds the preview version to the RecurringJob CRD.
 pub(crate) fn serve_preview(crd: &mut CustomResourceDefinition) {
     let mut version = crd.spec.versions[0].clone();
-    (version.name, version.storage) = (PREVIEW.to_owned(), false);
+    version.name = PREVIEW.to_owned();
+    version.storage = false;
     for column in version.additional_printer_columns.iter_mut().flatten() {
         if let Some((_, group, name)) = MOVES.iter().find(|(stored, ..)| column.json_path == format!(".spec.{stored}"))
         {

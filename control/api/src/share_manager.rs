@@ -120,7 +120,8 @@ pub struct ShareManagerStatus {
 impl ShareManager {
     /// Returns the source argument of `mount -t nfs`.
     pub fn source(&self) -> String {
-        let (address, name) = (&self.spec.address, self.metadata.name.as_deref().unwrap_or_default());
+        let address = &self.spec.address;
+        let name = self.metadata.name.as_deref().unwrap_or_default();
         if address.contains(':') { format!("[{address}]:/{name}") } else { format!("{address}:/{name}") }
     }
 

@@ -370,7 +370,8 @@ impl VolumeSpec {
 }
 
 fn no_shrink_rule() -> String {
-    let (new, old) = (quantity::cel_bytes("self.spec.size"), quantity::cel_bytes("oldSelf.spec.size"));
+    let new = quantity::cel_bytes("self.spec.size");
+    let old = quantity::cel_bytes("oldSelf.spec.size");
     format!("{new} >= {old} || (has(self.status) && has(self.status.config) && {new} >= self.status.config.size)")
 }
 

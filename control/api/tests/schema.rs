@@ -174,11 +174,13 @@ fn a_volume_never_shrinks_and_a_pending_expansion_can_be_cancelled() {
     };
     let mib = |count: u64| count << 20;
     for (old, new, has) in [(4, 5, None), (4, 5, Some(4)), (9, 4, Some(4)), (9, 5, Some(4)), (9, 9, Some(4))] {
-        let (old, new) = (volume(mib(old), has.map(mib)), volume(mib(new), has.map(mib)));
+        let old = volume(mib(old), has.map(mib));
+        let new = volume(mib(new), has.map(mib));
         validate_cel_schema::<Volume>(&new, Some(&old)).unwrap_or_else(|error| panic!("{old} to {new}: {error}"));
     }
     for (old, new, has) in [(4, 3, None), (4, 3, Some(4)), (9, 3, Some(4))] {
-        let (old, new) = (volume(mib(old), has.map(mib)), volume(mib(new), has.map(mib)));
+        let old = volume(mib(old), has.map(mib));
+        let new = volume(mib(new), has.map(mib));
         let error = validate_cel_schema::<Volume>(&new, Some(&old)).unwrap_err();
         assert!(error.to_string().contains("size cannot shrink"), "{error}");
     }
@@ -186,7 +188,8 @@ fn a_volume_never_shrinks_and_a_pending_expansion_can_be_cancelled() {
 
 #[test]
 fn the_source_of_a_volume_is_immutable() {
-    let (empty, of) = (json!({}), |snapshot: &str| json!({"source": {"snapshot": snapshot}}));
+    let empty = json!({});
+    let of = |snapshot: &str| json!({"source": {"snapshot": snapshot}});
     for (before, after, allowed) in [
         (&empty, &empty, true),
         (&of("a"), &of("a"), true),

@@ -103,7 +103,8 @@ fn unparsable(field: &str, text: &str) -> ApiError {
 
 fn split_outside_parentheses(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
-    let (mut depth, mut start) = (0_i32, 0);
+    let mut depth = 0_i32;
+    let mut start = 0;
     for (at, c) in text.char_indices() {
         match c {
             '(' => depth += 1,

@@ -166,7 +166,8 @@ impl Server {
             let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
             let address = listener.local_addr().map_err(listen)?;
             let embedded = Embedded::start(&config).await?;
-            let (service, shutdown) = (embedded.service(), embedded.shutdown.clone());
+            let service = embedded.service();
+            let shutdown = embedded.shutdown.clone();
             let acceptor = tokio::spawn(async move {
                 let handle =
                     |stream, handshake| connection(stream, handshake, tls.clone(), service.clone(), shutdown.clone());

@@ -301,7 +301,8 @@ impl Store {
         transfer: &Transfer,
         block: impl Fn(u64) -> F,
     ) -> Result<String> {
-        let (width, mut hash) = (self.width(2 * DEFAULT_BLOCK_SIZE), Context::new(&SHA512));
+        let width = self.width(2 * DEFAULT_BLOCK_SIZE);
+        let mut hash = Context::new(&SHA512);
         let step = width as u64 * DEFAULT_BLOCK_SIZE;
         transfer.progress.start(size);
         for start in (0..size).step_by(step as usize) {
@@ -381,7 +382,8 @@ impl Store {
 
     async fn find_slot(&self, name: &str, identity: &str) -> Result<Slot> {
         let hash = Checksum::of(identity.as_bytes()).to_string();
-        let (alternative, mut free) = (format!("{name:.31}-{hash:.8}"), None);
+        let alternative = format!("{name:.31}-{hash:.8}");
+        let mut free = None;
         for candidate in [name, alternative.as_str()] {
             match self.backing_image(candidate).await {
                 Ok(file) if file.info.matches(identity) => return Ok(Slot::Stored(file.info)),
@@ -400,11 +402,16 @@ impl Store {
 
     /// Uploads the blocks, and returns the configuration without its name and origin.
     async fn upload_image(&self, source: &dyn Source, transfer: &Transfer) -> Result<ImageCfg> {
-        let (dir, size, created_time) = (&block_pool(), source.size(), format_time(self.now()));
+        let dir = &block_pool();
+        let size = source.size();
+        let created_time = format_time(self.now());
         let existing = &self.list_blocks(dir, &dir.blocks()).await?;
-        let (meter, entries, seen) = (&Meter::new(transfer), &Mutex::new(Vec::new()), &Mutex::new(HashSet::new()));
+        let meter = &Meter::new(transfer);
+        let entries = &Mutex::new(Vec::new());
+        let seen = &Mutex::new(HashSet::new());
         let copy = |offset: u64| async move {
-            let (length, pool) = (DEFAULT_BLOCK_SIZE.min(size - offset), Pool::default());
+            let length = DEFAULT_BLOCK_SIZE.min(size - offset);
+            let pool = Pool::default();
             let (data, checksum) = read_block(source, offset, length, &pool).await?;
             let Some(checksum) = checksum else { return Ok((offset, Bytes::from(data))) };
             locked(entries).push(Entry { offset, checksum });
@@ -478,7 +485,8 @@ impl Store {
     async fn collect_image(&self, name: &str) -> Result<()> {
         self.require_unused(name).await?;
         self.delete(&cfg_key(name)).await?;
-        let (dir, objects) = (block_pool(), self.list_all(ROOT).await?);
+        let dir = block_pool();
+        let objects = self.list_all(ROOT).await?;
         // An image that either of two listings shows keeps its blocks.
         let mut others = BTreeSet::from_iter(self.list_backing_images().await?);
         let directories = objects.iter().filter_map(|object| object.key.strip_suffix("/backing-image.cfg"));

@@ -134,7 +134,8 @@ impl Store {
         let dir = VolumeDir::new(&request.volume)?;
         let image_lock = request.backing_image.as_ref().map(|_| self.lock_backing_images()).transpose()?;
         let lock = Lock::request(self, &dir, Kind::Shared);
-        let (meter, pool) = (Meter::new(transfer), Pool::default());
+        let meter = Meter::new(transfer);
+        let pool = Pool::default();
         let backup = Backup { store: self, dir, lock, image_lock, request, source, transfer, meter, pool };
         let result = transfer.run(backup.run()).await;
         backup.lock.release().await;
@@ -283,7 +284,10 @@ impl Backup<'_> {
 
     /// Uploads the blocks and builds the map, unless the backup is already complete.
     async fn pass(&self) -> Result<Option<Pass>> {
-        let (store, dir, request, size) = (self.store, &self.dir, self.request, self.source.size());
+        let store = self.store;
+        let dir = &self.dir;
+        let request = self.request;
+        let size = self.source.size();
         let started_with_lock = self.lock.is_held();
         let volume = store.volume_cfg(dir).await?;
         let is_usable = |image: &BackingImageReference| {
@@ -349,7 +353,8 @@ impl Backup<'_> {
             }
         };
         self.transfer.progress.start(offsets.len() as u64 * block_size);
-        let (blocks, compression) = (Mutex::new(blocks), volume.compression());
+        let blocks = Mutex::new(blocks);
+        let compression = volume.compression();
         let copy = |offset| self.copy(offset, block_size, compression, &blocks);
         cfg.blocks.extend(concurrently(offsets.clone(), store.width(block_size), copy).await?.into_iter().flatten());
         cfg.blocks.sort_unstable_by_key(|entry| entry.offset);
@@ -419,7 +424,8 @@ impl Backup<'_> {
             return Ok(false);
         }
         // The sample consists of whole first-level directories, of which there are 256.
-        let (first, count) = (fastrand::u8(..), (budget * 256 / base.len() as u64).max(1) as u8);
+        let first = fastrand::u8(..);
+        let count = (budget * 256 / base.len() as u64).max(1) as u8;
         let list = |index: u8| async move {
             let directory = format!("{}/{:02x}", self.dir.blocks(), first.wrapping_add(index));
             self.store.list_blocks(&self.dir, &directory).await
@@ -437,7 +443,8 @@ impl Backup<'_> {
         history: &History,
         backing_image: Option<BackingImageReference>,
     ) -> BackupCfg {
-        let (request, volume_size) = (self.request, self.source.size());
+        let request = self.request;
+        let volume_size = self.source.size();
         let mode = if request.full { "full" } else { "incremental" };
         let previous = history.previous.as_ref();
         let least = previous.filter(|_| request.is_newest).map_or(0, |previous| previous.sequence.saturating_add(1));
@@ -521,7 +528,8 @@ impl Backup<'_> {
 
     /// Returns whether everything that a pass relied on before the lock was held still exists.
     async fn confirm(&self, pass: &Pass) -> Result<bool> {
-        let (store, dir) = (self.store, &self.dir);
+        let store = self.store;
+        let dir = &self.dir;
         if let Some((name, modified)) = &pass.unconfirmed_reference
             && store.head(&dir.backup(name)).await?.is_none_or(|object| object.modified != *modified)
         {
@@ -573,7 +581,9 @@ impl Backup<'_> {
     }
 
     async fn commit(&self, pass: Option<Pass>) -> Result<BackupInfo> {
-        let (store, dir, request) = (self.store, &self.dir, self.request);
+        let store = self.store;
+        let dir = &self.dir;
+        let request = self.request;
         let (cfg, counted) = match (self.existing().await?, pass) {
             (Some(cfg), _) if cfg.is_complete() => (cfg, None),
             (Some(_), Some(Pass { mut cfg, blocks, listed_all, .. })) => {

@@ -127,7 +127,8 @@ impl Store {
             }
             // The locks of waiting operations stay, but those that were abandoned go with the volume.
             let now = objects.iter().find(|object| object.key == lock.key).map_or(Timestamp::MIN, |own| own.modified);
-            let (locks, expiry) = (format!("{}/", dir.locks()), self.options.lock_expiry.as_secs_f64());
+            let locks = format!("{}/", dir.locks());
+            let expiry = self.options.lock_expiry.as_secs_f64();
             let files = objects.into_iter().filter(|object| {
                 let is_live =
                     object.key.starts_with(&locks) && now.duration_since(object.modified).as_secs_f64() <= expiry;
@@ -201,9 +202,11 @@ impl Store {
             let last = &volume.last_backup_name;
             let stays = listed.contains(last) && !doomed.contains(last);
             if !stays && (!last.is_empty() || remaining.newest.is_some()) {
-                (volume.last_backup_name, volume.last_backup_at) = Default::default();
+                volume.last_backup_name = Default::default();
+                volume.last_backup_at = Default::default();
                 if let Some(newest) = remaining.newest.take() {
-                    (volume.last_backup_name, volume.last_backup_at) = (newest.name, newest.time);
+                    volume.last_backup_name = newest.name;
+                    volume.last_backup_at = newest.time;
                     volume.labels = newest.labels;
                 }
                 match self.put(&dir.cfg(), to_json(volume)?).await {
@@ -265,7 +268,9 @@ impl Store {
                 order.map_or(newest.rank <= rank, Ordering::is_gt)
             };
             if layout::is_name(name) && remaining.newest.as_ref().is_none_or(supersedes) {
-                let (name, time, labels) = (name.clone(), cfg.snapshot_created_at, cfg.labels);
+                let name = name.clone();
+                let time = cfg.snapshot_created_at;
+                let labels = cfg.labels;
                 remaining.newest = Some(Newest { rank, extras: cfg.addax, name, time, labels });
             }
         }

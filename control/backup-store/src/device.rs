@@ -144,7 +144,8 @@ impl RawFile {
 
     async fn extents(&self) -> io::Result<Vec<Range<u64>>> {
         self.run(|file| {
-            let (mut extents, mut end) = (Vec::new(), 0);
+            let mut extents = Vec::new();
+            let mut end = 0;
             loop {
                 let start = match lseek(file, end, Whence::SeekData) {
                     Err(Errno::ENXIO) => return Ok(extents),

@@ -58,7 +58,8 @@ pub(crate) struct VolumeCfg {
 
 impl VolumeCfg {
     pub fn backing_image(&self) -> Option<BackingImageReference> {
-        let (name, checksum) = (self.backing_image_name.clone(), self.backing_image_checksum.clone());
+        let name = self.backing_image_name.clone();
+        let checksum = self.backing_image_checksum.clone();
         (!name.is_empty()).then_some(BackingImageReference { name, checksum })
     }
 

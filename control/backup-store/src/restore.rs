@@ -77,7 +77,9 @@ impl Store {
         transfer: &Transfer,
     ) -> Result<RestoreReport> {
         let lock = Lock::request(self, &image.0.dir, Kind::Shared);
-        let (meter, pool, bad) = (Meter::new(transfer), Pool::default(), Mutex::default());
+        let meter = Meter::new(transfer);
+        let pool = Pool::default();
+        let bad = Mutex::default();
         let restore = Restore { store: self, image, backing_image, sink, mode, keep_going, transfer, meter, pool, bad };
         let result = transfer.run(restore.run()).await;
         lock.release().await;
@@ -110,7 +112,8 @@ impl Store {
         keep_going: bool,
         transfer: &Transfer,
     ) -> Result<RestoreReport> {
-        let (file, size) = (path.to_owned(), image.size());
+        let file = path.to_owned();
+        let size = image.size();
         let sink = compute(move || FileSink::open(&file, 0).and_then(|_| FileSink::open(&file, size))).await?;
         let named = |error: std::io::Error| std::io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let sink = sink.map_err(|error| Error::Sink(named(error)))?;
@@ -154,7 +157,8 @@ struct Restore<'a> {
 
 impl Restore<'_> {
     async fn run(&self) -> Result<RestoreReport> {
-        let (dir, info) = (&self.image.0.dir, self.image.info());
+        let dir = &self.image.0.dir;
+        let info = self.image.info();
         let covered_size = self.backing_image.map_or(0, |source| source.size().next_multiple_of(info.block_size));
         let covered = ranges::normalize(std::iter::once(0..covered_size.min(info.size)).collect());
         let written = match self.mode {
@@ -239,7 +243,8 @@ impl Restore<'_> {
     /// Gives a block the contents of the backing image.
     async fn reset(&self, source: &dyn Source, offset: u64, written: &[Range<u64>]) -> Result<()> {
         let range = self.image.block_range(offset);
-        let (length, available) = ((range.end - offset) as usize, (range.end.min(source.size()) - offset) as usize);
+        let length = (range.end - offset) as usize;
+        let available = (range.end.min(source.size()) - offset) as usize;
         // A damaged image in the store is a permanent error.
         let failed = |error: std::io::Error| error.downcast::<Error>().unwrap_or_else(Error::Source);
         let mut wanted = source.read(offset, self.pool.take(available)).await.map_err(failed)?;

@@ -164,7 +164,8 @@ impl Target for MemoryTarget {
     }
 
     async fn list(&self, directory: &str) -> Result<Listing, TargetError> {
-        let (mut objects, mut directories) = (Vec::new(), BTreeSet::new());
+        let mut objects = Vec::new();
+        let mut directories = BTreeSet::new();
         for object in self.list_all(directory).await? {
             if let Some((child, _)) = object.key[directory.len() + 1..].split_once('/') {
                 directories.insert(format!("{directory}/{child}"));

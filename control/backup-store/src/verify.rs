@@ -84,7 +84,8 @@ impl Store {
             }
         };
         let lock = Lock::request(self, &dir, Kind::Shared);
-        let (meter, pool) = (Meter::new(transfer), Pool::default());
+        let meter = Meter::new(transfer);
+        let pool = Pool::default();
         let verification = Verification { store: self, dir, source, transfer, meter, pool };
         let result = transfer.run(verification.run(names, backups.is_none())).await;
         lock.release().await;

@@ -88,7 +88,8 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         let version = observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version);
         (backup.state() != BackupState::InProgress, version, backup.creation_timestamp().map(|time| time.0))
     });
-    let (mut turns, mut held) = (BTreeMap::new(), BTreeSet::new());
+    let mut turns = BTreeMap::new();
+    let mut held = BTreeSet::new();
     for backup in &requests {
         let result = Source::of(plan, backup).and_then(|source| {
             // Hold the snapshot even while the backup waits for its turn, so that a deletion cannot remove it
@@ -150,7 +151,8 @@ struct Source<'a> {
 impl<'a> Source<'a> {
     /// Checks the objects that the backup depends on, and requests its snapshot if necessary.
     fn of(plan: &mut Plan<'a>, backup: &'a Backup) -> Result<Self, Obstacle> {
-        let (observed, spec) = (plan.observed, &backup.spec);
+        let observed = plan.observed;
+        let spec = &backup.spec;
         let uuid = backup.status.as_ref().map_or("", |status| &status.snapshot_uuid);
         let missing = |plan: &mut Plan, what: String| match uuid.is_empty() && is_new(plan, backup) {
             true => Obstacle::Waiting(format!("waiting for {what}")),
@@ -204,7 +206,8 @@ impl<'a> Source<'a> {
 
     /// Starts the job, or reports its progress or result.
     fn upload(&self, plan: &mut Plan) -> Result<(), Obstacle> {
-        let (old, id) = (self.backup, job_id(self.backup));
+        let old = self.backup;
+        let id = job_id(self.backup);
         let job = plan.job(&id);
         let mut new = old.clone();
         let status = new.status.get_or_insert_default();

@@ -92,7 +92,8 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
         condition::set(&mut status.conditions, CONDITION_READY, false, reason, message, now);
         return;
     }
-    (status.state, status.progress) = (BackupState::Completed, 100);
+    status.state = BackupState::Completed;
+    status.progress = 100;
     status.identity = Some(history::identity(info));
     status.snapshot_uuid = info.snapshot.clone();
     status.snapshot_created_at = time_of(info.snapshot_created_unix_ms);
@@ -229,7 +230,8 @@ impl Catalog<'_> {
 
     /// Whether the listing tells the current state of the stored backup.
     fn is_current(&self, plan: &Plan, backup: &str) -> bool {
-        let (backup_target, volume) = (name(self.target).to_owned(), self.volume.to_owned());
+        let backup_target = name(self.target).to_owned();
+        let volume = self.volume.to_owned();
         let location =
             BackupReference { backup_target, volume, backup: backup.to_owned(), ..BackupReference::default() };
         self.listing.is_some_and(|listing| plan.observed.is_current(listing, &location))
@@ -446,7 +448,9 @@ impl Catalog<'_> {
             plan.event(old, Severity::Warning, "BackupsOutOfOrder", disorder);
         }
         if let Some(result) = verified.filter(|result| result.finished) {
-            let (checked, repaired, bad) = (result.checked_blocks, result.repaired_blocks, result.bad_blocks);
+            let checked = result.checked_blocks;
+            let repaired = result.repaired_blocks;
+            let bad = result.bad_blocks;
             let counts = format!("{checked} blocks were checked, {repaired} were repaired and {bad} are bad");
             let severity = if bad == 0 && result.error.is_empty() { Severity::Normal } else { Severity::Warning };
             plan.event(old, severity, "BackupVerified", if result.error.is_empty() { counts } else { result.error });
@@ -468,7 +472,8 @@ impl Catalog<'_> {
             self.mark_corrupt(plan, &request.backup, &job.update.verification.clone().unwrap_or_default());
         }
         if !status.finished && plan.is_due(&id) {
-            let (observed, read_only) = (plan.observed, self.target.spec.read_only);
+            let observed = plan.observed;
+            let read_only = self.target.spec.read_only;
             let volume = observed.volumes.get(self.volume).filter(|_| !read_only);
             let replicas = volume.map(|volume| observed.usable_replicas(volume)).unwrap_or_default();
             // After each replica has failed, one attempt runs without repairs.
@@ -496,7 +501,8 @@ impl Catalog<'_> {
         for old in
             self.backups.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleted(**backup))
         {
-            let (mut new, stored) = ((*old).clone(), old.location().backup);
+            let mut new = (*old).clone();
+            let stored = old.location().backup;
             if corrupt.contains(&stored) {
                 set_corrupt(&mut new, plan.now);
             } else if scope.is_empty() || scope == stored {

@@ -91,7 +91,8 @@ async fn run_with(config: Config, metrics: Metrics) {
         running: Mutex::default(),
         end: CancellationToken::new(),
     });
-    let (_end, mut workers) = (executor.end.clone().drop_guard(), JoinSet::new());
+    let _end = executor.end.clone().drop_guard();
+    let mut workers = JoinSet::new();
     loop {
         tokio::select! {
             key = executor.store.queue.next(), if workers.len() < WORKERS => {

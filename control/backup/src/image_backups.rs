@@ -89,7 +89,8 @@ pub fn woken_by_image(observed: &Observed, image: &str) -> Vec<Key> {
 /// Plans the backups of backing images in a target.
 pub fn plan(plan: &mut Plan, target: &str) {
     let observed = plan.observed;
-    let (exists, listing) = (observed.target(target).is_some(), observed.listings.get(target));
+    let exists = observed.target(target).is_some();
+    let listing = observed.listings.get(target);
     for old in observed.image_backups.of(target) {
         let may_delete = old.spec.deletion_policy == DeletionPolicy::Delete && unwritable(observed, target).is_none();
         let owned = old.stored_name().filter(|_| may_delete);
@@ -131,8 +132,11 @@ fn set_state(status: &mut BackupBackingImageStatus, state: BackupState, reason: 
 }
 
 fn describe(status: &mut BackupBackingImageStatus, info: &pb::ImageBackupInfo) {
-    (status.stored_name, status.size, status.progress) = (info.name.clone(), signed(info.size_bytes), 100);
-    (status.checksum, status.origin) = (info.checksum.clone(), info.origin.clone());
+    status.stored_name = info.name.clone();
+    status.size = signed(info.size_bytes);
+    status.progress = 100;
+    status.checksum = info.checksum.clone();
+    status.origin = info.origin.clone();
     status.completed_at = time_of(info.completed_unix_ms);
 }
 
@@ -142,8 +146,10 @@ fn upload(
     backup: &BackupBackingImage,
     status: &mut BackupBackingImageStatus,
 ) -> (BackupState, &'static str, String) {
-    let (observed, id) = (plan.observed, uid(backup));
-    let (target, wanted) = (&backup.spec.backup_target, &backup.spec.backing_image);
+    let observed = plan.observed;
+    let id = uid(backup);
+    let target = &backup.spec.backup_target;
+    let wanted = &backup.spec.backing_image;
     let job = plan.job(id);
     if let Some(info) = job.filter(|job| job.state == State::Finished).and_then(|job| job.update.image_backups.first())
     {
@@ -247,7 +253,8 @@ fn verify(plan: &mut Plan, old: &BackupBackingImage, stored: &str) {
 
 /// Makes the object of a stored image agree with the listing.
 fn mirror(plan: &mut Plan, old: &BackupBackingImage, stored: &str, listing: &Listing) {
-    let (observed, target) = (plan.observed, &old.spec.backup_target);
+    let observed = plan.observed;
+    let target = &old.spec.backup_target;
     let is_disposable = old.spec.imported && old.spec.deletion_policy == DeletionPolicy::Retain;
     let mut requested = observed.image_backups.of(target).filter(|other| !other.spec.imported);
     if is_disposable && requested.any(|other| other.stored_name() == Some(stored)) {

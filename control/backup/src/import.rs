@@ -83,7 +83,8 @@ impl<'a> Import<'_, 'a> {
         self.status.snapshot.clear();
         let requested = self.plan.observed.snapshots.get(&snapshot);
         if requested.and_then(taken).is_some() {
-            (self.status.snapshot, self.status.progress) = (snapshot, 100);
+            self.status.snapshot = snapshot;
+            self.status.progress = 100;
             return None;
         }
         // The agent checks a job against the status, so the plan ends after each change of the node or the checksum.
@@ -91,7 +92,8 @@ impl<'a> Import<'_, 'a> {
         if self.status.checksum.is_empty() {
             let imported = self.run(&id, false)?.update.imported.clone()?;
             self.sector_size = valid_sector_size(imported.sector_size);
-            (self.status.checksum, self.status.virtual_size) = (imported.checksum, signed(imported.size_bytes));
+            self.status.checksum = imported.checksum;
+            self.status.virtual_size = signed(imported.size_bytes);
             return None;
         }
         let Some(volume) = volume else {
@@ -104,14 +106,16 @@ impl<'a> Import<'_, 'a> {
             return None;
         }
         self.run(&id, true)?;
-        let (image, description) = (name(self.image), "imported contents of a backing image".to_owned());
+        let image = name(self.image);
+        let description = "imported contents of a backing image".to_owned();
         self.plan.create(new_snapshot(&snapshot, name(volume), description, (LABEL_IMPORT, image)));
         Some(())
     }
 
     /// Succeeds if the recorded node can run jobs. Otherwise waits for it, or records another one.
     fn keep_node(&mut self, id: &str) -> Option<()> {
-        let (observed, job) = (self.plan.observed, self.plan.job(id));
+        let observed = self.plan.observed;
+        let job = self.plan.job(id);
         if observed.can_transfer_data(&self.status.node_id) {
             return Some(());
         }
@@ -142,7 +146,8 @@ impl<'a> Import<'_, 'a> {
         let job = self.plan.job(id);
         if let Some(job) = job {
             self.status.progress = 50 * u32::from(write) + job.percent().min(99) / 2;
-            (self.status.failed, self.status.error) = (job.failed_with(&PERMANENT), job.error.clone());
+            self.status.failed = job.failed_with(&PERMANENT);
+            self.status.error = job.error.clone();
         }
         if !self.status.failed && self.plan.is_due(id) {
             let task = ImportImageTask { image: name(self.image).to_owned(), uid: uid(self.image).to_owned(), write };
@@ -168,7 +173,8 @@ impl<'a> Import<'_, 'a> {
     /// Requests an attachment without hosts on the import's node. Succeeds once the engine runs there.
     fn attach(&mut self, volume: &Volume) -> Option<()> {
         let old = self.plan.observed.attachments.get(name(volume)).filter(|_| !volume.is_being_erased())?;
-        let (mut new, node_id) = (old.clone(), self.status.node_id.clone());
+        let mut new = old.clone();
+        let node_id = self.status.node_id.clone();
         let ticket = Ticket { type_: TicketType::Restore, node_id, parameters: TicketParameters::default() };
         // No host may change the contents, so all other tickets for hosts are removed.
         new.spec.tickets.retain(|_, ticket| !ticket.type_.is_for_hosts());

@@ -219,7 +219,8 @@ impl Call {
         let channel = timeout(SILENCE_MAX, endpoint.connect()).await.map_err(silent)?.map_err(unreachable)?;
         let mut agent = BackupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut updates = timeout(SILENCE_MAX, agent.run_job(job)).await.map_err(silent)??.into_inner();
-        let (mut volumes, mut reported) = (BTreeMap::<String, pb::VolumeInfo>::new(), Instant::now());
+        let mut volumes = BTreeMap::<String, pb::VolumeInfo>::new();
+        let mut reported = Instant::now();
         loop {
             let update = timeout(SILENCE_MAX, updates.message()).await.map_err(silent)??;
             let mut update = update.ok_or_else(|| Status::unavailable("the agent ended the job before it finished"))?;

@@ -217,7 +217,9 @@ impl<'a> Plan<'a> {
     /// Starts a job on the node's agent. `target` is empty if the job accesses no backup target.
     pub fn start(&mut self, id: &str, target: &str, node: &str, task: Task) {
         self.wanted.insert(id.to_owned());
-        let (id, target, node) = (id.to_owned(), target.to_owned(), node.to_owned());
+        let id = id.to_owned();
+        let target = target.to_owned();
+        let node = node.to_owned();
         self.actions.push(Action::StartJob { id, target, node, task: Box::new(task) });
     }
 

@@ -179,7 +179,9 @@ impl<'a> Pass<'_, 'a> {
 
     fn fail(&mut self, why: String) {
         self.events.push((Severity::Warning, "RestoreFailed", why.clone()));
-        (self.status.phase, self.status.error, self.node) = (RestorePhase::Failed, why, None);
+        self.status.phase = RestorePhase::Failed;
+        self.status.error = why;
+        self.node = None;
     }
 
     fn state(&self) -> VolumeState {
@@ -211,7 +213,8 @@ impl<'a> Pass<'_, 'a> {
 
     /// Starts or rejects a request to restore in place. Returns false if it must wait for the engine to close.
     fn admit(&mut self, request: &RestoreRequest) -> bool {
-        let (volume, node) = (name(self.old), &self.old.spec.node_id);
+        let volume = name(self.old);
+        let node = &self.old.spec.node_id;
         let binding = self.bind(request);
         let rejection = if self.plan.now > request.not_after.0 {
             Some(format!("the request expired at {}; submit a new one", request.not_after.0))
@@ -254,7 +257,8 @@ impl<'a> Pass<'_, 'a> {
                     && self.bind(request).is_ok() =>
             {
                 self.status.accepted = self.bind(request).ok();
-                (self.status.id, self.status.backup) = (request.id.clone(), String::new());
+                self.status.id = request.id.clone();
+                self.status.backup = String::new();
                 Err(Obstacle::Progressing)
             }
             _ => Err(Obstacle::Failed("the restore was cancelled".to_owned())),
@@ -522,7 +526,8 @@ impl<'a> Pass<'_, 'a> {
     }
 
     fn list_again(&mut self, source: &BackupReference, purpose: &str, began: Timestamp) {
-        let (id, due) = (self.list_id(source, purpose), after(began, RETRY_SECONDS));
+        let id = self.list_id(source, purpose);
+        let due = after(began, RETRY_SECONDS);
         if self.plan.job(&id).is_some_and(|job| job.state != State::Finished) && !self.plan.is_due(&id) {
             return;
         }
@@ -538,7 +543,8 @@ impl<'a> Pass<'_, 'a> {
     }
 
     fn job_id(&self, source: &BackupReference) -> String {
-        let (volume, status) = (uid(self.old), &self.status);
+        let volume = uid(self.old);
+        let status = &self.status;
         let backup = format!("{}/{}/{}/{}", source.backup_target, source.volume, status.backup, status.backup_id);
         format!("restore/{volume}/{}/{backup}", status.id)
     }
@@ -607,8 +613,8 @@ impl<'a> Pass<'_, 'a> {
         let job = self.job(source).filter(|_| is_current);
         if let Some(job) = job {
             if job.update.total_bytes > 0 {
-                (self.status.progress, self.status.downloaded_bytes) =
-                    (job.percent(), signed(job.update.transferred_bytes));
+                self.status.progress = job.percent();
+                self.status.downloaded_bytes = signed(job.update.transferred_bytes);
             }
             if job.state == State::Finished {
                 return Ok(job);
@@ -649,9 +655,11 @@ impl<'a> Pass<'_, 'a> {
                 );
                 self.events.push((Severity::Warning, "SectorSizeMismatch", message));
             }
-            (self.status.incomplete, self.status.backup) = (true, backup.name.clone());
+            self.status.incomplete = true;
+            self.status.backup = backup.name.clone();
             self.status.backup_id.clone_from(&backup.id);
-            (self.status.progress, self.status.downloaded_bytes) = (0, 0);
+            self.status.progress = 0;
+            self.status.downloaded_bytes = 0;
         }
         let id = self.job_id(source);
         let has_moved = job.is_some_and(|job| Some(&job.node) != self.node.as_ref());

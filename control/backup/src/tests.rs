@@ -62,7 +62,8 @@ fn write<K: Watched>(observed: &mut Observed, name: &str, patch: &Value, now: Ti
 }
 
 fn stored(name: &str, second: i64) -> BackupInfo {
-    let (name, time) = (name.to_owned(), second * 1000);
+    let name = name.to_owned();
+    let time = second * 1000;
     let sized = BackupInfo { complete: true, volume_size_bytes: MIB, ..BackupInfo::default() };
     BackupInfo {
         id: format!("{name}@{second}"),
@@ -145,11 +146,13 @@ impl World {
             }
             Action::Delete { object } => self.delete(&object.kind, &object.name),
             Action::StartJob { id, target, node, task } => {
-                let (access, began) = (self.observed.target(&target).map(access).unwrap_or_default(), self.now());
+                let access = self.observed.target(&target).map(access).unwrap_or_default();
+                let began = self.now();
                 assert_eq!(target.is_empty(), access[0].is_empty(), "target {target} does not exist");
                 let deleting = if let Task::Delete(task) = &*task { task.backups.clone() } else { Vec::new() };
                 let job = self.observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
-                let (failures, error) = (job.failures, job.error.clone());
+                let failures = job.failures;
+                let error = job.error.clone();
                 *job = Job { target, access, node: node.clone(), began, deleting, failures, error, ..Job::default() };
                 self.jobs.push(Started { key: key.clone(), id, node, task: *task });
             }
@@ -178,9 +181,12 @@ impl World {
     fn finish(&mut self, started: &Started, backups: &[BackupInfo]) {
         let now = self.now();
         let job = self.job(started).unwrap();
-        (job.state, job.ended) = (State::Finished, now);
+        job.state = State::Finished;
+        job.ended = now;
         if let Some(last) = backups.last() {
-            let (name, last_backup, backups) = ("v".to_owned(), last.name.clone(), backups.to_vec());
+            let name = "v".to_owned();
+            let last_backup = last.name.clone();
+            let backups = backups.to_vec();
             job.volumes.insert(name.clone(), VolumeInfo { name, last_backup, backups, ..VolumeInfo::default() });
         }
         if let Key::Target(target) = &started.key {
@@ -672,7 +678,8 @@ fn a_target_does_not_report_the_credentials_in_its_url() {
 
 #[test]
 fn an_import_takes_its_snapshot_only_after_a_complete_write_and_removes_its_staging_volume() {
-    let (mut world, staging) = (World::new(json!({})), "import-i-i");
+    let mut world = World::new(json!({}));
+    let staging = "import-i-i";
     world.set("BackingImage", "i", json!({"spec": {"source": {"url": "https://example.com/i"}}}));
     let check = world.started();
     assert!(world.observed.volumes.get(staging).is_none());
@@ -700,7 +707,8 @@ fn an_import_takes_its_snapshot_only_after_a_complete_write_and_removes_its_stag
 
 #[test]
 fn a_stored_image_is_imported_and_is_deleted_only_with_the_delete_policy() {
-    let (mut world, kind) = (World::new(json!({})), "BackupBackingImage");
+    let mut world = World::new(json!({}));
+    let kind = "BackupBackingImage";
     let listing = world.sync();
     let info = addax_proto::backup_v1::ImageBackupInfo { name: "os".to_owned(), ..Default::default() };
     world.job(&listing).unwrap().update.image_backups.push(info);

@@ -403,7 +403,8 @@ fn equal(a: &str, image_a: &Image<impl ReadAt>, b: &str, image_b: &Image<impl Re
     if lvol_a.1 != lvol_b.1 {
         return Ok(false);
     }
-    let (mut left, mut right) = (vec![0u8; 1 << 20], vec![0u8; 1 << 20]);
+    let mut left = vec![0u8; 1 << 20];
+    let mut right = vec![0u8; 1 << 20];
     let mut at = 0;
     while at < lvol_a.1 {
         let count = usize::try_from(lvol_a.1 - at).unwrap_or(usize::MAX).min(left.len());

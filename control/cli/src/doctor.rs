@@ -176,7 +176,8 @@ impl Host<'_> {
             self.list(&ports).iter().any(|port| self.read(&format!("{ports}/{port}/state")).ends_with(" ACTIVE"))
         };
         let (active, down): (Vec<_>, Vec<_>) = self.list("sys/class/infiniband").into_iter().partition(is_active);
-        let (active, down) = (active.join(", "), down.join(", "));
+        let active = active.join(", ");
+        let down = down.join(", ");
         if active.is_empty() && down.is_empty() {
             (Verdict::Ok, "no devices; only the rdma frontend needs one".into())
         } else if active.is_empty() {
@@ -292,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_busy_port_and_an_invalid_disk_are_reported() {
-        let (taken, file) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
         let args = DoctorArgs {
             ports: vec![taken.local_addr().unwrap().port()],
             disks: vec![file.path().into(), "/dev/null".into()],

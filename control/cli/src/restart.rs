@@ -73,7 +73,8 @@ impl Renewal {
     pub async fn run(self, serve: impl AsyncFnOnce(CancellationToken) -> Result<()>) -> Result<()> {
         let signalled = on_signals()?;
         let Some((files, mut seen)) = self.files else { return serve(signalled).await };
-        let (shutdown, mut is_replaced) = (signalled.child_token(), false);
+        let shutdown = signalled.child_token();
+        let mut is_replaced = false;
         let look = async {
             while !seen.is_replaced(read(&files).ok()) {
                 sleep(POLL_INTERVAL).await;
@@ -115,7 +116,8 @@ pub async fn control_plane(options: &GlobalOptions) -> Result<()> {
 
 /// Runs this command line without `--supervise` as a child process, and restarts it until a signal arrives.
 pub async fn supervise_agent() -> Result<()> {
-    let (signalled, program) = (on_signals()?, std::env::current_exe()?);
+    let signalled = on_signals()?;
+    let program = std::env::current_exe()?;
     loop {
         let next = Instant::now() + MIN_RESTART_INTERVAL;
         let mut command = tokio::process::Command::new(&program);

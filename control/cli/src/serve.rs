@@ -71,7 +71,8 @@ impl TokenArgs {
 /// The certificate files in `directory`. If there is a `controller`, a background task obtains and renews them.
 pub fn certificate_files(directory: &Path, controller: Option<ControllerClient>) -> TlsFiles {
     let Some(controller) = controller else { return TlsFiles::named(directory, "tls") };
-    let (files, directory) = (TlsFiles::issued(directory), directory.to_owned());
+    let files = TlsFiles::issued(directory);
+    let directory = directory.to_owned();
     tokio::spawn(async move { controller.keep_certificate(&directory).await });
     files
 }
@@ -206,7 +207,8 @@ pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<
 /// Returns a token that is cancelled by SIGTERM or SIGINT.
 pub fn on_signals() -> Result<CancellationToken> {
     let token = CancellationToken::new();
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut term = signal(SignalKind::terminate())?;
+    let mut int = signal(SignalKind::interrupt())?;
     let cancelled = token.clone();
     tokio::spawn(async move {
         tokio::select! {

@@ -151,7 +151,8 @@ impl Bundle {
 
     async fn data_planes(&mut self, layout: &Layout) -> Result<()> {
         for node in self.ok_or_record("data-planes", layout.require()).into_iter().flat_map(|cluster| cluster.nodes) {
-            let (runtime_dir, socket) = (layout.node_dir(&node.name).join("agent"), layout.engine_socket(&node.name));
+            let runtime_dir = layout.node_dir(&node.name).join("agent");
+            let socket = layout.engine_socket(&node.name);
             for (name, content) in (DataPlaneLocation { node: node.name, runtime_dir, socket }).gather().await {
                 self.add(&name, content.map_err(anyhow::Error::msg))?;
             }
@@ -188,7 +189,8 @@ impl Bundle {
 
     /// Collects the nodes' data through a SupportBundle object, which is deleted when its TTL expires.
     async fn parts(&mut self, client: &Client) -> Result<()> {
-        let (bundles, name) = (api::<SupportBundle>(client), uuid::Uuid::new_v4().to_string());
+        let bundles = api::<SupportBundle>(client);
+        let name = uuid::Uuid::new_v4().to_string();
         let spec = SupportBundleSpec { description: "addax support-bundle".to_owned(), ttl_seconds: 120 };
         bundles.create(&PostParams::default(), &SupportBundle::new(&name, spec)).await.map_err(api_error)?;
         let status = wait_until(&bundles, &name, NODES_DEADLINE, "completed by the managers", |bundle| {
@@ -209,7 +211,8 @@ impl Bundle {
         let part = api::<ConfigMap>(client).get(name).await.map_err(api_error)?;
         let packed = part.binary_data.and_then(|mut data| data.remove(PART_KEY)).unwrap_or_default();
         for entry in tar::Archive::new(flate2::read::GzDecoder::new(packed.0.as_slice())).entries()? {
-            let (mut entry, mut bytes) = (entry?, Vec::new());
+            let mut entry = entry?;
+            let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes)?;
             self.add(&entry.path()?.to_string_lossy(), Ok(bytes))?;
         }
@@ -221,7 +224,8 @@ async fn list(api: &Api<DynamicObject>) -> Result<Vec<DynamicObject>> {
     let listed = tokio::time::timeout(DEADLINE, api.list(&ListParams::default())).await;
     let mut objects = listed.context("the API server did not respond")?.map_err(api_error)?.items;
     for object in &mut objects {
-        (object.metadata.annotations, object.metadata.managed_fields) = (None, None);
+        object.metadata.annotations = None;
+        object.metadata.managed_fields = None;
     }
     Ok(objects)
 }

@@ -116,7 +116,8 @@ fn make(names: &[String], now: Timestamp) -> Result<(String, String), Error> {
 
 /// Returns the entries of a Secret, after creating or rotating it if that is due.
 pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Error> {
-    let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
+    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
+    let params = PostParams::default();
     let mut secret = secrets.get_opt(name).await?.unwrap_or_default();
     let entries = Entries(secret.data.take().unwrap_or_default());
     let Some(new) = entries.renewed(names, cluster_time(client).await?)? else { return Ok(entries) };
@@ -136,7 +137,8 @@ pub(super) async fn reconcile_webhooks(
     trusting: &[(Untyped, &str)],
     tls: &watch::Sender<Option<TlsAcceptor>>,
 ) -> Result<(), Error> {
-    let (entries, params) = (renew(client, WEBHOOK, names).await?, PostParams::default());
+    let entries = renew(client, WEBHOOK, names).await?;
+    let params = PostParams::default();
     tls.send_replace(entries.acceptor("tls"));
     let trusted = json!(ByteString(entries.trusted().into_bytes()));
     for (kind, name) in trusting {
@@ -158,7 +160,8 @@ mod tests {
 
     #[test]
     fn both_certificates_are_trusted_before_and_after_a_rotation() {
-        let (names, now) = (["a".to_owned()], Timestamp::now());
+        let names = ["a".to_owned()];
+        let now = Timestamp::now();
         let first = Entries::default().renewed(&names, now).unwrap().unwrap();
         assert!(first.renewed(&names, now + PERIOD / 2).unwrap().is_none());
         let second = first.renewed(&names, now + PERIOD).unwrap().unwrap();
@@ -176,7 +179,8 @@ mod tests {
 
     #[test]
     fn after_any_clock_jump_the_certificates_are_valid_and_rotate_on_schedule() {
-        let (names, now) = (["a".to_owned()], Timestamp::now());
+        let names = ["a".to_owned()];
+        let now = Timestamp::now();
         let settle = |entries: Entries, time| entries.renewed(&names, time).unwrap().unwrap_or(entries);
         for days in [-4000, -365, -100, -45, -2, 2, 31, 45, 61, 365, 4000] {
             let wrong = now + SignedDuration::from_hours(24 * days);
@@ -195,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_rotation_date_in_the_far_future_is_corrected_without_replacing_the_certificate() {
-        let (names, now) = (["a".to_owned()], Timestamp::now());
+        let names = ["a".to_owned()];
+        let now = Timestamp::now();
         let mut entries = Entries::default().renewed(&names, now).unwrap().unwrap();
         entries.0.insert("rotate-at".to_owned(), ByteString(Timestamp::MAX.to_string().into_bytes()));
         let corrected = entries.renewed(&names, now).unwrap().unwrap();

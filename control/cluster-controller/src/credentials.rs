@@ -85,7 +85,8 @@ fn sign(
 pub async fn admin_tls(client: &Client) -> Result<Option<AgentTls>, Error> {
     let secret = Api::<Secret>::namespaced(client.clone(), NAMESPACE).get_opt(CA_SECRET).await?;
     let Some(ca) = secret.and_then(|secret| secret.data).map(Entries) else { return Ok(None) };
-    let (now, key) = (cluster_time(client).await?, KeyPair::generate()?);
+    let now = cluster_time(client).await?;
+    let key = KeyPair::generate()?;
     Ok(Some(AgentTls {
         ca_pem: ca.trusted(),
         cert_pem: sign(&ca, Identity::Admin.certificate_params()?, &key, now)?,
@@ -109,7 +110,8 @@ impl Service {
         address: SocketAddr,
         client_tls: &watch::Sender<Option<AgentTls>>,
     ) -> Result<(), Error> {
-        let (ca, key) = (renew(&self.client, CA_SECRET, &[]).await?, KeyPair::generate()?);
+        let ca = renew(&self.client, CA_SECRET, &[]).await?;
+        let key = KeyPair::generate()?;
         let mut params = CertificateParams::new([CONTROLLER_DNS_NAME.to_owned()])?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let now = cluster_time(&self.client).await?;
@@ -138,7 +140,8 @@ impl Service {
         let router = Routes::new(CredentialsServer::new(self.clone())).into_axum_router();
         let router = router.layer(from_fn_with_state(self.client.clone(), authenticate));
         addax_listener::serve(listener, CONNECTIONS_MAX, &CancellationToken::new(), |stream, handshake| {
-            let (tls, router) = (self.ca.borrow().as_ref().map(|(_, tls)| tls.clone()), router.clone());
+            let tls = self.ca.borrow().as_ref().map(|(_, tls)| tls.clone());
+            let router = router.clone();
             let connection = Connection { handshake, reviews: Arc::new(Semaphore::new(1)) };
             async move {
                 let stream = tls.ok_or("the CA is not loaded yet")?.accept(stream).await?;
@@ -154,7 +157,8 @@ impl Service {
         let is_needed = match caller.managed_node() {
             Some(node) if *name == csi_object_name(node) => true,
             Some(node) if validate_volume_name(volume).is_ok() => {
-                let (engines, client) = (Api::<Engine>::namespaced(self.client.clone(), NAMESPACE), &self.client);
+                let engines = Api::<Engine>::namespaced(self.client.clone(), NAMESPACE);
+                let client = &self.client;
                 let volumes = Api::<Volume>::namespaced(client.clone(), NAMESPACE);
                 let attachments = Api::<VolumeAttachment>::namespaced(client.clone(), NAMESPACE);
                 let read = async {
@@ -175,7 +179,8 @@ impl Service {
 
 async fn review(client: Client, token: &str) -> Result<Identity, Status> {
     let review = json!({"spec": {"token": token, "audiences": [TOKEN_AUDIENCE]}});
-    let (reviews, review) = (Api::<TokenReview>::all(client), serde_json::from_value(review).map_err(unavailable)?);
+    let reviews = Api::<TokenReview>::all(client);
+    let review = serde_json::from_value(review).map_err(unavailable)?;
     let review = timeout(REQUEST_TIMEOUT, reviews.create(&PostParams::default(), &review)).await;
     let status = review.map_err(unavailable)?.map_err(unavailable)?.status.unwrap_or_default();
     // An authenticator that ignores audiences reports the API server's own, so the audience is checked again.
@@ -242,8 +247,9 @@ impl Credentials for Service {
     }
 
     async fn get_host_secret(&self, request: Request<GetHostSecretRequest>) -> Result<Response<HostSecret>, Status> {
-        let (caller, message, secrets) =
-            (caller(&request)?, request.get_ref(), KeySource::Secrets(self.client.clone()));
+        let caller = caller(&request)?;
+        let message = request.get_ref();
+        let secrets = KeySource::Secrets(self.client.clone());
         let known = message.known_version.as_deref();
         if let Identity::CsiNode(node) = caller
             && message.name == csi_object_name(node)

@@ -77,8 +77,8 @@ pub fn run<'a>(
         let bind = async |address| {
             TcpListener::bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))
         };
-        let (credentials_listener, webhook_listener) =
-            (bind(addresses.credentials).await?, bind(addresses.webhook).await?);
+        let credentials_listener = bind(addresses.credentials).await?;
+        let webhook_listener = bind(addresses.webhook).await?;
         let by_name = |kind: Untyped, name| changes(kind, Config::default().fields(&named(name)));
         let by_label = |kind: Untyped, label| changes(kind, Config::default().labels(label));
         let secrets = Untyped::of::<Secret>(client, Some(NAMESPACE));
@@ -127,7 +127,8 @@ fn changes(kind: Untyped, config: Config) -> BoxStream<'static, ()> {
 }
 
 async fn reconcile_loop(name: &str, changes: impl Stream<Item = ()>, reconcile: impl AsyncFn() -> Result<(), Error>) {
-    let (mut changes, mut failures) = (pin!(changes.ready_chunks(CHANGES_MAX)), 0_u32);
+    let mut changes = pin!(changes.ready_chunks(CHANGES_MAX));
+    let mut failures = 0_u32;
     loop {
         failures = match timeout(RECONCILE_TIMEOUT, reconcile()).await.unwrap_or_else(|late| Err(late.into())) {
             Ok(()) => 0,
@@ -143,7 +144,8 @@ async fn reconcile_loop(name: &str, changes: impl Stream<Item = ()>, reconcile: 
 async fn guard(client: &Client) -> Result<(), Error> {
     let template = Api::<PodTemplate>::namespaced(client.clone(), NAMESPACE).get_opt(GUARD).await?;
     let Some(template) = template.and_then(|found| found.template) else { return Ok(()) };
-    let (pods, all) = (Api::<Pod>::namespaced(client.clone(), NAMESPACE), ListParams::default);
+    let pods = Api::<Pod>::namespaced(client.clone(), NAMESPACE);
+    let all = ListParams::default;
     let budgets = Api::namespaced(client.clone(), NAMESPACE).list(&all().labels(LABEL_NODE)).await?;
     let guards = pods.list(&all().labels(LABEL_AGENT_OF)).await?;
     for ended in guards.iter().filter(|pod| has_ended(pod)) {

@@ -122,8 +122,9 @@ impl ControllerClient {
     }
 
     async fn renew(&self, directory: &Path) -> Result<(), Error> {
-        let (files, (ca, _), now) =
-            (TlsFiles::issued(directory), self.published().await?, cluster_time(&self.api).await?);
+        let files = TlsFiles::issued(directory);
+        let (ca, _) = self.published().await?;
+        let now = cluster_time(&self.api).await?;
         let times = [now, now.checked_add(LIFETIME / 2)?];
         let is_current = |stored: addax_listener::tls::TlsConfig| {
             stored.ca_pem == ca && times.iter().all(|time| is_valid_at(&stored.cert_pem, *time))

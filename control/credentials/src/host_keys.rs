@@ -48,7 +48,9 @@ impl KeySource {
             match self {
                 Self::Secrets(client) => poll(client, name, known).await,
                 Self::Controller(controller) => {
-                    let (name, volume, known_version) = (name.to_owned(), volume.to_owned(), known.map(str::to_owned));
+                    let name = name.to_owned();
+                    let volume = volume.to_owned();
+                    let known_version = known.map(str::to_owned);
                     controller.host_secret(GetHostSecretRequest { name, volume, known_version }).await
                 }
             }
@@ -95,7 +97,8 @@ fn host_secret(name: &str, secret: Option<Secret>) -> HostSecret {
 
 /// Creates the Secret, or makes the Node its owner so that they are deleted together. Existing keys are never replaced.
 async fn ensure_csi_secret(client: &Client, node: &str) -> Result<(), Error> {
-    let (secrets, name) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), csi_object_name(node));
+    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
+    let name = csi_object_name(node);
     let owner = Api::<Node>::namespaced(client.clone(), NAMESPACE).get_opt(node).await?;
     let owners = owner.and_then(|node| node.owner_ref(&())).map(|owner| vec![owner]);
     match secrets.get_opt(&name).await? {

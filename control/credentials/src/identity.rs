@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn an_identity_survives_its_certificate() {
-        let (node, key) = (|| "a.example".to_owned(), rcgen::KeyPair::generate().unwrap());
+        let node = || "a.example".to_owned();
+        let key = rcgen::KeyPair::generate().unwrap();
         for identity in [Manager(node()), Agent(node()), Host(node()), CsiNode(node()), CsiController, Admin] {
             let certificate = identity.certificate_params().unwrap().self_signed(&key).unwrap();
             assert_eq!(Identity::from_certificate(certificate.der()), Some(identity));

@@ -71,7 +71,9 @@ impl TlsFiles {
     pub fn read(&self) -> Result<TlsConfig, TlsError> {
         let read =
             |path: &PathBuf| std::fs::read_to_string(path).map_err(|source| TlsError { path: path.clone(), source });
-        let (ca_pem, cert_pem, key_pem) = (read(&self.ca)?, read(&self.cert)?, read(&self.key)?);
+        let ca_pem = read(&self.ca)?;
+        let cert_pem = read(&self.cert)?;
+        let key_pem = read(&self.key)?;
         Ok(TlsConfig { ca_pem, cert_pem, key_pem, require_client_certificate: true })
     }
 

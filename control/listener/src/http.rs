@@ -60,7 +60,9 @@ where
     L: Listener<Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static>,
 {
     crate::serve(listener, ANONYMOUS_MAX, &CancellationToken::new(), |stream, handshake| {
-        let (tls, router, never) = (tls(), router.clone(), CancellationToken::new());
+        let tls = tls();
+        let router = router.clone();
+        let never = CancellationToken::new();
         let prepare = move |_: &mut Extensions| handshake.complete();
         async move {
             match tls? {

@@ -159,7 +159,8 @@ pub async fn serve<L: Listener, F: Future<Output = Result<(), Error>> + Send + '
         let pools = lock(&pools);
         pools.pending.0.len() + pools.established.0.len()
     };
-    let (mut tasks, mut is_failing) = (JoinSet::new(), false);
+    let mut tasks = JoinSet::new();
+    let mut is_failing = false;
     for id in 0.. {
         // An evicted connection keeps its descriptor until its task has ended. Without this wait a flood could outrun the tasks.
         while tasks.len() > live() {
@@ -178,9 +179,11 @@ pub async fn serve<L: Listener, F: Future<Output = Result<(), Error>> + Send + '
             }
         };
         is_failing = false;
-        let (close, handshake) = (CancellationToken::new(), Handshake { id, pools: pools.clone() });
+        let close = CancellationToken::new();
+        let handshake = Handshake { id, pools: pools.clone() };
         lock(&pools).pending.insert(id, (source, close.clone()), PENDING_MAX);
-        let (connection, registration) = (handle(stream, handshake.clone()), Registration(handshake));
+        let connection = handle(stream, handshake.clone());
+        let registration = Registration(handshake);
         tasks.spawn(async move {
             tokio::select! {
                 result = connection => result.unwrap_or_else(|error| tracing::debug!(?source, %error, "connection failed")),
@@ -242,7 +245,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_evicts_only_its_own_oldest_connections() {
         let server = Echo::start(4);
-        let (mut slow, mut established) = (server.connect(1).await, server.connect(2).await);
+        let mut slow = server.connect(1).await;
+        let mut established = server.connect(2).await;
         assert!(works(&mut established).await);
         let mut flood = Vec::new();
         for _ in 0..2000 {
@@ -261,7 +265,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_pending_connections_time_out() {
         let server = Echo::start(4);
-        let (mut idle, mut established) = (server.connect(1).await, server.connect(1).await);
+        let mut idle = server.connect(1).await;
+        let mut established = server.connect(1).await;
         assert!(works(&mut established).await);
         tokio::time::sleep(HANDSHAKE_TIMEOUT * 2).await;
         assert!(!works(&mut idle).await && works(&mut established).await);

@@ -191,7 +191,9 @@ impl LeaseKeeper {
             }
             match self.renew(&version).await {
                 Ok(Some(new)) => {
-                    (version, failures, wait) = (new, 0, self.interval());
+                    version = new;
+                    failures = 0;
+                    wait = self.interval();
                 }
                 Ok(None) => return End::Lost,
                 Err(error) => {

@@ -86,7 +86,8 @@ impl Request<'_> {
 }
 
 fn faults(object: &Value, other: &Value) -> Vec<String> {
-    let (spec, namespace) = (&object["spec"], text(&object["metadata"]["namespace"]));
+    let spec = &object["spec"];
+    let namespace = text(&object["metadata"]["namespace"]);
     let mut faults = Vec::new();
     if namespace != NAMESPACE {
         faults
@@ -131,7 +132,8 @@ fn bad_hosts(path: &str, parent: &Value) -> Vec<String> {
 fn bad_disks(node: &Node) -> Vec<String> {
     let mut faults = Vec::new();
     for (name, disk) in &node.spec.disks {
-        let (place, reserved) = (disk.place(), disk.storage_reserved);
+        let place = disk.place();
+        let reserved = disk.storage_reserved;
         if disk.type_ == DiskType::Pci {
             if !is_pci_address(&place) {
                 faults.push(format!("spec.disks[{name}].path: '{place}' must be {PCI_ADDRESS_FORM}"));
@@ -219,7 +221,8 @@ mod tests {
             ("RecurringJob", json!({"schedule": "@daily", "timeZone": "Moon"}), "Moon"),
             ("Setting", json!({}), "no setting 'x'"),
         ] {
-            let (bad, source) = (object(kind, spec), json!({"status": {"size": 2}}));
+            let bad = object(kind, spec);
+            let source = json!({"status": {"size": 2}});
             let refusal = |old, new, field_manager| Request { old, new, field_manager }.refusal(&source);
             assert!(refusal(&Value::Null, &bad, "").unwrap().contains(words), "{bad}");
             assert_eq!(

@@ -33,7 +33,8 @@ const FAILED_REQUESTS_MAX: usize = 20;
 pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Option<Action> {
     let name = replica.name_any();
     let seen = agent.replicas.get(&name).filter(|seen| seen.state == InstanceState::Running)?;
-    let (stored, lvols) = (&seen.label.as_ref()?.description, seen.snapshots.as_ref()?);
+    let stored = &seen.label.as_ref()?.description;
+    let lvols = seen.snapshots.as_ref()?;
     let volume =
         observed.volumes.get(&replica.spec.volume_name).filter(|v| !v.is_being_erased() && held(v).is_none())?;
     let status = volume.status.as_ref()?;
@@ -68,7 +69,8 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     if text.len() > DESCRIPTION_BYTES_MAX {
         description.labels.clear();
         for snapshot in description.snapshots.values_mut() {
-            (snapshot.labels, snapshot.description) = Default::default();
+            snapshot.labels = Default::default();
+            snapshot.description = Default::default();
         }
         text = description.to_json();
     }
@@ -111,7 +113,8 @@ pub(crate) fn restore_snapshots(
     agent: &AgentView,
     now: Timestamp,
 ) -> Vec<Action> {
-    let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
+    let name = replica.name_any();
+    let volume = replica.spec.volume_name.as_str();
     let is_settled =
         observed.volumes.get(volume).is_some_and(|volume| !volume.is_being_erased() && held(volume).is_none());
     let is_member = observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name));
@@ -120,7 +123,8 @@ pub(crate) fn restore_snapshots(
     let Some((label, lvols)) = seen.and_then(|seen| seen.label.as_ref().zip(seen.snapshots.as_ref())) else {
         return Vec::new();
     };
-    let (description, mut names) = (VolumeDescription::parse(&label.description), BTreeSet::new());
+    let description = VolumeDescription::parse(&label.description);
+    let mut names = BTreeSet::new();
     // Skip entries without a creation time. They were derived from lvols, which may be left over from failed snapshot
     // attempts.
     let entries =
@@ -201,9 +205,11 @@ pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, 
         status.uuid = uuid.to_owned();
         status.epoch = entry.epoch;
         status.created_at = entry.created_at.clone().or(Some(Time(now)));
-        (status.tree_version, status.size) = (entry.tree_version, entry.size);
-        (status.parent, status.head, status.head_parent) =
-            (entry.parent.clone(), entry.head.clone(), entry.head_parent.clone());
+        status.tree_version = entry.tree_version;
+        status.size = entry.size;
+        status.parent = entry.parent.clone();
+        status.head = entry.head.clone();
+        status.head_parent = entry.head_parent.clone();
     }
 }
 

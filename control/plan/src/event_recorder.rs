@@ -177,7 +177,8 @@ mod tests {
         #[test]
         fn no_object_crowds_out_the_others(steps in prop::collection::vec((0..3_i64, 0..400_u32), 1..600)) {
             let mut teller = EventRecorder::default();
-            let (mut second, mut written) = (0, 0);
+            let mut second = 0;
+            let mut written = 0;
             for (pause, message) in steps {
                 second += pause;
                 let telling = teller.record(&words("noisy", &message.to_string()), "n", at(second));

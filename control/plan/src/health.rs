@@ -119,7 +119,8 @@ impl Fault<'_> {
 
     /// The fault, followed by the command that resolves it.
     pub fn with_remedy(&self) -> String {
-        let (node, disk) = (&self.replica.spec.node_id, &self.replica.spec.disk_id);
+        let node = &self.replica.spec.node_id;
+        let disk = &self.replica.spec.disk_id;
         let remedy = match self.cause {
             Cause::NodeRemoved => format!("run `addax node rm {node}` to remove its replicas"),
             Cause::NodeDown => revive_node(node),

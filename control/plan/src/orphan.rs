@@ -113,7 +113,8 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
 /// The label of a running replica, with only those snapshots in its description that the replica has.
 fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
     let label = seen.label.as_ref().filter(|_| seen.state == addax_api::InstanceState::Running)?;
-    let (mut description, lvols) = (VolumeDescription::parse(&label.description), seen.snapshots.as_ref()?);
+    let mut description = VolumeDescription::parse(&label.description);
+    let lvols = seen.snapshots.as_ref()?;
     description.snapshots.retain(|uuid, _| lvols.contains_key(uuid));
     Some(ReplicaLabel { description: description.to_json(), volume_uuid: description.uuid, ..label.clone() })
 }
@@ -132,7 +133,8 @@ fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, 
 
 fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Retention {
     let of = seen.volume.as_str();
-    let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
+    let name = orphan.name_any();
+    let volume = observed.volumes.get(of);
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
         return Retention::Keep("InUse", format!("the status of volume {of} refers to this replica"));
     }

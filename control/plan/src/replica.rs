@@ -230,13 +230,15 @@ impl Pass<'_> {
             return Vec::new();
         };
         let unwanted = snapshot::unwanted(self.observed, &self.replica.spec.volume_name);
-        let (mut asked, mut later) = (Vec::new(), Vec::new());
+        let mut asked = Vec::new();
+        let mut later = Vec::new();
         for uuid in lvols.keys().filter(|uuid| unwanted.contains(*uuid)) {
             let target = CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone());
             match agent.failures.get(&target).filter(|failure| self.now < failure.retry_at) {
                 Some(failure) => later.push(Action::RequeueAt(failure.retry_at)),
                 None => {
-                    let (replica, uuid) = (self.name.to_owned(), uuid.clone());
+                    let replica = self.name.to_owned();
+                    let uuid = uuid.clone();
                     asked.push(self.call(AgentCall::DeleteReplicaSnapshot { replica, uuid }));
                 }
             }
@@ -320,7 +322,8 @@ impl Pass<'_> {
                     condition::remove(conditions, CONDITION_DELETION_BLOCKED);
                 }
                 let record = volume.and_then(|volume| authorizing_record(volume, self.name)).map(Box::new);
-                let (name, disk) = (self.name.to_owned(), self.replica.spec.disk_id.clone());
+                let name = self.name.to_owned();
+                let disk = self.replica.spec.disk_id.clone();
                 let call = AgentCall::DeleteReplica { name, disk, record };
                 // Deleting data is irreversible, so confirm the cached objects first. The finalizer is removed only
                 // after the call succeeds.

@@ -104,7 +104,8 @@ fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Opt
 /// Whether the engine is being opened or is rebuilding: it has too few in-sync replicas, and another replica can still
 /// become in sync.
 fn is_busy(observed: &Observed, engine: &Engine, now: Timestamp) -> bool {
-    let (volume, status) = (observed.volumes.get(&engine.spec.volume_name), engine.status.clone().unwrap_or_default());
+    let volume = observed.volumes.get(&engine.spec.volume_name);
+    let status = engine.status.clone().unwrap_or_default();
     let is_used = |copy: &Replica| status.replica_modes.get(&copy.name_any()).is_some_and(|mode| mode.mode == Mode::RW);
     let may_catch_up = |copy: &Replica| {
         let is_quarantined = volume.is_some_and(|volume| crate::replica::is_discarded(volume, &copy.name_any()));

@@ -113,7 +113,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     /// each needing a retry, would end up waiting [`LONGEST_DELAY`] per step.
     pub fn progressed(&self, key: &K) {
         if let Some(entry) = self.lock().entries.get_mut(key) {
-            (entry.failures, entry.conflicts) = (0, 0);
+            entry.failures = 0;
+            entry.conflicts = 0;
         }
     }
 
@@ -190,7 +191,8 @@ impl<K: Clone + Ord + Hash> State<K> {
         entry.phase = Phase::Idle;
         let due = match outcome {
             Outcome::Done(due) => {
-                (entry.failures, entry.conflicts) = (0, 0);
+                entry.failures = 0;
+                entry.conflicts = 0;
                 due
             }
             Outcome::Conflict if entry.conflicts < IMMEDIATE_CONFLICT_RETRIES => {
@@ -323,7 +325,8 @@ mod tests {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
             runtime.block_on(async {
                 let queue = Queue::default();
-                let (mut owed, mut running) = (BTreeSet::new(), BTreeSet::new());
+                let mut owed = BTreeSet::new();
+                let mut running = BTreeSet::new();
                 for (step, key) in steps {
                     match step {
                         0 => { queue.add(key); owed.insert(key); }

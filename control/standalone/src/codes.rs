@@ -52,7 +52,8 @@ fn file(directory: &Path, purpose: &str, code: &str) -> PathBuf {
 
 /// Creates a code for `grant` in `directory`, and removes the expired codes.
 pub fn create(directory: &Path, purpose: &str, lifetime_seconds: u64, grant: impl Serialize) -> Result<String> {
-    let (code, now) = (random(), Timestamp::now());
+    let code = random();
+    let now = Timestamp::now();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         // Another process may still be writing a recent file.
         let is_old = entry.metadata().is_ok_and(|found| now.as_second() - found.mtime() > 60);
@@ -85,7 +86,8 @@ mod tests {
     #[test]
     fn a_code_works_once_for_its_purpose_and_only_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
-        let (code, now) = (create(directory.path(), "login", 600, 7).unwrap(), Timestamp::now());
+        let code = create(directory.path(), "login", 600, 7).unwrap();
+        let now = Timestamp::now();
         let claim = |purpose, code, now| claim::<u32>(directory.path(), purpose, code, now);
         assert_eq!(claim("login", "other", now), None);
         assert_eq!(claim("join", &code, now), None);

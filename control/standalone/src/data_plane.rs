@@ -210,7 +210,8 @@ impl AgentOptions {
 
     /// Returns the configuration of a data plane that serves hosts at `address`.
     pub fn into_config(self, address: SocketAddr, default_socket: PathBuf) -> Result<DataPlaneConfig> {
-        let (plane, mut extra_args) = (self.data_plane.unwrap_or_default(), self.data_plane_arg);
+        let plane = self.data_plane.unwrap_or_default();
+        let mut extra_args = self.data_plane_arg;
         if plane.is_spdk() && self.reactor_mode == Some(ReactorMode::Interrupt) {
             extra_args.push("--interrupt-mode".to_owned());
         }

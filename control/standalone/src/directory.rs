@@ -46,7 +46,8 @@ const OWN_PATHS: &[&str] = &[
 ///
 /// The lock is on the directory itself, so that locking creates no file in a directory that may not be a cluster.
 pub async fn lock(dir: &Path, quiet: bool) -> Result<Option<File>> {
-    let (deadline, mut is_announced) = (Instant::now() + LOCK_TIMEOUT, quiet);
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut is_announced = quiet;
     let failed = || format!("cannot lock directory {}", dir.display());
     loop {
         let file = match File::open(dir) {
@@ -77,7 +78,8 @@ pub async fn lock(dir: &Path, quiet: bool) -> Result<Option<File>> {
 ///
 /// A directory with other contents keeps its mode, because those contents may be shared on purpose.
 pub fn make_private(dir: &Path) -> Result<()> {
-    let (name, metadata) = (dir.display(), fs::metadata(dir)?);
+    let name = dir.display();
+    let metadata = fs::metadata(dir)?;
     let owner = metadata.uid();
     ensure!(
         owner == 0 || owner == nix::unistd::geteuid().as_raw(),
@@ -134,7 +136,8 @@ impl Contents {
     fn add(&mut self, root: &Path, dir: &Path, own: &Regex, mounts: &str) -> io::Result<()> {
         for entry in fs::read_dir(root.join(dir))? {
             let entry = entry?;
-            let (path, type_) = (dir.join(entry.file_name()), entry.file_type()?);
+            let path = dir.join(entry.file_name());
+            let type_ = entry.file_type()?;
             let name = path.to_string_lossy();
             let is_own = own.is_match(&name) || (type_.is_dir() && own.is_match(&format!("{name}/")));
             if !is_own || type_.is_symlink() || is_mount_point(&entry.path(), mounts) {
@@ -201,7 +204,8 @@ mod tests {
     #[test]
     fn only_files_that_the_cluster_created_are_deleted() {
         let temporary = tempfile::tempdir().unwrap();
-        let (dir, elsewhere) = (temporary.path().join("c"), temporary.path().join("elsewhere"));
+        let dir = temporary.path().join("c");
+        let elsewhere = temporary.path().join("elsewhere");
         let before = ["log/apiserver.log", "nodes/node-1/disks/disk-1"];
         create(&dir, &before);
         let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 3, 14420, 1 << 30).unwrap();
@@ -239,7 +243,8 @@ mod tests {
         let dir = tempfile::Builder::new().prefix("a b").tempdir().unwrap();
         create(dir.path(), &["nodes/node-1/disks/disk-1"]);
         let point = dir.path().join("nodes/node-1/disks").display().to_string().replace(' ', "\\040");
-        let (mounts, mut contents) = (format!("36 35 8:1 /other {point} rw - ext4 /dev/sda1 rw"), Contents::default());
+        let mounts = format!("36 35 8:1 /other {point} rw - ext4 /dev/sda1 rw");
+        let mut contents = Contents::default();
         let own = own_paths(&Cluster::plan([127, 0, 0, 1].into(), 1, 14420, 1 << 30).unwrap()).unwrap();
         contents.add(dir.path(), Path::new(""), &own, &mounts).unwrap();
         assert_eq!(contents.foreign, [Path::new("nodes/node-1/disks")]);

@@ -172,7 +172,8 @@ async fn call(api: ApiHost, ca: Option<&str>, path: &str, body: Option<Vec<u8>>)
     let mut config = kube::Config::new(format!("https://{address}").parse()?);
     let roots = CertificateDer::pem_slice_iter(ca.unwrap_or_default().as_bytes()).map(|der| Ok(der?.to_vec()));
     config.root_cert = Some(roots.collect::<Result<_>>()?);
-    (config.accept_invalid_certs, config.default_retry) = (ca.is_none(), false);
+    config.accept_invalid_certs = ca.is_none();
+    config.default_retry = false;
     let request = http::Request::builder().method(if body.is_some() { "POST" } else { "GET" }).uri(path);
     let request = request.header(http::header::CONTENT_TYPE, "application/json").body(body.unwrap_or_default())?;
     let response = timeout(REQUEST_TIMEOUT, Client::try_from(config)?.request_text(request)).await;
@@ -203,8 +204,10 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
     };
     is_unused()?;
     let mut cluster = crate::plan(layout, options)?;
-    (cluster.nodes[0].name, cluster.api_host, cluster.api_port, cluster.is_joined) =
-        (node.clone(), Some(api), api_port, true);
+    cluster.nodes[0].name = node.clone();
+    cluster.api_host = Some(api);
+    cluster.api_port = api_port;
+    cluster.is_joined = true;
     layout.check_length(&cluster)?;
     fs::create_dir_all(layout.dir()).with_context(|| format!("cannot create {dir}"))?;
     {
@@ -234,7 +237,8 @@ pub async fn join(layout: &Layout, token: &str, options: &UpOptions) -> Result<S
 /// kubeconfig. The node's daemons notice a new certificate and restart.
 pub async fn renew(layout: &Layout, cluster: &Cluster) -> Result<()> {
     let (Some(api), [node]) = (cluster.api_host, &cluster.nodes[..]) else { return Ok(()) };
-    let (files, now) = (TlsFiles::named(&layout.pki(), &node.name), Timestamp::now());
+    let files = TlsFiles::named(&layout.pki(), &node.name);
+    let now = Timestamp::now();
     ensure!(
         files.key.exists(),
         "node {} has left its cluster or lost its key; run `addax join` with another --dir",

@@ -144,7 +144,8 @@ impl Cluster {
         let agent_port = free_port(&nodes, 7450)?;
         let data_port = free_port(&nodes, data_port)?;
         let metrics_port = free_port(&nodes, metrics_port())?;
-        let (is_joined, preexisting) = (false, BTreeSet::new());
+        let is_joined = false;
+        let preexisting = BTreeSet::new();
         Ok(Self { api_port, api_host, is_joined, agent_port, data_port, metrics_port, disk_size, nodes, preexisting })
     }
 

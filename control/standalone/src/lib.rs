@@ -95,7 +95,8 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     directory::make_private(layout.dir())?;
     let cluster = match layout.load()? {
         Some(mut cluster) => {
-            let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());
+            let dir = layout.dir().display();
+            let nodes = cluster.nodes.len();
             if let Some(wanted) = options.nodes.filter(|wanted| *wanted as usize != nodes) {
                 bail!(
                     "the cluster in {dir} has {nodes} nodes: --nodes {wanted} is not allowed for an existing \

@@ -40,7 +40,8 @@ fn identity(party: &str) -> Option<Identity> {
 /// Returns whether an existing certificate was replaced, in which case running processes have to be restarted.
 pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     fs::create_dir_all(pki).with_context(|| format!("cannot create directory {}", pki.display()))?;
-    let (ca_cert, ca_key) = (pki.join("ca.crt"), pki.join("ca.key"));
+    let ca_cert = pki.join("ca.crt");
+    let ca_key = pki.join("ca.key");
     let mut is_replaced = false;
     if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
         issue_ca(&ca_cert, &ca_key)?;
@@ -64,8 +65,8 @@ fn issuer(pki: &Path) -> Result<Issuer<'static, KeyPair>> {
 /// Returns a certificate for a joined node and the public key of its signing `request`. It expires after [`LIFETIME`].
 pub fn issue_for_member(pki: &Path, node: &str, address: IpAddr, request: &str) -> Result<String> {
     let request = CertificateSigningRequestParams::from_pem(request).context("the signing request is invalid")?;
-    let (mut params, end) =
-        (params(node, &[address])?, (Timestamp::now() + LIFETIME).to_zoned(jiff::tz::TimeZone::UTC));
+    let mut params = params(node, &[address])?;
+    let end = (Timestamp::now() + LIFETIME).to_zoned(jiff::tz::TimeZone::UTC);
     params.not_after = rcgen::date_time_ymd(end.year().into(), end.month().unsigned_abs(), end.day().unsigned_abs());
     Ok(params.signed_by(&request.public_key, &issuer(pki)?)?.pem())
 }
@@ -92,7 +93,8 @@ fn verify(files: &TlsFiles, party: &str) -> Result<()> {
 /// Parameters of a certificate that is valid at any time, including on a machine that boots with its clock at zero.
 fn always_valid(names: Vec<String>) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(names)?;
-    (params.not_before, params.not_after) = (rcgen::date_time_ymd(1970, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = rcgen::date_time_ymd(4096, 1, 1);
     Ok(params)
 }
 
@@ -149,7 +151,8 @@ mod tests {
 
     #[test]
     fn certificates_that_are_not_yet_valid_are_replaced_and_new_ones_are_valid_at_any_time() {
-        let (dir, parties) = (tempfile::tempdir().unwrap(), [("admin".to_owned(), vec![])]);
+        let dir = tempfile::tempdir().unwrap();
+        let parties = [("admin".to_owned(), vec![])];
         let identity = TlsFiles::named(dir.path(), "admin");
         assert!(!ensure(dir.path(), &parties).unwrap());
         for file in [&identity.cert, &identity.ca] {

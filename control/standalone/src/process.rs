@@ -68,7 +68,8 @@ fn role_in(dir: &Path, pid: i32) -> Option<Role> {
     let args: Vec<_> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
     let (role, named) = role_of(&args)?;
     // The path is resolved as the process sees it, which differs in a container.
-    let (root, cwd) = (PathBuf::from(format!("/proc/{pid}/root")), PathBuf::from(format!("/proc/{pid}/cwd")));
+    let root = PathBuf::from(format!("/proc/{pid}/root"));
+    let cwd = PathBuf::from(format!("/proc/{pid}/cwd"));
     let seen = named.strip_prefix("/").map_or_else(|_| cwd.join(named), |absolute| root.join(absolute));
     // If the directory was renamed, the working directory has followed it.
     let theirs = fs::metadata(seen).or_else(|_| fs::metadata(cwd)).ok()?;
@@ -277,7 +278,8 @@ mod tests {
     fn a_pid_file_that_names_another_process_is_ignored_even_if_the_start_time_matches() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
-        let (daemon, agent) = (Daemon::api_server(&layout), layout.node_dir("n").join("agent"));
+        let daemon = Daemon::api_server(&layout);
+        let agent = layout.node_dir("n").join("agent");
         [&layout.run(), &agent].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         let other = ProcessId::of(i32::try_from(std::process::id()).unwrap()).unwrap();
         fs::write(daemon.pid_file(), format!("{} {}\n", other.pid, other.start_time)).unwrap();

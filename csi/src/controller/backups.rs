@@ -103,7 +103,9 @@ impl Controller {
 
     /// Starts a backup, or reports its progress. The caller must hold the lock of the volume.
     pub(super) async fn back_up(&self, request: SnapshotRequest, class: SnapshotClass) -> Result<pb::Snapshot> {
-        let (name, volume, target) = (request.name.clone(), request.volume.clone(), &class.backup_target);
+        let name = request.name.clone();
+        let volume = request.volume.clone();
+        let target = &class.backup_target;
         let backup = match self.objects.find::<Backup>(&name).await? {
             Some(found) if is_deleting(&found) => {
                 return Err(Status::aborted(format!("an earlier backup {name} is still being deleted")));

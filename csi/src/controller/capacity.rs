@@ -88,7 +88,8 @@ impl CapacityView {
     /// Finds the largest size at which `copies` replicas can be scheduled, by binary search.
     fn largest(&self, spec: &VolumeSpec, copies: u32, only: Option<&[Place]>) -> i64 {
         let settings = self.observed.settings_in_force();
-        let (mut fits, mut too_large) = (0, MAX_SIZE_BYTES / MIB + 1);
+        let mut fits = 0;
+        let mut too_large = MAX_SIZE_BYTES / MIB + 1;
         while too_large - fits > 1 {
             let middle = i64::midpoint(fits, too_large);
             let request = Request { size: middle * MIB, only, ..Request::new("", spec, &settings) };

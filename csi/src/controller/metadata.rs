@@ -127,7 +127,8 @@ impl Metadata {
         if !(0..=capacity).contains(&offset) {
             return Err(Status::out_of_range(format!("starting_offset is {offset}: must be between 0 and {capacity}")));
         }
-        let (target, base) = (target.status.unwrap_or_default(), base.and_then(|base| base.status));
+        let target = target.status.unwrap_or_default();
+        let base = base.and_then(|base| base.status);
         let has_base = |replica: &String| base.as_ref().is_none_or(|base| base.replicas.contains_key(replica));
         let holders: VecDeque<String> = target.replicas.into_keys().filter(has_base).collect();
         if holders.is_empty() {
@@ -188,9 +189,11 @@ impl pb::snapshot_metadata_server::SnapshotMetadata for Metadata {
         let request = request.into_inner();
         let base = required("base_snapshot_id", &request.base_snapshot_id)?;
         let target = required("target_snapshot_id", &request.target_snapshot_id)?;
-        let (base, target) = (self.controller.snapshot(base).await?, self.controller.snapshot(target).await?);
+        let base = self.controller.snapshot(base).await?;
+        let target = self.controller.snapshot(target).await?;
         if base.spec.volume != target.spec.volume {
-            let (base, target) = (base.name_any(), target.name_any());
+            let base = base.name_any();
+            let target = target.name_any();
             return Err(Status::invalid_argument(format!("{base} and {target} are snapshots of different volumes")));
         }
         let (volume_capacity_bytes, all) =

@@ -67,7 +67,8 @@ impl Controller {
         &self,
         request: pb::ControllerPublishVolumeRequest,
     ) -> Result<pb::ControllerPublishVolumeResponse> {
-        let (id, node) = (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
+        let id = required("volume_id", &request.volume_id)?;
+        let node = required("node_id", &request.node_id)?;
         let how = VolumeAccess::of(request.volume_capability.as_ref())?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;

@@ -55,12 +55,14 @@ impl pb::controller_server::Controller for Controller {
     }
 
     async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> RpcResult<pb::CreateVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("CreateVolume", request.name.clone(), async move { this.create(request).await }).await
     }
 
     async fn delete_volume(&self, request: Request<pb::DeleteVolumeRequest>) -> RpcResult<pb::DeleteVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion(
             "DeleteVolume",
             request.volume_id.clone(),
@@ -73,7 +75,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::ControllerPublishVolumeRequest>,
     ) -> RpcResult<pb::ControllerPublishVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion(
             "ControllerPublishVolume",
             request.volume_id.clone(),
@@ -86,7 +89,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::ControllerUnpublishVolumeRequest>,
     ) -> RpcResult<pb::ControllerUnpublishVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("ControllerUnpublishVolume", request.volume_id.clone(), async move {
             this.unpublish(&request.volume_id, &request.node_id).await
         })
@@ -97,7 +101,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::ControllerExpandVolumeRequest>,
     ) -> RpcResult<pb::ControllerExpandVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion(
             "ControllerExpandVolume",
             request.volume_id.clone(),
@@ -110,7 +115,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::ControllerModifyVolumeRequest>,
     ) -> RpcResult<pb::ControllerModifyVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion(
             "ControllerModifyVolume",
             request.volume_id.clone(),
@@ -123,7 +129,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::CreateSnapshotRequest>,
     ) -> RpcResult<pb::CreateSnapshotResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("CreateSnapshot", request.name.clone(), async move { this.create_single(request).await })
             .await
     }
@@ -132,7 +139,8 @@ impl pb::controller_server::Controller for Controller {
         &self,
         request: Request<pb::DeleteSnapshotRequest>,
     ) -> RpcResult<pb::DeleteSnapshotResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("DeleteSnapshot", request.snapshot_id.clone(), async move {
             this.delete_single(&request.snapshot_id).await
         })
@@ -228,7 +236,8 @@ impl pb::group_controller_server::GroupController for Controller {
         &self,
         request: Request<pb::CreateVolumeGroupSnapshotRequest>,
     ) -> RpcResult<pb::CreateVolumeGroupSnapshotResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("CreateVolumeGroupSnapshot", request.name.clone(), async move {
             Ok(pb::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(this.create_group(request).await?) })
         })
@@ -239,7 +248,8 @@ impl pb::group_controller_server::GroupController for Controller {
         &self,
         request: Request<pb::DeleteVolumeGroupSnapshotRequest>,
     ) -> RpcResult<pb::DeleteVolumeGroupSnapshotResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("DeleteVolumeGroupSnapshot", request.group_snapshot_id.clone(), async move {
             this.delete_group(&request.group_snapshot_id, &request.snapshot_ids).await
         })

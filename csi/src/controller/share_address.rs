@@ -47,7 +47,8 @@ pub fn node_address(node: &Node) -> Result<IpAddr> {
 
 /// Creates the share's Service if it is missing, and returns its address. A recreated Service gets its previous address.
 pub async fn ensure_service(objects: &Objects, share: &ShareManager) -> Result<String> {
-    let (volume, port) = (share.name_any(), share.spec.port.into());
+    let volume = share.name_any();
+    let port = share.spec.port.into();
     let spec = ServiceSpec {
         cluster_ip: Some(share.spec.address.clone()).filter(|address| !address.is_empty()),
         ports: Some(vec![ServicePort { name: Some(PORT_NAME.to_owned()), port, ..ServicePort::default() }]),
@@ -129,7 +130,8 @@ pub async fn run(objects: &Objects) -> Infallible {
         match event {
             Ok(watcher::Event::Apply(share) | watcher::Event::InitApply(share)) if !share.spec.floating => {
                 let round = share.status.as_ref().map(|status| status.heartbeat / RESYNC_HEARTBEATS);
-                let (volume, state) = (share.name_any(), (server(&share), round));
+                let volume = share.name_any();
+                let state = (server(&share), round);
                 if reconciled.insert(volume.clone(), state.clone()) != Some(state)
                     && let Err(status) = reconcile(objects, &volume).await
                 {

@@ -49,9 +49,12 @@ impl Controller {
         how: &VolumeAccess,
         context: &Map,
     ) -> Result<()> {
-        let (id, name, context) = (volume.name_any(), node.name_any(), Context::parse(context)?);
+        let id = volume.name_any();
+        let name = node.name_any();
+        let context = Context::parse(context)?;
         crate::mkfs::check_request(how, &context.mkfs_options)?;
-        let (attachment, share) = (self.attachment(&id).await?, self.objects.find::<ShareManager>(&id).await?);
+        let attachment = self.attachment(&id).await?;
+        let share = self.objects.find::<ShareManager>(&id).await?;
         if let Some(user) = tickets::user(&attachment).filter(|_| !share.as_ref().is_some_and(is_active)) {
             return Err(Status::failed_precondition(format!(
                 "cannot share volume {id}: it is attached to node {user} and must be detached first"
@@ -98,9 +101,12 @@ impl Controller {
 
     /// Removes `node` from the clients of a share, or all clients if `node` is empty.
     pub(super) async fn remove_client(&self, share: &ShareManager, node: &str) -> Result<()> {
-        let (id, clients) = (share.name_any(), if node.is_empty() { Value::Null } else { json!({node: null}) });
+        let id = share.name_any();
+        let clients = if node.is_empty() { Value::Null } else { json!({node: null}) };
         self.objects.patch::<ShareManager>(&id, json!({"spec": {"clients": clients}})).await?;
-        let (timeout, mut heartbeat, mut changed) = (Backoff::new(), None, Instant::now());
+        let timeout = Backoff::new();
+        let mut heartbeat = None;
+        let mut changed = Instant::now();
         while let Some(share) = self.objects.find::<ShareManager>(&id).await? {
             let Some(status) = &share.status else { break };
             if heartbeat.replace(status.heartbeat) != Some(status.heartbeat) {

@@ -160,7 +160,8 @@ impl Controller {
             let Some(snapshot) = self.objects.find::<Snapshot>(&desired.name).await? else { continue };
             let is_for_this = purpose.labels().iter().all(|(name, value)| snapshot.labels().get(name) == Some(value));
             if snapshot.spec.volume != desired.volume || !is_for_this {
-                let (name, volume) = (&desired.name, &snapshot.spec.volume);
+                let name = &desired.name;
+                let volume = &snapshot.spec.volume;
                 return Err(Status::already_exists(format!(
                     "a different snapshot {name} already exists, of volume {volume}"
                 )));
@@ -209,7 +210,8 @@ impl Controller {
     }
 
     async fn attempt(&self, requests: &[SnapshotRequest], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
-        let (strict, id) = (requests.len() > 1, uuid::Uuid::new_v4().to_string());
+        let strict = requests.len() > 1;
+        let id = uuid::Uuid::new_v4().to_string();
         let users = self.users(requests, strict).await?;
         let mut written = Vec::new();
         for (desired, nodes) in requests.iter().zip(&users).filter(|_| freezes) {
@@ -249,7 +251,8 @@ impl Controller {
         let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), ..SnapshotSpec::default() });
         snapshot.labels_mut().extend(purpose.labels());
         snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.clone());
-        let (mut snapshot, timeout) = (self.objects.create(&snapshot).await?, Backoff::new());
+        let mut snapshot = self.objects.create(&snapshot).await?;
+        let timeout = Backoff::new();
         loop {
             let status = snapshot.status.unwrap_or_default();
             let said = condition::get(&status.conditions, CONDITION_READY);

@@ -30,7 +30,8 @@ pub async fn run(controller: &Controller) -> Infallible {
 
 /// Runs one round, and returns the candidates for the next one.
 async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTreeSet<String>> {
-    let (objects, mut seen) = (&controller.objects, BTreeSet::new());
+    let objects = &controller.objects;
+    let mut seen = BTreeSet::new();
     let mut is_left = |what: String| {
         let again = before.contains(&what);
         seen.insert(what);
@@ -110,7 +111,8 @@ mod tests {
         }
         put::<Snapshot>(objects, "by-hand", json!({}), json!({"volume": "busy"})).await;
 
-        let (controller, mut seen) = (Controller::new(objects.clone()), BTreeSet::new());
+        let controller = Controller::new(objects.clone());
+        let mut seen = BTreeSet::new();
         for (volumes, snapshots, frozen) in [
             ("busy coming mine needed spent vain", "by-hand good half in-use orphan", "busy"),
             ("busy coming mine needed", "by-hand good in-use", ""),

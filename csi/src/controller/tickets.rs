@@ -70,7 +70,8 @@ pub fn publish(
     terms: PublishMode,
     can: Abilities,
 ) -> Result<Option<Value>> {
-    let (volume, mut nodes) = (&attachment.spec.volume, nodes(attachment));
+    let volume = &attachment.spec.volume;
+    let mut nodes = nodes(attachment);
     let is_like = |other: &PublishMode| PublishMode { follows: terms.follows, ..*other } == terms;
     if let Some(has) = nodes.get(node) {
         let differs = || {
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_second_node_needs_the_same_shared_access_mode() {
-        let (alone, reading) = (PublishMode { shared: false, ..SHARED }, PublishMode { read_only: true, ..SHARED });
+        let alone = PublishMode { shared: false, ..SHARED };
+        let reading = PublishMode { read_only: true, ..SHARED };
         for (first, second) in [(alone, alone), (alone, SHARED), (SHARED, alone), (reading, SHARED)] {
             assert_eq!(
                 publish(&with(&[("a", first)]), "uuid", "b", second, NVMF).unwrap_err().code(),

@@ -138,7 +138,8 @@ impl Controller {
         }
         while volume.is_restoring() {
             let restore = volume.status.and_then(|status| status.restore).unwrap_or_default();
-            let (progress, error) = (restore.progress, &restore.error);
+            let progress = restore.progress;
+            let error = &restore.error;
             // Kubernetes does not delete a volume whose creation has failed.
             if restore.phase == RestorePhase::Failed {
                 self.objects.delete::<Volume>(&name).await?;
@@ -283,7 +284,8 @@ impl Controller {
     }
 
     async fn grow(&self, id: &str, size: i64) -> Result<()> {
-        let (mut volume, timeout) = (self.volume(id).await?, Backoff::new());
+        let mut volume = self.volume(id).await?;
+        let timeout = Backoff::new();
         while present_size(&volume) < Some(size) {
             timeout
                 .pause(format!(
@@ -352,7 +354,8 @@ fn same(found: Volume, origin: &Origin, range: Option<pb::CapacityRange>) -> Res
     if is_deleting(&found) {
         return Err(Status::aborted(format!("an earlier volume {name} is still being deleted")));
     }
-    let (size, range) = (found.spec.size - overhead_of(&found), range.unwrap_or_default());
+    let size = found.spec.size - overhead_of(&found);
+    let range = range.unwrap_or_default();
     let why = match Origin::of(&found) {
         None => "and was not created by this driver".to_owned(),
         Some(_) if !is_live(&found) => "and was deleted, but is kept until its snapshots are deleted".to_owned(),

@@ -65,7 +65,8 @@ impl Plugin {
             volume_capability: request.volume_capability,
             ..Default::default()
         };
-        let (read_only, volume) = (how.read_only, name.clone());
+        let read_only = how.read_only;
+        let volume = name.clone();
         let how = VolumeAccess { read_only: false, ..how };
         let desired =
             Stage { path: request.target_path.clone().into(), how, mkfs_options: Vec::new(), passphrases: None };

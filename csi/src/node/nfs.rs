@@ -46,7 +46,8 @@ fn usable_size(share: &ShareManager) -> u64 {
 
 impl Steps {
     fn mount_share(&self, volume: &str, desired: &Stage, share: &ShareManager) -> Result<()> {
-        let ((old, record), path) = (self.records(volume, desired)?, desired.path.as_path());
+        let (old, record) = self.records(volume, desired)?;
+        let path = desired.path.as_path();
         let device = self.host.mounted(path)?.filter(|found| found.nfs && old == record).and_then(|found| found.device);
         if self.has_mount(path, device, old.path == path)? {
             return Ok(());
@@ -76,7 +77,8 @@ impl Plugin {
 
     /// Whether unstaging concerns an NFS mount. A repeated call finds no record, and must not detach the server's device.
     pub(super) async fn uses_nfs(&self, volume: &str, path: &Path) -> Result<bool> {
-        let (name, path) = (volume.to_owned(), path.to_owned());
+        let name = volume.to_owned();
+        let path = path.to_owned();
         match self.blocking(move |steps| Ok((steps.load(&name)?, steps.host.mounted(&path)?))).await? {
             (Some(record), _) => Ok(record.how.nfs),
             (None, Some(mounted)) => Ok(mounted.nfs),
@@ -95,7 +97,8 @@ impl Plugin {
         let subject = format!("the {operation} of volume {volume}");
         let finished = async {
             let guard = self.locks.take(&[&subject]).await?;
-            let (steps, volume) = (self.steps.clone(), volume.to_owned());
+            let steps = self.steps.clone();
+            let volume = volume.to_owned();
             let (sender, receiver) = tokio::sync::oneshot::channel::<Result<T>>();
             std::thread::Builder::new().name("nfs-client".to_owned()).spawn(move || {
                 // The receiver no longer exists after a timeout.

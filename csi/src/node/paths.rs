@@ -123,7 +123,9 @@ impl Steps {
             return Ok(device);
         }
         self.change(Change::Rescan { connection: &connection.name })?;
-        let (path, has, wanted) = (device.path.display(), device.size, &endpoint.uuid);
+        let path = device.path.display();
+        let has = device.size;
+        let wanted = &endpoint.uuid;
         Err(Status::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
     }
 
@@ -169,7 +171,8 @@ impl Steps {
 
     /// Disconnects the device of a volume. Fails if the device is still in use.
     pub(super) fn detach(&self, volume: &str) -> Result<()> {
-        let (connections, nbd) = (self.connections(volume)?, self.host.nbd(volume)?);
+        let connections = self.connections(volume)?;
+        let nbd = self.host.nbd(volume)?;
         let namespace = self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
         for device in namespace.iter().chain(&nbd) {
             if self.host.is_held(&device.path)? {
@@ -185,7 +188,8 @@ impl Steps {
 
     /// Returns the volumes that have a connection that is not live. This queries only the kernel.
     pub(super) fn disconnected_volumes(&self) -> Result<BTreeSet<String>> {
-        let (prefix, all) = (volume_nqn(""), self.host.connections()?);
+        let prefix = volume_nqn("");
+        let all = self.host.connections()?;
         let disconnected_volumes =
             all.iter().filter(|one| !one.serves).filter_map(|one| one.to.nqn.strip_prefix(&prefix));
         Ok(disconnected_volumes.map(str::to_owned).collect())

@@ -66,10 +66,11 @@ impl pb::node_server::Node for Plugin {
         &self,
         request: Request<pb::NodeStageVolumeRequest>,
     ) -> RpcResult<pb::NodeStageVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("NodeStageVolume", request.volume_id.clone(), async move {
-            let (volume, path) =
-                (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
+            let volume = volume(&request.volume_id)?;
+            let path = absolute("staging_target_path", &request.staging_target_path)?;
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
             let desired = Stage::new(path, how, &request.volume_context, &request.secrets)?;
             if desired.how.nfs {
@@ -86,10 +87,11 @@ impl pb::node_server::Node for Plugin {
         &self,
         request: Request<pb::NodeUnstageVolumeRequest>,
     ) -> RpcResult<pb::NodeUnstageVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("NodeUnstageVolume", request.volume_id.clone(), async move {
-            let (volume, path) =
-                (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
+            let volume = volume(&request.volume_id)?;
+            let path = absolute("staging_target_path", &request.staging_target_path)?;
             let _turn = this.locks.take(&[&volume]).await?;
             if this.uses_nfs(&volume, &path).await? {
                 this.unstage_nfs(volume, path).await?;
@@ -105,9 +107,11 @@ impl pb::node_server::Node for Plugin {
         &self,
         request: Request<pb::NodePublishVolumeRequest>,
     ) -> RpcResult<pb::NodePublishVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("NodePublishVolume", request.volume_id.clone(), async move {
-            let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
+            let volume = volume(&request.volume_id)?;
+            let target = absolute("target_path", &request.target_path)?;
             let how = how(request.volume_capability.as_ref(), &request.publish_context, request.readonly)?;
             if inline::is_requested(&request.volume_context) {
                 this.publish_inline(request, how).await?;
@@ -129,9 +133,11 @@ impl pb::node_server::Node for Plugin {
         &self,
         request: Request<pb::NodeUnpublishVolumeRequest>,
     ) -> RpcResult<pb::NodeUnpublishVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("NodeUnpublishVolume", request.volume_id.clone(), async move {
-            let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
+            let volume = volume(&request.volume_id)?;
+            let target = absolute("target_path", &request.target_path)?;
             if inline::name(&request.volume_id).is_some() {
                 let _turn = this.locks.take(&[&volume]).await?;
                 this.remove_inline(&volume, request.target_path).await?;
@@ -147,10 +153,11 @@ impl pb::node_server::Node for Plugin {
         &self,
         request: Request<pb::NodeExpandVolumeRequest>,
     ) -> RpcResult<pb::NodeExpandVolumeResponse> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         run_to_completion("NodeExpandVolume", request.volume_id.clone(), async move {
-            let (volume, path) =
-                (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
+            let volume = volume(&request.volume_id)?;
+            let path = PathBuf::from(required("volume_path", &request.volume_path)?);
             let least = request.capacity_range.unwrap_or_default().required_bytes.max(0).unsigned_abs();
             let size = if this.nfs_record(&volume).await?.is_some() {
                 this.expand_nfs(&volume, path, least).await?
@@ -167,8 +174,8 @@ impl pb::node_server::Node for Plugin {
         request: Request<pb::NodeGetVolumeStatsRequest>,
     ) -> RpcResult<pb::NodeGetVolumeStatsResponse> {
         let request = request.into_inner();
-        let (volume, path) =
-            (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
+        let volume = volume(&request.volume_id)?;
+        let path = PathBuf::from(required("volume_path", &request.volume_path)?);
         let usage = if self.nfs_record(&volume).await?.is_some() {
             self.nfs_usage(&volume, path).await?
         } else {

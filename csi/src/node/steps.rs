@@ -181,7 +181,8 @@ impl Steps {
 
     /// Returns the volume's current record and the desired one. Fails if the volume is staged differently.
     pub(super) fn records(&self, volume: &str, desired: &Stage) -> Result<(Record, Record)> {
-        let (how, old) = (VolumeAccess { group: None, ..desired.how.clone() }, self.load(volume)?.unwrap_or_default());
+        let how = VolumeAccess { group: None, ..desired.how.clone() };
+        let old = self.load(volume)?.unwrap_or_default();
         let record = Record { path: desired.path.clone(), how, ..old.clone() };
         if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
             let said = format!(
@@ -203,7 +204,8 @@ impl Steps {
         let (access, raw) = self.attach(volume)?;
         record.contents.take_if(|device| access.contents.replaces(device));
         record.contents.get_or_insert_with(|| access.contents.clone());
-        let (name, point) = (mapping_name(volume), record.point());
+        let name = mapping_name(volume);
+        let point = record.point();
         let mapping = self.host.mapping(&name)?;
         let is_stale =
             mapping.as_ref().is_some_and(|(_, under)| under.as_ref().map(|one| one.number) != Some(raw.number));
@@ -259,7 +261,8 @@ impl Steps {
             return Ok(known);
         }
         let size = raw.size.saturating_sub(offset);
-        let (head, tail) = (BLANK_HEAD.min(size), BLANK_TAIL.min(size));
+        let head = BLANK_HEAD.min(size);
+        let tail = BLANK_TAIL.min(size);
         for (at, length) in [(offset, head), (raw.size - tail, tail)] {
             if self.host.read(&raw.path, at, length as usize)? != vec![0; length as usize] {
                 return Ok(Content::Unknown);
@@ -277,7 +280,9 @@ impl Steps {
         wanted: Format,
         make: impl FnOnce(&str) -> Result<()>,
     ) -> Result<Format> {
-        let (volume, holds, name) = (staging.volume, found.describe(), wanted.name());
+        let volume = staging.volume;
+        let holds = found.describe();
+        let name = wanted.name();
         if !found.is_disposable(staging.formatting.as_deref()) {
             return match found {
                 Content::Known(format, _) | Content::Finished(format) => Ok(*format),
@@ -303,8 +308,11 @@ impl Steps {
     /// Opens an encrypted volume and returns its mapping. Creates the LUKS header or rotates the passphrase if
     /// necessary.
     fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
-        let (volume, raw, how) = (staging.volume, staging.raw.clone(), &staging.desired.how);
-        let (device, name) = (raw.path.as_path(), &mapping_name(volume));
+        let volume = staging.volume;
+        let raw = staging.raw.clone();
+        let how = &staging.desired.how;
+        let device = raw.path.as_path();
+        let name = &mapping_name(volume);
         let encrypt = |uuid: &str| self.change(Change::Encrypt { device, uuid, key: current });
         let holds = self.format(staging, &self.content(&raw, &raw, 0)?, Format::Luks, encrypt)?;
         if holds != Format::Luks {
@@ -366,8 +374,9 @@ impl Steps {
     }
 
     fn mount(&self, staging: &mut Staging<'_>, top: &Device) -> Result<()> {
-        let (volume, Stage { path, how, mkfs_options: options, .. }, device) =
-            (staging.volume, staging.desired, top.path.as_path());
+        let volume = staging.volume;
+        let Stage { path, how, mkfs_options: options, .. } = staging.desired;
+        let device = top.path.as_path();
         let found = self.content(top, &staging.raw, staging.raw.size.saturating_sub(top.size))?;
         let new = how.file_system.unwrap_or_default();
         let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });
@@ -375,7 +384,8 @@ impl Steps {
             Format::FileSystem(has) if how.file_system.is_none_or(|wanted| wanted == has) => has,
             has => {
                 let hint = if has == Format::Luks { "encrypted: \"true\"" } else { "that fsType" };
-                let (has, wanted) = (has.name(), new.name());
+                let has = has.name();
+                let wanted = new.name();
                 return Err(Status::failed_precondition(format!(
                     "volume {volume} holds {has}, not {wanted}: it needs {hint}"
                 )));
@@ -454,11 +464,12 @@ impl Steps {
         let not_staged = || refused(format!("is not staged at {} for this use", staging.display()));
         let record = self.load(volume)?.filter(|record| record.path == staging && record.how.block == how.block);
         let mut record = record.ok_or_else(not_staged)?;
-        let (point, how) =
-            (record.point(), VolumeAccess { read_only: how.read_only || record.how.read_only, ..how.clone() });
+        let point = record.point();
+        let how = VolumeAccess { read_only: how.read_only || record.how.read_only, ..how.clone() };
         let device = self.host.mounted(&point)?.and_then(|staged| staged.device).ok_or_else(not_staged)?;
         for (other, read_only) in self.published(&record)? {
-            let (is_same, other) = (other == target, other.display());
+            let is_same = other == target;
+            let other = other.display();
             if is_same && read_only != how.read_only {
                 return Err(Status::already_exists(format!(
                     "volume {volume} is published at {other} with readonly {read_only}"
@@ -521,7 +532,8 @@ impl Steps {
         let record = self.at(volume, path)?;
         let (access, raw) = self.attach(volume)?;
         if raw.size < access.size {
-            let (has, size) = (raw.size, access.size);
+            let has = raw.size;
+            let size = access.size;
             let why = "with ublk and NBD, the new size takes effect at the next attachment";
             return Err(Status::failed_precondition(format!(
                 "the device has {has} of the {size} bytes of {volume}: {why}"
@@ -553,7 +565,8 @@ impl Steps {
         let record = self
             .load(volume)?
             .ok_or_else(|| Status::not_found(format!("volume {volume} is not staged on this node")))?;
-        let (staged, connections) = (self.host.mounted(&record.point())?, self.connections(volume)?);
+        let staged = self.host.mounted(&record.point())?;
+        let connections = self.connections(volume)?;
         let found = match staged {
             None => Some((Inaccessible, "NotMounted", "the volume is not mounted at its staging path")),
             Some(Mounted { device: None, .. }) => {

@@ -83,10 +83,8 @@ impl Scene {
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
-        let (how, context) = (
-            VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() },
-            map(&[("encrypted", &encrypted.to_string())]),
-        );
+        let how = VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() };
+        let context = map(&[("encrypted", &encrypted.to_string())]);
         let desired =
             Stage::new(directory.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
         Self { machine, cluster, steps, desired, target: directory.path().join("target"), _directory: directory }
@@ -151,7 +149,8 @@ enum Then {
 #[test]
 fn a_retry_recovers_from_a_crash_at_any_fault_point_even_after_an_undo_or_a_reboot() {
     const LIFE: [Call; 6] = [Call::Stage, Call::Publish, Call::Unpublish, Call::Unstage, Call::Rotate, Call::Unstage];
-    let (mut names, mut deaths) = (BTreeSet::new(), 0);
+    let mut names = BTreeSet::new();
+    let mut deaths = 0;
     for (block, encrypted) in [(false, false), (false, true), (true, false), (true, true)] {
         let unharmed = Scene::new(block, encrypted);
         unharmed.calls(&LIFE);
@@ -196,7 +195,8 @@ fn a_retry_recovers_from_a_crash_at_any_fault_point_even_after_an_undo_or_a_rebo
 #[test]
 fn a_device_with_data_is_never_formatted() {
     let made = |format| Layer::Made(format, OTHER.to_owned(), true);
-    let (xfs, luks) = (made(Format::FileSystem(FileSystem::Xfs)), made(Format::Luks));
+    let xfs = made(Format::FileSystem(FileSystem::Xfs));
+    let luks = made(Format::Luks);
     for (encrypted, outer, inner, said) in [
         (false, Layer::Noise, Layer::Zeroes, "data in an unknown format"),
         (true, Layer::Noise, Layer::Zeroes, "data in an unknown format"),

@@ -111,7 +111,8 @@ impl Plugin {
         let ours = watcher::Config::default().labels(&format!("{}={}", freeze::NODE, self.options.node));
         let mut events = watcher(self.objects.api::<Volume>(), ours).default_backoff().boxed();
         // ID of the last request that this process handled, by volume.
-        let (mut known, mut tasks) = (BTreeMap::new(), JoinSet::new());
+        let mut known = BTreeMap::new();
+        let mut tasks = JoinSet::new();
         while let Some(event) = events.next().await {
             while tasks.try_join_next().is_some() {}
             match event {
@@ -120,7 +121,9 @@ impl Plugin {
                     else {
                         continue;
                     };
-                    let (this, name, id) = (self.clone(), volume.name_any(), id.to_owned());
+                    let this = self.clone();
+                    let name = volume.name_any();
+                    let id = id.to_owned();
                     if known.insert(name.clone(), id.clone()).as_ref() != Some(&id) {
                         tasks.spawn(async move { logged("freezing", this.answer(&name, step, &id).await) });
                     }
@@ -144,7 +147,8 @@ impl Plugin {
     /// thaw.
     async fn keep_frozen(&self, volume: &str, id: &str) -> Result<()> {
         let _turn = self.locks.take(&[volume]).await?;
-        let (frozen, thawed) = (volume.to_owned(), volume.to_owned());
+        let frozen = volume.to_owned();
+        let thawed = volume.to_owned();
         let share = self.shares.steps_of(volume);
         let frozen_share = share.clone();
         let waited = async {

@@ -184,7 +184,8 @@ impl Machine {
 
 impl Host for Machine {
     fn apply(&self, change: Change<'_>) -> io::Result<()> {
-        let (state, missing) = (&mut *self.state(), || io::Error::from(io::ErrorKind::NotFound));
+        let state = &mut *self.state();
+        let missing = || io::Error::from(io::ErrorKind::NotFound);
         match change {
             Change::File(change) => change.apply()?,
             Change::Connect { to, keys } => {
@@ -250,7 +251,8 @@ impl Host for Machine {
                     matches!(holds, Layer::Made(Format::FileSystem(has), _, true) if has == file_system),
                     "{holds:?}"
                 );
-                let (number, read_only) = (state.number(device)?, options.iter().any(|option| option == "ro"));
+                let number = state.number(device)?;
+                let read_only = options.iter().any(|option| option == "ro");
                 assert!(!state.is_held(number), "a file system is mounted twice");
                 state.mount(
                     device,
@@ -337,7 +339,8 @@ impl Host for Machine {
     }
 
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let (mut state, mut bytes) = (self.state(), vec![0; length]);
+        let mut state = self.state();
+        let mut bytes = vec![0; length];
         let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
         let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
         match state.layer(device)?.clone() {

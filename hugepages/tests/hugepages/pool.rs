@@ -132,9 +132,21 @@ fn bad_configurations_are_refused_by_field() {
         (with(|c| c.small.bytes = 0), "small.bytes 0"),
         (with(|c| c.small.bytes = 4097), "small.bytes 4097"),
         (with(|c| c.large.bytes = SMALL), "large.bytes 8192"),
-        (with(|c| (c.small.count, c.large.count) = (0, 0)), "small.count 0"),
+        (
+            with(|c| {
+                c.small.count = 0;
+                c.large.count = 0;
+            }),
+            "small.count 0",
+        ),
         (with(|c| c.large.count = u32::MAX), "large.count 4294967295"),
-        (with(|c| (c.large.bytes, c.large.count) = (1 << 40, 1 << 30)), "larger than the address space"),
+        (
+            with(|c| {
+                c.large.bytes = 1 << 40;
+                c.large.count = 1 << 30;
+            }),
+            "larger than the address space",
+        ),
     ];
     for (error, expected) in cases {
         assert!(error.to_string().contains(expected), "{error}");
@@ -229,7 +241,8 @@ fn buffers_freed_on_other_threads_come_back() {
             }
         });
         for taker in 0..2 {
-            let (pool, to_free) = (pool.clone(), to_free.clone());
+            let pool = pool.clone();
+            let to_free = to_free.clone();
             scope.spawn(move || {
                 for round in 0..ROUNDS {
                     let len = if round % 3 == 0 { LARGE } else { 512 };
@@ -360,7 +373,8 @@ proptest! {
 fn concurrent_writers_cause_mixed_bytes_and_nothing_else() {
     let buf = Buf::alloc_unpooled(600);
     thread::scope(|scope| {
-        let (shared, sent) = (&buf, buf.slice(100..500));
+        let shared = &buf;
+        let sent = buf.slice(100..500);
         scope.spawn(move || (0..200).for_each(|_| shared.slice(100..500).fill(1)));
         scope.spawn(move || (0..200).for_each(|_| sent.copy_from(&[2; 400], 0)));
         scope.spawn(move || (0..200).for_each(|_| shared.copy_from_memory(&shared.slice(100..499), 101)));

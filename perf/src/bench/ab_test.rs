@@ -275,7 +275,8 @@ fn plain_device(course: &BenchContext<'_>, device: Device, lba: u32) -> Option<R
 /// Restarts the processes of a device and of its plain device. They alternate in allocating their memory first.
 fn renew(course: &BenchContext<'_>, cell: &Cell, sides: &mut Sides, plain_first: bool) {
     // Stop the old processes first, because they use the same socket paths.
-    (sides.addax, sides.plain) = (Err(PrepareError::Unable), None);
+    sides.addax = Err(PrepareError::Unable);
+    sides.plain = None;
     let plain = || plain_device(course, cell.device, cell.lba());
     let early = plain_first.then(plain);
     sides.addax = Subject::prepare(&course.addax, cell.device, cell.lba(), course.directory, course.args.target_cpu);
@@ -354,7 +355,8 @@ fn pair(
     let measure = |side: &mut Subject, name: &str| {
         side.measure(cell, &course.generator, seconds, load_cpu).map_err(|e| format!("{name}: {e}"))
     };
-    let (mut upstream, mut beside) = (None, None);
+    let mut upstream = None;
+    let mut beside = None;
     let mut others = [(spdk, "spdk", &mut upstream), (plain, "plain device", &mut beside)];
     if plain_first {
         others.reverse();

@@ -115,14 +115,16 @@ impl Framer {
             if self.have < self.head.len() {
                 let count = bytes.len().min(self.head.len() - self.have);
                 self.head[self.have..self.have + count].copy_from_slice(&bytes[..count]);
-                (self.have, bytes) = (self.have + count, &bytes[count..]);
+                self.have += count;
+                bytes = &bytes[count..];
                 if self.have < self.head.len() {
                     return Ok(());
                 }
                 self.skip = self.kind()?.bytes(self.block) - self.head.len();
             }
             let count = bytes.len().min(self.skip);
-            (self.skip, bytes) = (self.skip - count, &bytes[count..]);
+            self.skip -= count;
+            bytes = &bytes[count..];
             if self.skip == 0 {
                 message(self.kind()?, u16::from_le_bytes([self.head[2], self.head[3]]));
                 self.have = 0;
@@ -257,7 +259,8 @@ impl Client {
     fn new(cell: &Cell, ends: Vec<End>) -> io::Result<Self> {
         let latency = Histogram::new_with_bounds(1, 60_000_000_000, 3).map_err(io::Error::other)?;
         let began = vec![Instant::now(); usize::from(cell.depth)];
-        let (block, read_percent) = (cell.block as usize, cell.pattern.read_percent());
+        let block = cell.block as usize;
+        let read_percent = cell.pattern.read_percent();
         Ok(Self { ends, block, read_percent, began, mix: Rng::new(1), found: Vec::new(), latency })
     }
 
@@ -335,11 +338,13 @@ pub fn after_idle(idle: impl Fn(), count: usize, block: usize, target_cpu: u32) 
     target.set_read_timeout(Some(LONGEST_IDLE))?;
     host.set_nodelay(true)?;
     host.set_nonblocking(true)?;
-    let (mut data, mut found) = (vec![0; Kind::Data.bytes(block)], Vec::with_capacity(count));
+    let mut data = vec![0; Kind::Data.bytes(block)];
+    let mut found = Vec::with_capacity(count);
     thread::scope(|scope| {
         let answers = scope.spawn(move || -> io::Result<()> {
             pin_thread(target_cpu)?;
-            let (mut command, data) = ([0; COMMAND], vec![0x5a; Kind::Data.bytes(block)]);
+            let mut command = [0; COMMAND];
+            let data = vec![0x5a; Kind::Data.bytes(block)];
             for _ in 0..count {
                 target.read_exact(&mut command)?;
                 target.write_all(&data)?;
@@ -348,7 +353,8 @@ pub fn after_idle(idle: impl Fn(), count: usize, block: usize, target_cpu: u32) 
         });
         for _ in 0..count {
             idle();
-            let (began, mut have) = (Instant::now(), 0);
+            let began = Instant::now();
+            let mut have = 0;
             host.write_all(&[0x5a; COMMAND])?;
             while have < data.len() {
                 match host.read(&mut data[have..]) {
@@ -373,7 +379,8 @@ pub fn measure(cell: &Cell, time: Duration, target_cpu: u32, load_cpu: u32) -> i
     let block = cell.block as usize;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let body: Arc<[u8]> = vec![0x5a; COMMAND + DATA_HEADER + block].into();
-    let (mut asking, mut serving) = (Vec::new(), Vec::new());
+    let mut asking = Vec::new();
+    let mut serving = Vec::new();
     for _ in 0..cell.connections {
         asking.push(End::new(TcpStream::connect(listener.local_addr()?)?, block, &body)?);
         serving.push(End::new(listener.accept()?.0, block, &body)?);
@@ -420,7 +427,8 @@ mod tests {
     #[test]
     fn a_target_answers_a_host_until_the_io_is_done() {
         for (block, first, exchanges) in [(4096, Kind::Read, 1), (4096, Kind::Write, 1), (8192, Kind::Write, 2)] {
-            let (mut kind, mut count) = (first, 0);
+            let mut kind = first;
+            let mut count = 0;
             while let Some(answer) = reply(kind, block) {
                 count += 1;
                 match answer {
@@ -443,13 +451,16 @@ mod tests {
             let mut bytes = Vec::new();
             let mut expected = Vec::new();
             for (number, kind) in kinds.iter().enumerate() {
-                let (kind, number, start) = (Kind::ALL[*kind], number as u16, bytes.len());
+                let kind = Kind::ALL[*kind];
+                let number = number as u16;
+                let start = bytes.len();
                 bytes.resize(start + kind.bytes(block), 0xEE);
                 bytes[start] = kind as u8;
                 bytes[start + 2..start + 4].copy_from_slice(&number.to_le_bytes());
                 expected.push((kind, number));
             }
-            let (mut walker, mut found) = (Framer::new(block), Vec::new());
+            let mut walker = Framer::new(block);
+            let mut found = Vec::new();
             for piece in bytes.chunks(cut) {
                 walker.walk(piece, |kind, number| found.push((kind, number))).unwrap();
             }

@@ -136,7 +136,8 @@ impl Generator {
     }
 
     fn read(&self, output: &Output) -> Result<Run, String> {
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         let parsed = match self {
             _ if !output.status.success() => Err(output.status.to_string()),
             Self::Addax(_) => parse::addax_perf(&out),
@@ -168,7 +169,8 @@ fn addax_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<
 
 fn spdk_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<(&'static str, String)> {
     let family = if target.is_ipv4() { "IPv4" } else { "IPv6" };
-    let (ip, port) = (target.ip(), target.port());
+    let ip = target.ip();
+    let port = target.port();
     let memory_mib = if cell.block * u32::from(cell.depth) <= SMALL_LOAD_BYTES && cell.connections == 1 {
         SMALL_MEMORY_MIB
     } else {
@@ -217,7 +219,8 @@ impl Running {
     /// Consumes standard output until it contains `text`. Returns `None` at the end of the output or at the deadline.
     fn wait_for_output(&mut self, text: &str) -> Option<()> {
         let stdout = self.child.as_mut()?.stdout.as_mut()?;
-        let (mut seen, mut buffer) = (String::new(), [0; 1024]);
+        let mut seen = String::new();
+        let mut buffer = [0; 1024];
         while !seen.contains(text) {
             let timeout = PollTimeout::try_from(self.deadline.checked_duration_since(Instant::now())?).ok()?;
             poll(&mut [PollFd::new(stdout.as_fd(), PollFlags::POLLIN)], timeout).ok().filter(|ready| *ready > 0)?;
@@ -291,7 +294,8 @@ mod tests {
 
     #[test]
     fn both_generators_are_asked_for_the_same_load() {
-        let (ours, upstream) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
+        let ours = Generator::Addax("p".into());
+        let upstream = Generator::Spdk("p".into());
         let text = args(&ours, "malloc/mixed/4k/qd32/c4", Length::Seconds(2));
         for part in ["--rw randrw --mix 70", "--bs 4096", "--qd 8 --connections 4", "--cores [1]", "--time 2s"] {
             assert!(text.contains(part), "{part} in {text}");
@@ -315,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_number_of_ios_bounds_a_run() {
-        let (ours, upstream) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
+        let ours = Generator::Addax("p".into());
+        let upstream = Generator::Spdk("p".into());
         assert!(args(&ours, "lvol-cow/write/4k/qd32/c1", Length::Ios(10)).contains("--size 40960"));
         assert!(args(&upstream, "lvol-cow/write/4k/qd32/c1", Length::Ios(10)).contains("-d 10 -t 60"));
         let large: Cell = "null/read/1m/qd8/c1".parse().unwrap();

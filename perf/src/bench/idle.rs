@@ -114,12 +114,15 @@ pub fn measure(course: &BenchContext<'_>, race: &mut BenchResults) -> Result<(),
         found.push(if of_addax { (figures, Metrics::new()) } else { (Metrics::new(), figures) });
     }
     let (addax, spdk): (Vec<Metrics>, Vec<Metrics>) = found.into_iter().unzip();
-    let (addax, spdk) = (addax.concat(), spdk.concat());
+    let addax = addax.concat();
+    let spdk = spdk.concat();
     for (name, unit, limit, how) in KINDS {
         let of = |figures: &Metrics| figures.iter().find(|(found, _)| *found == name).map(|(_, value)| *value);
-        let (ours, upstream) = (of(&addax), of(&spdk));
+        let ours = of(&addax);
+        let upstream = of(&spdk);
         if ours.is_some() || upstream.is_some() {
-            let (name, unit) = (name.to_owned(), unit.to_owned());
+            let name = name.to_owned();
+            let unit = unit.to_owned();
             let how = format!("{how}; {} volumes", course.args.idle_volumes);
             race.extras.push(Extra { name, unit, addax: ours, spdk: upstream, limit, how });
         }
@@ -156,7 +159,8 @@ fn when_idle(
     let began = cpu_time(&plane)?;
     keep_alive_for(&mut hosts, WINDOW).map_err(fail)?;
     figures.push(("idle processor with keep-alives", cpu(began)?));
-    let (mut shares, mut firsts) = (Vec::new(), Vec::new());
+    let mut shares = Vec::new();
+    let mut firsts = Vec::new();
     for _ in 0..WINDOWS {
         if course.check().is_err() {
             return Err("interrupted".to_owned());
@@ -226,7 +230,8 @@ impl Idle {
 /// Sends a keep-alive from each host every [`KEEP_ALIVE_EVERY`], staggered as with real hosts.
 fn keep_alive_for(hosts: &mut [Idle], time: Duration) -> Result<(), WireError> {
     let step = KEEP_ALIVE_EVERY / u32::try_from(hosts.len()).unwrap_or(u32::MAX).max(1);
-    let (began, count) = (Instant::now(), hosts.len());
+    let began = Instant::now();
+    let count = hosts.len();
     for turn in 0.. {
         if began.elapsed() >= time {
             break;
@@ -276,7 +281,8 @@ fn under_load(
     figures: &mut Metrics,
 ) -> Result<(), String> {
     let cell = Cell { device: Device::Null, pattern: Pattern::Read, block: 4096, depth: 128, connections: 1 };
-    let (target_cpu, load_cpu) = (course.args.target_cpu, course.args.load_cpu);
+    let target_cpu = course.args.target_cpu;
+    let load_cpu = course.args.load_cpu;
     let contestant = Subject::prepare(side, cell.device, cell.lba(), course.directory, target_cpu);
     let contestant = contestant.map_err(|e| e.to_string())?;
     let calls = contestant.while_loaded(|address, socket| {
@@ -284,7 +290,8 @@ fn under_load(
         // Wait for the generator to start. It exits by itself.
         thread::sleep(Duration::from_secs(1));
         let mut connection = Connection::open(socket).map_err(|e| e.to_string())?;
-        let (mut calls, began) = (Vec::new(), Instant::now());
+        let mut calls = Vec::new();
+        let began = Instant::now();
         while began.elapsed() < Duration::from_secs(u64::from(LOAD_SECONDS) - 2) && !running.has_ended() {
             let began = Instant::now();
             connection.call("bdev_get_bdevs", &json!({})).map_err(|e| e.to_string())?;

@@ -58,7 +58,8 @@ fn head(out: &mut String, race: &BenchResults) {
 /// Returns the number of performance goals evaluated and a description of each missed goal.
 #[must_use]
 pub fn broken(race: &BenchResults) -> (usize, Vec<String>) {
-    let (mut count, mut broken) = (0, Vec::new());
+    let mut count = 0;
+    let mut broken = Vec::new();
     for cell in &race.cells {
         for promise in cell.goals() {
             count += 1;
@@ -129,7 +130,9 @@ fn cells(out: &mut String, race: &BenchResults) {
     for result in &race.cells {
         let CellResult { cell, addax, spdk, floor, .. } = result;
         let bandwidth = summary(addax, BYTES_PER_S).map_or_else(String::new, |s| format!("{}/s", Bytes(s.median)));
-        let (ours, upstream, bound) = (summary(addax, IOPS), summary(spdk, IOPS), summary(floor, IOPS));
+        let ours = summary(addax, IOPS);
+        let upstream = summary(spdk, IOPS);
+        let bound = summary(floor, IOPS);
         let _ = writeln!(
             out,
             "| {cell} | {} | {bandwidth} | {} | {} | {} | {} | {} |",

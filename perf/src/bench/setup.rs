@@ -181,7 +181,8 @@ pub fn longhorn_stack(files: &[PathBuf], local: usize, bytes: u64, lba: u32, por
     ];
     let mut names = Vec::new();
     for (index, file) in files.iter().enumerate() {
-        let (disk, lvstore) = (format!("disk{index}"), format!("lvstore{index}"));
+        let disk = format!("disk{index}");
+        let lvstore = format!("lvstore{index}");
         calls.push(call("bdev_aio_create", json!({"name": disk, "filename": file, "block_size": lba})));
         let params = json!({"bdev_name": disk, "lvs_name": lvstore, "cluster_sz": 1 << 20, "clear_method": "none"});
         calls.push(call("bdev_lvol_create_lvstore", params));
@@ -388,7 +389,8 @@ mod tests {
     fn the_mirror_over_tcp_attaches_what_it_exports() {
         let calls = build(Device::MirrorTcp, 4096, &abilities(&["addax_mirror_create"]), place());
         let of = |method: &str| calls.iter().filter(|call| call.method == method).collect::<Vec<_>>();
-        let (exports, attaches) = (of("nvmf_create_subsystem"), of("bdev_nvme_attach_controller"));
+        let exports = of("nvmf_create_subsystem");
+        let attaches = of("bdev_nvme_attach_controller");
         assert_eq!((exports.len(), attaches.len()), (4, 3));
         for (export, attach) in exports.iter().zip(attaches) {
             assert_eq!(export.params["nqn"], attach.params["subnqn"]);

@@ -133,7 +133,8 @@ pub fn standalone(title: &str, legend: &[(&str, &str)], style: &str, plot: &str)
     let (tag, body) = plot.split_once('\n').unwrap_or_default();
     let view_box = tag.split('"').nth(1).unwrap_or_default();
     let height = HEADER + view_box.rsplit(' ').next().and_then(|height| height.parse().ok()).unwrap_or(0.0);
-    let (width, title) = (LABELS + AREA + RIGHT, escape(title));
+    let width = LABELS + AREA + RIGHT;
+    let title = escape(title);
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 -{HEADER} {width} {height}\" role=\"img\" \
          aria-label=\"{title}\" class=\"plot\" style=\"background: var(--ground)\">\n<style>{style}</style>\n\
@@ -165,11 +166,14 @@ pub fn whiskers(title: &str, rows: &[Row], reference: f64) -> String {
     let margin = ((high - low) * 0.08).max(0.02);
     let scale = Scale::linear((low - margin).max(0.0), high + margin);
     let mut plot = Plot::new(title, rows.len() as f64 * ROW, &scale, "");
-    let (x, foot) = (scale.x(reference), TOP + rows.len() as f64 * ROW);
+    let x = scale.x(reference);
+    let foot = TOP + rows.len() as f64 * ROW;
     let _ = writeln!(plot.out, "<line class=\"reference\" x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{TOP}\" y2=\"{foot}\"/>");
     for (index, Row { label, summary, class }) in rows.iter().enumerate() {
         let y = TOP + (index as f64 + 0.5) * ROW;
-        let (x1, x2, middle) = (scale.x(summary.q1), scale.x(summary.q3), scale.x(summary.median));
+        let x1 = scale.x(summary.q1);
+        let x2 = scale.x(summary.q3);
+        let middle = scale.x(summary.median);
         plot.label(y, label);
         let text = format!("{label}: {:.3} ({:.3} to {:.3})", summary.median, summary.q1, summary.q3);
         let _ = writeln!(plot.out, "<g class=\"{class}\"><title>{}</title>", escape(&text));
@@ -197,11 +201,15 @@ pub fn bars(title: &str, groups: &[Group<Summary>]) -> String {
     place(groups, BAR, |y, label, row| match row {
         None => plot.label(y, label),
         Some((class, summary)) => {
-            let (x0, x) = (scale.x(0.0), scale.x(summary.median));
-            let (x1, x2) = (scale.x(summary.q1), scale.x(summary.q3));
+            let x0 = scale.x(0.0);
+            let x = scale.x(summary.median);
+            let x1 = scale.x(summary.q1);
+            let x2 = scale.x(summary.q3);
             let text = format!("{label}: {} ({} to {})", short(summary.median), short(summary.q1), short(summary.q3));
             let _ = writeln!(plot.out, "<g class=\"{class}\"><title>{}</title>", escape(&text));
-            let (top, width, thick) = (y - BAR / 2.0, x - x0, BAR - 2.0);
+            let top = y - BAR / 2.0;
+            let width = x - x0;
+            let thick = BAR - 2.0;
             let _ = writeln!(plot.out, "<rect x=\"{x0:.1}\" y=\"{top:.1}\" width=\"{width:.1}\" height=\"{thick}\"/>");
             let _ =
                 writeln!(plot.out, "<line class=\"range\" x1=\"{x1:.1}\" x2=\"{x2:.1}\" y1=\"{y}\" y2=\"{y}\"/></g>");
@@ -231,12 +239,15 @@ pub fn spans(title: &str, groups: &[Group<Latencies>]) -> String {
     place(groups, ROW, |y, label, row| match row {
         None => plot.label(y, label),
         Some((class, l)) => {
-            let (x1, x2, x3) = (scale.x(l.p50), scale.x(l.p99), scale.x(l.p99_9));
+            let x1 = scale.x(l.p50);
+            let x2 = scale.x(l.p99);
+            let x3 = scale.x(l.p99_9);
             let text = format!("{label}: p50 {}, p99 {}, p99.9 {} µs", short(l.p50), short(l.p99), short(l.p99_9));
             let _ = writeln!(plot.out, "<g class=\"{class}\"><title>{}</title>", escape(&text));
             let _ = writeln!(plot.out, "<line class=\"whisker\" x1=\"{x1:.1}\" x2=\"{x3:.1}\" y1=\"{y}\" y2=\"{y}\"/>");
             let _ = writeln!(plot.out, "<circle cx=\"{x1:.1}\" cy=\"{y}\" r=\"4\"/>");
-            let (top, foot) = (y - 4.0, y + 4.0);
+            let top = y - 4.0;
+            let foot = y + 4.0;
             for x in [x2, x3] {
                 let _ = writeln!(
                     plot.out,

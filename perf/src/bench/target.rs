@@ -159,7 +159,8 @@ impl Subject {
         let port = free_port()?;
         apply(&plane, &setup::build(device, lba, &able, Place { port, file: &file }))?;
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let (version, substitute) = (version(&plane)?, able.substitute(device));
+        let version = version(&plane)?;
+        let substitute = able.substitute(device);
         let contestant = Self { plane, device, address, has_snapshot: false, version, substitute };
         if setup::is_filled(device) && !device.first_writes() {
             contestant.fill(lba)?;

@@ -93,7 +93,8 @@ impl Findings {
         *self.counts.entry(class).or_default() += 1;
         if self.samples.len() < self.samples_max {
             let offset = unit * UNIT_BYTES as u64;
-            let (expected, found) = (fault.expected, fault.found);
+            let expected = fault.expected;
+            let found = fault.found;
             self.samples.push(Finding { class, unit, offset, expected, found, transient });
         }
     }
@@ -283,7 +284,8 @@ impl Verifier {
         let Some(mut suspect) = suspect else {
             self.units_read += ticket.units() as u64;
             if !mismatches.is_empty() {
-                let (first, units) = (ticket.first(), ticket.units() as u16);
+                let first = ticket.first();
+                let units = ticket.units() as u16;
                 self.suspects.push_back(Suspect { first, units, mismatches, reads: 0 });
             }
             return;

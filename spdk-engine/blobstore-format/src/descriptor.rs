@@ -97,7 +97,8 @@ pub fn iter(bytes: &[u8]) -> impl Iterator<Item = Result<Raw<'_>, DescriptorErro
         loop {
             let start = at;
             let rest = bytes.get(start..).filter(|rest| rest.len() >= HEADER)?;
-            let (kind, length) = (rest[0], u32_at(rest, 1));
+            let kind = rest[0];
+            let length = u32_at(rest, 1);
             if kind == kind::PADDING && length == 0 {
                 at = bytes.len();
                 return None;
@@ -254,7 +255,8 @@ impl Xattr {
     /// The attribute in a descriptor of type [`kind::XATTR`] or [`kind::INTERNAL_XATTR`].
     pub fn parse(raw: &Raw) -> Result<Self, DescriptorError> {
         let payload = raw.payload;
-        let (name, value) = (usize::from(u16_at(payload, 0)), usize::from(u16_at(payload, 2)));
+        let name = usize::from(u16_at(payload, 0));
+        let value = usize::from(u16_at(payload, 2));
         if payload.len() != 4 + name + value {
             return Err(DescriptorError::Xattr { at: raw.at, length: payload.len(), name, value });
         }

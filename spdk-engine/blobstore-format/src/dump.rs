@@ -126,7 +126,8 @@ pub fn dump(src: &(impl ReadAt + ?Sized)) -> Result<Dump, ImageError> {
 }
 
 fn super_dump(scan: &Scan) -> SuperDump {
-    let (sb, g) = (&scan.super_block, &scan.geometry);
+    let sb = &scan.super_block;
+    let g = &scan.geometry;
     SuperDump {
         version: sb.version,
         clean: sb.clean != 0,
@@ -273,7 +274,8 @@ impl fmt::Display for BlobDump {
         }
         writeln!(f, "  {} clusters, {} allocated", self.num_clusters, self.allocated_clusters)?;
         for run in &self.runs {
-            let (at, first) = (run.at, u64::from(run.cluster));
+            let at = run.at;
+            let first = u64::from(run.cluster);
             let last = u64::from(run.length) - 1;
             writeln!(f, "    {at}..={} at {first}..={}", at + last, first + last)?;
         }

@@ -130,7 +130,8 @@ impl Geometry {
         }
         let total_clusters = clusters(plan.device_size, plan.cluster_size)?;
         let pages = |bits| u32::try_from(bytes_for(bits).div_ceil(u64::from(md_page_size))).unwrap_or(u32::MAX);
-        let (page_len, cluster_len) = (pages(plan.md_pages), pages(total_clusters));
+        let page_len = pages(plan.md_pages);
+        let cluster_len = pages(total_clusters);
         let cluster_mask_room = cluster_len.max(page_len);
         let used_page_mask = Region { start: 1, len: page_len };
         let used_cluster_mask = Region { start: 1 + page_len, len: cluster_len };
@@ -325,7 +326,8 @@ impl Geometry {
         }
         parts.sort_by_key(|(_, region)| region.start);
         for pair in parts.windows(2) {
-            let ((first, a), (second, b)) = (pair[0], pair[1]);
+            let (first, a) = pair[0];
+            let (second, b) = pair[1];
             if a.end() > u64::from(b.start) {
                 return Err(GeometryError::Overlap { first, second, at: (a.start.into(), a.end(), b.start.into()) });
             }
@@ -340,7 +342,8 @@ impl Geometry {
     fn check_masks(&self) -> Result<(), GeometryError> {
         for kind in [MaskKind::Pages, MaskKind::Clusters, MaskKind::BlobIds] {
             let region = self.mask(kind);
-            let (room, needed) = (self.region_bytes(region).1, bytes_for(self.mask_bits(kind)));
+            let room = self.region_bytes(region).1;
+            let needed = bytes_for(self.mask_bits(kind));
             if room < needed && !(kind == MaskKind::BlobIds && region.len == 0) {
                 return Err(GeometryError::MaskRoom { kind, room, needed });
             }

@@ -422,7 +422,8 @@ impl Parser {
                     return Err(MetadataError::TooLong(table.num_clusters));
                 }
                 if check && table.len() != pages_for(table.num_clusters) {
-                    let (found, num_clusters) = (table.len(), table.num_clusters);
+                    let found = table.len();
+                    let num_clusters = table.num_clusters;
                     return Err(MetadataError::TableLength { found, num_clusters });
                 }
                 if check && !thin {

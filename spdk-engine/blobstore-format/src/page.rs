@@ -59,7 +59,8 @@ impl MdPage {
     /// The page in the first 4096 of `bytes`.
     pub fn parse(bytes: &[u8]) -> Result<Self, PageError> {
         let Some(bytes) = bytes.get(..PAGE_SIZE) else { return Err(PageError::Short(bytes.len())) };
-        let (stored, computed) = (u32_at(bytes, AT_CRC), crc::blobstore(&bytes[..AT_CRC]));
+        let stored = u32_at(bytes, AT_CRC);
+        let computed = crc::blobstore(&bytes[..AT_CRC]);
         if stored != computed {
             return Err(PageError::Crc { stored, computed });
         }

@@ -261,7 +261,8 @@ impl RaidSuperblock {
         if bytes[..8] != SIGNATURE {
             return Err(RaidError::Signature(array(bytes, 0)));
         }
-        let (length, members) = (u32_at(bytes, 12), bytes[255]);
+        let length = u32_at(bytes, 12);
+        let members = bytes[255];
         let need = HEADER + MEMBER * usize::from(members);
         if length as usize != need {
             return Err(RaidError::Length { length, members });
@@ -273,11 +274,13 @@ impl RaidSuperblock {
     pub fn parse(bytes: &[u8]) -> Result<Self, RaidError> {
         let need = Self::length(bytes)?;
         let Some(bytes) = bytes.get(..need) else { return Err(RaidError::Short { have: bytes.len(), need }) };
-        let (stored, computed) = (u32_at(bytes, AT_CRC), crc_of(bytes));
+        let stored = u32_at(bytes, AT_CRC);
+        let computed = crc_of(bytes);
         if stored != computed {
             return Err(RaidError::Crc { stored, computed });
         }
-        let (major, minor) = (u16_at(bytes, 8), u16_at(bytes, 10));
+        let major = u16_at(bytes, 8);
+        let minor = u16_at(bytes, 10);
         if major != MAJOR {
             return Err(RaidError::Version(major, minor));
         }

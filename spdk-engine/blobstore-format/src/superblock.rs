@@ -148,7 +148,8 @@ impl SuperBlock {
         if !(OLDEST_VERSION..=VERSION).contains(&version) {
             return Err(SuperError::Version(version));
         }
-        let (stored, computed) = (u32_at(bytes, CRC), crc::blobstore(&bytes[..CRC]));
+        let stored = u32_at(bytes, CRC);
+        let computed = crc::blobstore(&bytes[..CRC]);
         if stored != computed {
             return Err(SuperError::Crc { stored, computed });
         }

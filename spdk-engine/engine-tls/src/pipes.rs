@@ -29,7 +29,8 @@ impl Pipes {
     /// [`Error::TooLong`].
     pub fn room(&mut self) -> Result<&mut [u8], Error> {
         if self.is_input_empty() && !self.keeps {
-            (self.read, self.filled) = (0, 0);
+            self.read = 0;
+            self.filled = 0;
         }
         Some(&mut self.input[self.filled..])
             .filter(|room| !room.is_empty() && self.quiet < QUIET_BYTES_MAX)

@@ -131,7 +131,9 @@ unsafe extern "C" fn offer(
     // SAFETY: OpenSSL passes its connection and three places for the answer; the identity lives as long as the connection.
     unsafe {
         let Some(Keys { own: Some(key), .. }) = keys_of(ssl) else { return 0 };
-        (*identity, *bytes, *offered) = (key.identity.as_ptr(), key.identity.len(), session(ssl, key));
+        *identity = key.identity.as_ptr();
+        *bytes = key.identity.len();
+        *offered = session(ssl, key);
         c_int::from(!(*offered).is_null())
     }
 }

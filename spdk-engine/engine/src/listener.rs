@@ -127,7 +127,8 @@ impl Pool {
             }
             close(core);
         }
-        let (id, pool) = (self.entries.borrow_mut().insert(source, close), Rc::clone(self));
+        let id = self.entries.borrow_mut().insert(source, close);
+        let pool = Rc::clone(self);
         let expire = move |core: &Core| {
             let Some((source, close)) = pool.entries.borrow_mut().remove(id) else { return };
             if let Some(left_out) = pool.log.allow(core.now()) {
@@ -231,7 +232,8 @@ mod tests {
     /// Admits one connection per element; returns the sources that were evicted, with the positions at which they
     /// arrived.
     fn evicted(arrivals: impl Iterator<Item = i32>) -> Vec<(Source, usize)> {
-        let (mut entries, mut evicted) = (Entries::new(), Vec::new());
+        let mut entries = Entries::new();
+        let mut evicted = Vec::new();
         for (position, source) in arrivals.enumerate() {
             evicted.extend(entries.evict(CAPACITY));
             entries.insert(Source::Process(source), position);

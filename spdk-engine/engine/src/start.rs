@@ -59,10 +59,13 @@ impl Platform for Threads {
     }
 
     fn start(&self, config: &StartConfig) -> io::Result<Vec<Peer>> {
-        let (StartConfig { cpus, pool, options, .. }, pin) = (config, config.pin);
+        let StartConfig { cpus, pool, options, .. } = config;
+        let pin = config.pin;
         let policy = if options.interrupt_mode { Policy::SLEEP } else { Policy::POLL };
         let start = |(id, cpu): (u32, &u32)| {
-            let ((sender, created), pool, cpu) = (mpsc::channel(), pool.clone(), *cpu);
+            let (sender, created) = mpsc::channel();
+            let pool = pool.clone();
+            let cpu = *cpu;
             self.0.borrow_mut().push(thread::Builder::new().name(format!("reactor_{cpu}")).spawn(move || {
                 if pin {
                     pin_to(cpu);

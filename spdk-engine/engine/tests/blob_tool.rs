@@ -12,7 +12,8 @@ use serde_json::Value;
 
 /// Writes a golden image into a sparse file, at byte offset `start`.
 fn image(directory: &Path, name: &str, start: u64) -> PathBuf {
-    let (sparse, path) = (case(name).image(), directory.join(name));
+    let sparse = case(name).image();
+    let path = directory.join(name);
     let file = File::create(&path).unwrap();
     file.set_len(start + sparse.size()).unwrap();
     let mut buf = vec![0; 16 << 10];

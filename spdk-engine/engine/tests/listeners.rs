@@ -317,7 +317,8 @@ fn a_peer_cannot_forge_log_lines_or_send_terminal_escapes() {
     converse(Nvme, &mut connection);
     let [subnqn, hostnqn] = [NQN, "peer\nforged\r\x1b[2J"].map(|name| NulPadded::new(name).unwrap());
     let data = ConnectData { hostid: [1; 16], cntlid: CNTLID_DYNAMIC, subnqn, hostnqn };
-    let (connect, length) = (Connect { recfmt: 0, qid: 0, sqsize: 31, cattr: 0, kato_ms: 0 }, ConnectData::SIZE as u32);
+    let connect = Connect { recfmt: 0, qid: 0, sqsize: 31, cattr: 0, kato_ms: 0 };
+    let length = ConnectData::SIZE as u32;
     let capsule = Pdu::CapsuleCmd(FabricsCommand::Connect(connect).to_sqe(0, Sgl::in_capsule(length)));
     connection.write_all(&[&Link::new(Role::Host).encode(&capsule, length)[..], &data.encode()[..]].concat()).unwrap();
     until("the Connect is logged", || engine.log().contains("forged"));

@@ -45,7 +45,8 @@ impl Clusters {
     }
 
     pub(crate) fn from_used(used: Bits) -> Self {
-        let (len, count) = (used.len(), used.count());
+        let len = used.len();
+        let count = used.count();
         Self {
             used,
             zeroed: Bits::new(len),

@@ -325,12 +325,15 @@ impl MapView {
     ///
     /// Scanning a range that was never allocated costs one check per [`CHUNK`] clusters for each map in the chain.
     pub fn first_data(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
-        let (mut view, mut end, mut found) = (self, range.end, None);
+        let mut view = self;
+        let mut end = range.end;
+        let mut found = None;
         loop {
             view.refresh();
             end = end.min(view.table.clusters);
             if let Some(cluster) = view.table.first_allocated(range.start..end) {
-                (found, end) = (Some(cluster), cluster);
+                found = Some(cluster);
+                end = cluster;
             }
             if let Backing::External(external) = view.table.backing() {
                 let size = external.size();

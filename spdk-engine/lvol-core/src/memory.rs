@@ -166,7 +166,8 @@ impl MemoryDevice {
 
     fn zero(&self, offset: u64, len: u64) {
         let end = offset + len;
-        let (first, last) = (offset.div_ceil(PIECE), end / PIECE);
+        let first = offset.div_ceil(PIECE);
+        let last = end / PIECE;
         if first < last {
             let mut pieces = self.pieces.borrow_mut();
             let gone: Vec<u64> = pieces.range(first..last).map(|(n, _)| *n).collect();

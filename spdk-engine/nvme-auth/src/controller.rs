@@ -106,7 +106,8 @@ impl Transaction {
                 self.terms.concatenation = concatenation;
                 let hash = self.terms.hashes().find(|hash| hashes.contains(&(*hash as u8))).ok_or(Failure::Hash)?;
                 let group = self.choose_group(&groups).ok_or(Failure::Group)?;
-                let (challenge, exchange) = (Challenge::new(hash)?, Exchange::new(group)?);
+                let challenge = Challenge::new(hash)?;
+                let exchange = Exchange::new(group)?;
                 let public = exchange.public()?;
                 let asked =
                     Message::Challenge { hash: hash as u8, group: group as u8, challenge: challenge.clone(), public };

@@ -89,9 +89,11 @@ impl Exchange {
 
     /// Computes the shared secret. 0, 1 and p - 1 are rejected, because their powers are predictable.
     pub(crate) fn shared(&self, theirs: &[u8]) -> Result<Zeroizing<Vec<u8>>, Failure> {
-        let (mut low, mut high) = (vec![0; self.prime.len()], self.prime.clone());
+        let mut low = vec![0; self.prime.len()];
+        let mut high = self.prime.clone();
         if let Some((low, high)) = low.last_mut().zip(high.last_mut()) {
-            (*low, *high) = (2, *high - 2);
+            *low = 2;
+            *high -= 2;
         }
         if theirs.len() != self.prime.len() || !(&low[..]..=&high[..]).contains(&theirs) {
             return Err(Failure::Payload);

@@ -69,7 +69,8 @@ impl Message {
 
     fn parse_chap(id: u8, hash_bytes: u8, rest: &[u8]) -> Option<Self> {
         let (&[first, group, low, high, sequence @ ..], mut rest) = rest.split_first_chunk::<8>()?;
-        let (public_bytes, sequence) = (u16::from_le_bytes([low, high]), u32::from_le_bytes(sequence));
+        let public_bytes = u16::from_le_bytes([low, high]);
+        let sequence = u32::from_le_bytes(sequence);
         let mut take = |count: u16| rest.split_off(..usize::from(count)).map(<[u8]>::to_vec);
         Some(match id {
             1 => {
@@ -77,7 +78,8 @@ impl Message {
                 Self::Challenge { hash: first, group, challenge, public: take(public_bytes)? }
             }
             2 => {
-                let (response, value) = (take(hash_bytes.into())?, take(hash_bytes.into())?);
+                let response = take(hash_bytes.into())?;
+                let value = take(hash_bytes.into())?;
                 let challenge = (first != 0).then_some(Challenge { value, sequence });
                 Self::Reply { response, challenge, public: take(public_bytes)? }
             }

@@ -149,7 +149,8 @@ impl Psk {
     /// HKDF-Extract without a salt, then HKDF-Expand-Label (RFC 8446, 7.1) to one block. Returns `None` if the context
     /// is too long.
     fn hkdf(&self, key: &[u8], label: &str, context: &str, dialect: Dialect) -> Option<Zeroizing<Vec<u8>>> {
-        let (length, label) = (self.hash.bytes() as u8, format!("tls13 {label}"));
+        let length = self.hash.bytes() as u8;
+        let label = format!("tls13 {label}");
         let info = match dialect {
             Dialect::Specified => {
                 let context_bytes = u8::try_from(context.len()).ok()?;

@@ -60,7 +60,9 @@ impl Queue {
         stream.set_read_timeout(Some(DEADLINE))?;
         stream.set_write_timeout(Some(DEADLINE))?;
         stream.set_nodelay(true)?;
-        let (codec, writes, reads) = (Codec::new(request), HashMap::new(), HashMap::new());
+        let codec = Codec::new(request);
+        let writes = HashMap::new();
+        let reads = HashMap::new();
         stream.write_all(&codec.ic_req())?;
         let mut queue =
             Self { stream, codec, ignore_send_errors: false, wait: Wait::Block, next_cid: 0, writes, reads };
@@ -111,7 +113,8 @@ impl Queue {
 
     /// Sends any PDU, whether or not the protocol allows it now.
     pub fn send_pdu(&self, pdu: &Pdu, data: &[u8]) -> Result<(), WireError> {
-        let (bytes, mut sent) = (self.codec.encode(pdu, data), 0);
+        let bytes = self.codec.encode(pdu, data);
+        let mut sent = 0;
         while sent < bytes.len() {
             match self.transfer(|mut stream| stream.write(&bytes[sent..])) {
                 Ok(count) => sent += count,
@@ -137,7 +140,8 @@ impl Queue {
 
     /// Sends the data that an R2T requests. The target must request each byte once, and in order.
     pub fn serve(&mut self, r2t: &R2t) -> Result<(), WireError> {
-        let (from, to) = (r2t.r2to as usize, r2t.r2to as usize + r2t.r2tl as usize);
+        let from = r2t.r2to as usize;
+        let to = r2t.r2to as usize + r2t.r2tl as usize;
         let write = self.writes.remove(&r2t.cid).filter(|(data, requested)| from == *requested && to <= data.len());
         let (data, _) = write.ok_or_else(|| WireError::Protocol(format!("R2T matches no pending write: {r2t:?}")))?;
         let mut datao = r2t.r2to;

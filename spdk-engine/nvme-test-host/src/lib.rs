@@ -110,7 +110,8 @@ impl Names {
     /// Builds a Connect command and its in-capsule data.
     pub fn connect_command(&self, connect: Connect, cntlid: u16) -> Result<(Sqe, Vec<u8>), WireError> {
         let field = |name: &str| NulPadded::new(name).map_err(|_| WireError::Name(name.to_owned()));
-        let (subnqn, hostnqn) = (field(&self.subsystem)?, field(&self.host)?);
+        let subnqn = field(&self.subsystem)?;
+        let hostnqn = field(&self.host)?;
         let data = ConnectData { hostid: self.host_id, cntlid, subnqn, hostnqn };
         let sgl = Sgl::in_capsule(ConnectData::SIZE as u32);
         Ok((FabricsCommand::Connect(connect).to_sqe(0, sgl), data.encode().to_vec()))

@@ -43,7 +43,8 @@ impl NumberOfQueues {
     /// # Errors
     /// [`Status::INVALID_FIELD`] if either 0's based value is 65535, which would mean 65536 queues.
     pub const fn from_raw(raw: u32) -> Result<Self, Status> {
-        let (submission, completion) = ((raw & 0xFFFF) + 1, (raw >> 16) + 1);
+        let submission = (raw & 0xFFFF) + 1;
+        let completion = (raw >> 16) + 1;
         if submission > 0xFFFF || completion > 0xFFFF {
             return Err(Status::INVALID_FIELD);
         }

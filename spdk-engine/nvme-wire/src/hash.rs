@@ -92,8 +92,10 @@ impl HashBlocks {
             bytes.copy_from_slice(&self.key[i * 4..i * 4 + 4]);
             u32::from_le_bytes(bytes)
         };
-        (sqe.cdw2, sqe.cdw3) = (dword(0).into(), dword(1).into());
-        (sqe.cdw14, sqe.cdw15) = (dword(2).into(), dword(3).into());
+        sqe.cdw2 = dword(0).into();
+        sqe.cdw3 = dword(1).into();
+        sqe.cdw14 = dword(2).into();
+        sqe.cdw15 = dword(3).into();
         sqe
     }
 

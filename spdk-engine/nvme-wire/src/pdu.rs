@@ -373,8 +373,12 @@ impl Pdu {
     }
 
     fn parse_ic(kind: PduType, header: &[u8; MAX_HEADER_SIZE]) -> Result<Self, TermError> {
-        let (pfv, alignment, digests, limit) = (u16_at(header, 8), header[10], header[11], u32_at(header, 12));
-        let (header_digest, data_digest) = (digests & 1 != 0, digests & 2 != 0);
+        let pfv = u16_at(header, 8);
+        let alignment = header[10];
+        let digests = header[11];
+        let limit = u32_at(header, 12);
+        let header_digest = digests & 1 != 0;
+        let data_digest = digests & 2 != 0;
         if pfv != 0 {
             return Err(TermError::field(8));
         }

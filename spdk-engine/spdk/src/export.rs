@@ -69,7 +69,8 @@ pub async fn export(app: &App, name: &str) -> io::Result<()> {
     }
     let key = exports.vacant_key();
     let export = Rc::new(Export { name: name.to_owned(), key, desc: RefCell::default() });
-    let (weak, core) = (Rc::downgrade(&export), app.core().clone());
+    let weak = Rc::downgrade(&export);
+    let core = app.core().clone();
     let listener = move |event| match (weak.upgrade(), event) {
         (Some(export), BdevEvent::Removing) => core.spawn(export.detach(&core)),
         (Some(export), BdevEvent::Resized) => export.resize(),
@@ -102,7 +103,8 @@ pub async fn unexport(app: &App, name: &str) -> io::Result<()> {
     let exports = app.module(Exports::default);
     let mut exports = exports.0.lock().await;
     let found = exports.iter().find(|(_, export)| export.name == name);
-    let (key, name) = (found.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?.0, name.to_owned());
+    let key = found.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?.0;
+    let name = name.to_owned();
     match app::call(move |spdk| module::unregister(spdk, &name)).await {
         Ok(freed) => drop(app.core().timeout(UNREGISTER_DEADLINE_NS, freed).await.ok_or(io::ErrorKind::TimedOut)?),
         // An earlier call has timed out, and SPDK has finished since.
@@ -123,7 +125,8 @@ pub async fn detach_all(app: App) {
 impl Export {
     /// Closes the ports. The future releases the Addax bdev once their I/O has completed.
     fn detach(&self, core: &Core) -> impl Future<Output = ()> + use<> {
-        let (desc, key) = (self.desc.take(), self.key);
+        let desc = self.desc.take();
+        let key = self.key;
         let close = |on| core.call_async(on, move |core| Port::close(core, key)).boxed_local();
         let cores = if desc.is_some() { core.data_cores() } else { Vec::new() };
         join_all(cores.into_iter().map(close)).map(move |_| drop(desc))
@@ -162,7 +165,10 @@ fn receive(key: usize, request: Request) {
 
 impl Port {
     fn open(key: usize, chan: Chan) {
-        let (is_closed, arrived, submitted, spare_loans) = Default::default();
+        let is_closed = Default::default();
+        let arrived = Default::default();
+        let submitted = Default::default();
+        let spare_loans = Default::default();
         PORTS.with_borrow_mut(|ports| {
             ports.resize(ports.len().max(key + 1), None);
             ports[key] = Some(Rc::new(Self { chan, is_closed, arrived, submitted, spare_loans }));
@@ -189,7 +195,8 @@ impl Port {
     fn submit_arrived(self: &Rc<Self>, core: &Core, most: usize) {
         for _ in 0..most {
             let Some(mut request) = self.arrived.borrow_mut().pop_front() else { return };
-            let ((op, lba, blocks), bufs) = (request.command(), request.lend(&mut self.spare_loans.borrow_mut()));
+            let (op, lba, blocks) = request.command();
+            let bufs = request.lend(&mut self.spare_loans.borrow_mut());
             let tag = self.submitted.borrow_mut().insert(request) as u64;
             self.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
         }

@@ -85,7 +85,9 @@ pub async fn import(app: &App, name: &str, spdk_name: String) -> io::Result<()> 
     let (sender, mut events) = mpsc::unbounded();
     let listener = Box::new(move |event| drop(sender.unbounded_send(event)));
     let (descriptor, drive) = app::call(move |spdk| Descriptor::open(spdk, &spdk_name, listener)).await?;
-    let (descriptor, info, id) = (Arc::new(descriptor), describe(name, &drive)?, Uuid::new_v4());
+    let descriptor = Arc::new(descriptor);
+    let info = describe(name, &drive)?;
+    let id = Uuid::new_v4();
     let (on_close, closed) = oneshot::channel();
     let device = Imported { id, blocks: Arc::new(info.num_blocks.into()), info, closed: closed.shared() };
     let register = async {
@@ -209,7 +211,8 @@ fn start(core: &Core, channel: &Rc<bdev::Channel>, io: Io, op: IoOp) {
     match channel.submit(io, op) {
         Ok(()) => {}
         Err((io, libc::ENOMEM)) => {
-            let (later, channel) = (core.clone(), Rc::downgrade(channel));
+            let later = core.clone();
+            let channel = Rc::downgrade(channel);
             core.spawn(async move {
                 later.sleep(NANOS_PER_MS).await;
                 match channel.upgrade() {

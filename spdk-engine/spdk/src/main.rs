@@ -57,7 +57,8 @@ struct Command {
 
 fn main() -> ExitCode {
     let Command { args, spdk_mem_size } = Command::parse();
-    let (hugepages, pci) = (!args.no_huge, Cell::new(!args.no_pci));
+    let hugepages = !args.no_huge;
+    let pci = Cell::new(!args.no_pci);
     process::main(args, Spdk { memory_mib: spdk_mem_size, hugepages, pci, progress: OnceCell::new() })
 }
 
@@ -142,7 +143,8 @@ impl Platform for Spdk {
         futures::executor::block_on(app::call(move |spdk| dma::init(spdk, pool)))?;
         spdk::rpc::serve(&engine_rpc::spdk_socket(&config.options.rpc_socket))?;
         let start_core = |(id, &cpu)| {
-            let ((sender, peer), config) = (mpsc::channel(), config.clone());
+            let (sender, peer) = mpsc::channel();
+            let config = config.clone();
             let start = move |thread| drop(sender.send(cores::start(thread, CoreId(id), cpu, config)));
             futures::executor::block_on(app::call(move |spdk| Thread::spawn(spdk, cpu, start)))?;
             peer.recv_timeout(START_DEADLINE).map_err(failed)?

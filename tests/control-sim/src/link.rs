@@ -75,7 +75,8 @@ impl Link {
     }
 
     fn choose_fault<B>(&self, request: &Request<B>) -> (FaultMode, CancellationToken) {
-        let (mut state, writes) = (lock(&self.0), request.method() != Method::GET);
+        let mut state = lock(&self.0);
+        let writes = request.method() != Method::GET;
         if writes && !request.uri().path().contains("/leases") {
             state.writes.push(format!("{} {}", request.method(), request.uri().path()));
         }

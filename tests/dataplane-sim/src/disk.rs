@@ -231,7 +231,8 @@ fn read(medium: &Medium, lba: u64) -> Arc<[u8]> {
 
 impl Channel for SimChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let (disk_image, now) = (self.0.clone(), core.now());
+        let disk_image = self.0.clone();
+        let now = core.now();
         let mut medium = disk_image.lock();
         if medium.cut_after == Some(0) {
             return;

@@ -143,7 +143,8 @@ impl Hosts {
         }
         // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
         self.leave(core, site, path.saturating_sub(2)).await;
-        let (name, machine) = (format!("v{path}"), self.machine(path));
+        let name = format!("v{path}");
+        let machine = self.machine(path);
         let params = json!({ "name": name, "trtype": "TCP", "adrfam": "ipv4",
             "traddr": address(serving.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string(), "subnqn": NQN,
             "hostnqn": "nqn.2026-11.io.addax:fleet:host", "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
@@ -158,7 +159,9 @@ impl Hosts {
                 there.spawn(Rc::clone(self).linger(there.clone(), Arc::clone(&old), place));
             }
         }
-        let (hosts, core, site) = (Rc::clone(self), core.clone(), Rc::clone(site));
+        let hosts = Rc::clone(self);
+        let core = core.clone();
+        let site = Rc::clone(site);
         core.clone().spawn(async move {
             core.sleep(LINGERS_NS).await;
             hosts.leave(&core, &site, left).await;
@@ -212,7 +215,8 @@ impl Hosts {
 
     async fn command(&self, core: &Core, chan: &Chan, rng: &mut Rng) {
         // Use only a few blocks of each region, so that commands often overlap.
-        let (place, count) = (rng.range(0, self.blocks / 64) * 64 + rng.range(0, 8), rng.range(1, BLOCKS_MAX + 1));
+        let place = rng.range(0, self.blocks / 64) * 64 + rng.range(0, 8);
+        let count = rng.range(1, BLOCKS_MAX + 1);
         let range = place..place + count;
         self.commands.set(self.commands.get() + 1);
         match rng.range(0, 100) {
@@ -251,7 +255,8 @@ impl Hosts {
 
     /// Reads and verifies a range. Returns whether the read succeeded.
     async fn read(&self, core: &Core, chan: &Chan, range: std::ops::Range<u64>) -> bool {
-        let (start, count) = (self.now(), range.end - range.start);
+        let start = self.now();
+        let count = range.end - range.start;
         let bufs = buffer(&vec![0xEE; count as usize * BLOCK_BYTES]);
         let status = awaited::run(core, chan, IoOp::Read, (range.start, count), bufs.clone()).await;
         if !status.is_success() {

@@ -33,7 +33,8 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let (mut failed, mut sum) = (0, dataplane_sim::Outcome::default());
+    let mut failed = 0;
+    let mut sum = dataplane_sim::Outcome::default();
     let run = if args.power_cuts { dataplane_sim::power_cuts::run } else { dataplane_sim::run };
     let mode = if args.power_cuts { " --power-cuts" } else { "" };
     for seed in args.seeds.clone() {

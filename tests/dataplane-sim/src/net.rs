@@ -269,7 +269,8 @@ impl net::Net for Net {
     fn connect(&self, to: SocketAddr, _from: Option<SocketAddr>) -> io::Result<Box<dyn net::Stream>> {
         let mut inner = self.network.lock();
         let there = machine_of(to);
-        let (fd, theirs) = (inner.next_fd + 1, inner.next_fd + 2);
+        let fd = inner.next_fd + 1;
+        let theirs = inner.next_fd + 2;
         inner.next_fd += 2;
         let arrives = inner.now + inner.latency();
         let answered = arrives + inner.latency();
@@ -354,7 +355,8 @@ impl Stream {
         }
         let Some(end) = inner.ends.get_mut(&self.fd) else { return Ok(0) };
         let Some((_, bytes)) = end.inbox.front() else { return Ok(0) };
-        let (length, count) = (bytes.len(), put(&bytes[end.taken..]));
+        let length = bytes.len();
+        let count = put(&bytes[end.taken..]);
         end.taken += count;
         end.waiting -= count;
         if end.taken == length {
@@ -393,7 +395,8 @@ impl net::Stream for Stream {
         if end.ready_at > inner.now {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (free_window, other) = (inner.free_window(end), end.other);
+        let free_window = inner.free_window(end);
+        let other = end.other;
         let mut bytes = Vec::new();
         for piece in pieces {
             match piece {

@@ -81,7 +81,8 @@ fn cut_once(
     broken: Option<Broken>,
     (disk, count): (usize, u64),
 ) -> Result<bool, String> {
-    let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
+    let core = fleet.agents().clone();
+    let site = Rc::clone(fleet.site());
     let replicas = REPLICAS.map(|machine| (machine, Replica::new(machine, MIB, broken))).collect();
     let mut config = record(|error| error.to_string())?;
     config.size_blocks = (MIB << 20) / BLOCK_BYTES as u64;
@@ -115,7 +116,8 @@ fn drive(
     task: impl Future<Output = Result<(), String>> + 'static,
     interrupt: impl Fn() -> bool,
 ) -> Result<(), String> {
-    let (result, (handle, registration)) = (Rc::new(RefCell::new(None)), AbortHandle::new_pair());
+    let result = Rc::new(RefCell::new(None));
+    let (handle, registration) = AbortHandle::new_pair();
     let output = Rc::clone(&result);
     fleet.agents().spawn(async move { drop(output.replace(Abortable::new(task, registration).await.ok())) });
     fleet.run(fleet.site().network.now() + RECOVERY_TIMEOUT_NS, || result.borrow().is_some() || interrupt())?;
@@ -144,7 +146,8 @@ impl Host {
         REPLICAS.for_each(|machine| site.order(machine, Order::Start));
         core.sleep(500 * NANOS_PER_MS).await;
         let serving = self.volume.open(ENGINE).await?;
-        let (volume, engine) = (Rc::clone(&self.volume), serving.clone());
+        let volume = Rc::clone(&self.volume);
+        let engine = serving.clone();
         core.spawn(async move {
             futures::future::join(volume.serve_updates(engine.clone()), volume.maintain_replicas(engine)).await;
         });
@@ -167,11 +170,13 @@ impl Host {
     /// Performs one I/O on the mirror, and returns the contents of its buffer.
     async fn io(&self, (op, sectors, byte): Step) -> Result<Vec<u8>, String> {
         let app = self.volume.site.process(ENGINE).ok_or("the engine is not running")?.app;
-        let (core, entry) = (app.core().clone(), app.registry().find(MIRROR).ok_or("the mirror does not exist")?);
+        let core = app.core().clone();
+        let entry = app.registry().find(MIRROR).ok_or("the mirror does not exist")?;
         let chan = entry.open(&core).map_err(|error| error.to_string())?;
         let data = matches!(op, IoOp::Read | IoOp::Write { .. })
             .then(|| Buf::copy_of(&vec![byte; sectors.len() * SECTOR_BYTES]).into_slice());
-        let (bufs, range) = (Bufs::from_iter(data.clone()), (sectors.start as u64, sectors.len() as u64));
+        let bufs = Bufs::from_iter(data.clone());
+        let range = (sectors.start as u64, sectors.len() as u64);
         let (sender, receiver) = oneshot::channel();
         app.core().spawn(async move {
             let _ = sender.send(awaited::try_run(&core, &chan, op, range, bufs).await);
@@ -200,7 +205,8 @@ impl Host {
     }
 
     async fn verify(self: Rc<Self>) -> Result<(), String> {
-        let (serving, volume) = (self.open().await?, &self.volume);
+        let serving = self.open().await?;
+        let volume = &self.volume;
         let data = self.io((IoOp::Read, CHECKED, 0xee)).await?;
         for (number, sector) in CHECKED.zip(data.chunks(SECTOR_BYTES)) {
             let allowed = self.allowed.borrow()[number].clone();

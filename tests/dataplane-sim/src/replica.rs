@@ -206,7 +206,8 @@ impl Replica {
         let refused = |what: &str| CallError::Refused(format!("{}: {what}", name(self.machine)));
         let entry = process.app.registry().find("store/data").ok_or_else(|| refused("no data"))?;
         let (answer, answered) = futures::channel::oneshot::channel();
-        let (there, bytes) = (process.app.core().clone(), self.mib << 20);
+        let there = process.app.core().clone();
+        let bytes = self.mib << 20;
         process.app.core().spawn(async move {
             let _ = answer.send(crate::host::read_whole(&there, &entry, bytes).await);
         });

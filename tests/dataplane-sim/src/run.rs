@@ -64,7 +64,8 @@ enum Fault {
 }
 
 fn draw(rng: &mut Rng) -> Fault {
-    let (one, other) = (1 + rng.index(3), rng.index(5));
+    let one = 1 + rng.index(3);
+    let other = rng.index(5);
     match rng.range(0, 100) {
         0..20 => Fault::Kill(one),
         20..35 => Fault::PowerOff(one),
@@ -125,7 +126,8 @@ pub enum Broken {
 /// Returns a description of the violation.
 pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
     let mut fleet = Fleet::new(MACHINES, seed, trace);
-    let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
+    let core = fleet.agents().clone();
+    let site = Rc::clone(fleet.site());
     let replica = |machine| (machine, Replica::new(machine, MIB, broken));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
     if broken == Some(Broken::Flush) {
@@ -212,8 +214,10 @@ impl Run {
         if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
             self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
         }
-        let (updates, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
-        let (for_updates, for_mends) = (serving.clone(), serving.clone());
+        let updates = Rc::clone(&self.volume);
+        let mends = Rc::clone(&self.volume);
+        let for_updates = serving.clone();
+        let for_mends = serving.clone();
         self.core.spawn(async move { updates.serve_updates(for_updates).await });
         self.core.spawn(async move { mends.maintain_replicas(for_mends).await });
         match self.hosts.attach(&self.core, &self.site, &serving).await {
@@ -251,7 +255,8 @@ impl Run {
             self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
             // About half of the faults end before any timeout expires.
             let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
-            let (fault, lasts) = (draw(&mut rng), rng.range(10 * NANOS_PER_MS, most));
+            let fault = draw(&mut rng);
+            let lasts = rng.range(10 * NANOS_PER_MS, most);
             self.core.spawn(Rc::clone(self).inject(fault, lasts));
         }
         self.core.sleep(4 * NANOS_PER_S).await;
@@ -352,7 +357,8 @@ impl Run {
         let process = self.site.process(self.hosts.machine_in_use()).ok_or("a host's engine does not run")?;
         let there = process.app.core();
         let (answer, answered) = futures::channel::oneshot::channel();
-        let (hosts, on) = (Rc::clone(&self.hosts), there.clone());
+        let hosts = Rc::clone(&self.hosts);
+        let on = there.clone();
         there.spawn(async move {
             let _ = answer.send(hosts.verify(&on).await);
         });

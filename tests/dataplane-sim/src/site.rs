@@ -113,7 +113,8 @@ impl Site {
     pub async fn call(&self, from: &Core, machine: usize, method: &str, params: Value) -> Result<Value, CallError> {
         let process = self.process(machine).ok_or(CallError::Away)?;
         let found = process.methods.table.get(method).ok_or_else(|| CallError::Refused(format!("no {method}")))?;
-        let (handler, app) = (Rc::clone(&found.handler), process.app.clone());
+        let handler = Rc::clone(&found.handler);
+        let app = process.app.clone();
         let (answer, answered) = oneshot::channel();
         process.app.core().spawn(async move {
             let _ = answer.send(handler(app, Some(params).filter(|p| !p.is_null())).await);
@@ -165,7 +166,8 @@ impl Fleet {
             process: RefCell::default(),
         };
         let agents = reactor(&network, 1);
-        let (orders, runs) = (RefCell::default(), Cell::new(0));
+        let orders = RefCell::default();
+        let runs = Cell::new(0);
         let site = Rc::new(Site { network, machines: (0..machines).map(machine).collect(), orders, runs, trace });
         Self { site, reactors: (0..machines).map(|_| None).collect(), agents }
     }

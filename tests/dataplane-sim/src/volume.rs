@@ -149,7 +149,9 @@ impl Volume {
             waits: OpenWaits::default(),
         });
         let mut pending: FuturesUnordered<LocalBoxFuture<'_, OpenInput>> = FuturesUnordered::new();
-        let (mut input, mut wake_at, mut epoch) = (OpenInput::Start, Nanos::MAX, 0);
+        let mut input = OpenInput::Start;
+        let mut wake_at = Nanos::MAX;
+        let mut epoch = 0;
         let mut legs: BTreeMap<LegId, usize> = BTreeMap::new();
         loop {
             let mut actions = Vec::new();
@@ -301,7 +303,8 @@ impl Volume {
     }
 
     async fn update(&self, serving: &Serving, mirror: &Value, pending: &Value) -> Result<(), String> {
-        let (now, next) = (parse(&mirror["config"])?, parse(&pending["next"])?);
+        let now = parse(&mirror["config"])?;
+        let next = parse(&pending["next"])?;
         let mut expect = now.version();
         if let Some(number) = pending["expect_config_number"].as_u64() {
             expect.config_number = ConfigNumber(number);

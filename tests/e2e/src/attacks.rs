@@ -113,7 +113,8 @@ impl Victim {
 
 /// Sends an authentication message and returns the response.
 fn auth_exchange(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
-    let (len, mut answer) = (u32::try_from(message.len())?, vec![0; MESSAGE_BYTES_MAX]);
+    let len = u32::try_from(message.len())?;
+    let mut answer = vec![0; MESSAGE_BYTES_MAX];
     queue.exchange(
         FabricsCommand::AuthSend(AuthTransfer::nvme(len)).to_sqe(1, Sgl::transport(len)),
         message,
@@ -221,8 +222,8 @@ impl<'a> Attacker<'a> {
                 let mut queue = Queue::open(port)?;
                 queue.connect_as(UNKNOWN_HOST, DISCOVERY_NQN, 0, CNTLID_DYNAMIC)?;
                 queue.enable()?;
-                let (page, mut log) =
-                    (GetLogPage { lid: lid::DISCOVERY, bytes: 4096, ..Default::default() }, [0; 4096]);
+                let page = GetLogPage { lid: lid::DISCOVERY, bytes: 4096, ..Default::default() };
+                let mut log = [0; 4096];
                 queue.exchange(AdminCommand::GetLogPage(page).to_sqe(1, 0, Sgl::transport(4096)), &[], &mut log)?;
                 ensure!(log[8..16] == [0; 8], "a stranger is told of subsystems");
             }
@@ -253,7 +254,8 @@ impl<'a> Attacker<'a> {
 
     fn announce_too_much(&self) -> Result<()> {
         let queue = Queue::open(self.victim.address.port())?.0;
-        let (mut stream, link) = (queue.stream, queue.codec.link);
+        let mut stream = queue.stream;
+        let link = queue.codec.link;
         let capsule = |sgl| Pdu::CapsuleCmd(IoCommand::Write(BlockRange::new(0, 1)).to_sqe(1, 1, sgl));
         let huge = 0xFFFF_0000;
         let header = match self.strikes % 4 {

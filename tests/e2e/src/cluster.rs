@@ -206,7 +206,8 @@ impl LocalCluster {
         for number in (1..=self.nodes).filter(|_| !self.proxies.is_empty()) {
             self.start_node(&format!("node-{number}"))?;
         }
-        let (nodes, port) = (self.nodes.to_string(), self.port.to_string());
+        let nodes = self.nodes.to_string();
+        let port = self.port.to_string();
         let mut args = vec!["-q", "up", "--nodes", &nodes, "--port", &port];
         args.extend(self.up.iter().map(String::as_str));
         self.cli(&args).map(drop)
@@ -240,7 +241,8 @@ impl LocalCluster {
     /// It exits with a non-zero code. The error includes its output.
     pub fn cli(&self, args: &[&str]) -> Result<String> {
         let Output { status, stdout, stderr } = self.command(args)?.output()?;
-        let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        let out = String::from_utf8_lossy(&stdout);
+        let err = String::from_utf8_lossy(&stderr);
         ensure!(status.success(), "addax {}: {status}\n{out}{err}", args.join(" "));
         Ok(out.into_owned())
     }
@@ -598,7 +600,8 @@ fn kill_until_gone(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
 fn wait_if_exiting(pid_file: &Path) -> Result<()> {
     let text = fs::read_to_string(pid_file).unwrap_or_default();
     let Some((number, started)) = text.trim().split_once(' ') else { return Ok(()) };
-    let (pid, until) = (Pid::from_raw(number.parse()?), Instant::now() + WAIT_TIMEOUT);
+    let pid = Pid::from_raw(number.parse()?);
+    let until = Instant::now() + WAIT_TIMEOUT;
     while start_time(number.parse()?).as_deref() == Some(started) && arguments(pid).is_empty() && !has_exited(pid) {
         ensure!(Instant::now() < until, "process {pid} of {} does not exit", pid_file.display());
         std::thread::sleep(Duration::from_millis(2));

@@ -81,7 +81,8 @@ impl ApiProxy {
         let listener = within(inside, || TcpListener::bind(address))?.with_context(|| address.to_string())?;
         listener.set_nonblocking(true)?;
         let shared = Arc::new(Shared::default());
-        let (ours, outside) = (shared.clone(), outside.to_owned());
+        let ours = shared.clone();
+        let outside = outside.to_owned();
         thread::spawn(move || accept(&listener, address, &outside, &ours));
         Ok(Self { shared })
     }
@@ -167,10 +168,13 @@ fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io
         stream.set_nodelay(true)?;
     }
     let pair = Arc::new(Pair::default());
-    let (from, to) = (client.try_clone()?, server.try_clone()?);
-    let (one, ours) = (pair.clone(), shared.clone());
+    let from = client.try_clone()?;
+    let to = server.try_clone()?;
+    let one = pair.clone();
+    let ours = shared.clone();
     thread::spawn(move || pump_requests(&one, from, &to, &ours));
-    let (from, to) = (server.try_clone()?, client.try_clone()?);
+    let from = server.try_clone()?;
+    let to = client.try_clone()?;
     let ours = shared.clone();
     thread::spawn(move || pump_responses(&pair, from, &to, &ours));
     Ok(())
@@ -209,11 +213,15 @@ fn read(from: &mut TcpStream, buffer: &mut [u8], shared: &Shared) -> Option<usiz
 
 fn pump_requests(pair: &Pair, mut client: TcpStream, mut server: &TcpStream, shared: &Shared) {
     let mut buffer = vec![0; 64 << 10];
-    let (mut since_answer, mut answered, mut exchange) = (0, 0, 0);
+    let mut since_answer = 0;
+    let mut answered = 0;
+    let mut exchange = 0;
     while let Some(count) = read(&mut client, &mut buffer, shared) {
         let now = pair.answered.load(Ordering::Acquire);
         if now != answered {
-            (since_answer, answered, exchange) = (0, now, exchange + 1);
+            since_answer = 0;
+            answered = now;
+            exchange += 1;
         }
         since_answer += count as u64;
         // The first two exchanges are the handshake, which carries certificates.

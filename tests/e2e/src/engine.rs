@@ -101,7 +101,8 @@ impl Engine {
     pub fn restart(&mut self) -> Result<()> {
         self.kill()?;
         let args = std::iter::once("--no-huge".to_owned()).chain(self.args.clone()).collect();
-        let (socket, log) = (self.socket(), self.directory.path().join("log"));
+        let socket = self.socket();
+        let log = self.directory.path().join("log");
         let launch = Launch { program: self.program()?, args, socket, log, cpu: None };
         self.process = Some(DataPlane::start(launch)?);
         Ok(())
@@ -210,7 +211,8 @@ impl Engine {
         }
         call("nvmf_create_subsystem", json!({"nqn": nqn, "serial_number": "ADDAX-TEST", "allow_any_host": true}))?;
         call("nvmf_subsystem_add_ns", json!({"nqn": nqn, "namespace": {"bdev_name": bdev}}))?;
-        let (traddr, trsvcid) = (at.ip().to_string(), at.port().to_string());
+        let traddr = at.ip().to_string();
+        let trsvcid = at.port().to_string();
         let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": traddr, "trsvcid": trsvcid});
         call("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": address}))?;
         Ok(at)

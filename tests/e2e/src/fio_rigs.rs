@@ -25,7 +25,8 @@ pub fn command(script: &str) -> String {
 /// The script fails, or does not remove its cluster.
 pub fn run(script: &str, variables: &[(&str, &Path)]) -> Result<()> {
     let _lock = crate::cluster::turn()?;
-    let (results, data) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let results = tempfile::tempdir()?;
+    let data = tempfile::tempdir()?;
     let mut shell = Command::new("timeout");
     shell.args(["600", "sh", "-c", &command(&format!("./{script}"))]).current_dir(DIRECTORY);
     // These variables would direct the jobs to an existing cluster or device.

@@ -29,7 +29,8 @@ fn flood<S: Write>(connect: impl Fn() -> Result<S>) -> Result<Vec<S>> {
 /// # Errors
 /// When the server refuses a connection.
 pub fn tcp(address: &str) -> Result<Vec<TcpStream>> {
-    let (address, runtime) = (address.parse()?, tokio::runtime::Builder::new_current_thread().enable_io().build()?);
+    let address = address.parse()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     flood(|| {
         let socket = tokio::net::TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;

@@ -25,8 +25,10 @@ impl ImageFiles {
     /// # Errors
     /// The directory or the socket cannot be created.
     pub fn serve() -> Result<Self> {
-        let (directory, listener) = (tempfile::tempdir()?, TcpListener::bind("127.0.0.1:0")?);
-        let (root, address) = (directory.path().to_owned(), listener.local_addr()?);
+        let directory = tempfile::tempdir()?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let root = directory.path().to_owned();
+        let address = listener.local_addr()?;
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let root = root.clone();
@@ -62,8 +64,12 @@ impl ImageFiles {
     /// # Errors
     /// A file cannot be read or written.
     pub fn make_partitioned_disk(&self) -> Result<()> {
-        let (partition, mut disk) = (fs::read(self.path("partition"))?, vec![0; 63 * 512]);
-        (disk[450], disk[454], disk[510], disk[511]) = (0x83, 63, 0x55, 0xaa);
+        let partition = fs::read(self.path("partition"))?;
+        let mut disk = vec![0; 63 * 512];
+        disk[450] = 0x83;
+        disk[454] = 63;
+        disk[510] = 0x55;
+        disk[511] = 0xaa;
         disk[458..462].copy_from_slice(&u32::try_from(partition.len() / 512)?.to_le_bytes());
         Ok(fs::write(self.path("disk"), [disk, partition].concat())?)
     }
@@ -77,7 +83,8 @@ fn respond(mut stream: &TcpStream, root: &Path) -> Result<()> {
         return Ok(stream.write_all(b"HTTP/1.1 404 Not Found\r\n\r\n")?);
     };
     let range = request.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
-    let (start, size) = (range.unwrap_or("0").parse::<usize>()?, data.len());
+    let start = range.unwrap_or("0").parse::<usize>()?;
+    let size = data.len();
     let status = match start {
         0 => "200 OK".to_owned(),
         _ if start >= size => return Ok(stream.write_all(b"HTTP/1.1 416 Range Not Satisfiable\r\n\r\n")?),

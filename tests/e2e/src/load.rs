@@ -63,7 +63,8 @@ impl Load {
     /// It produced no results. The error includes its output.
     pub fn finish(mut self) -> Result<Done> {
         let output = self.child.take().context("the load has ended before")?.wait_with_output()?;
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         let report: Value = serde_json::from_str(&out).with_context(|| format!("{}: {out}{err}", output.status))?;
         let number = |path: &str| report.pointer(path).and_then(Value::as_u64).with_context(|| format!("no {path}"));
         let done = Done {

@@ -307,7 +307,8 @@ impl Plane {
                 namespace.read(0, blocks)
             })?;
             for (block, bytes) in (0..).zip(bytes.chunks(self.block_size)) {
-                let (found, expected) = (pattern::read(bytes, block), model.cell(*vol, block).latest());
+                let found = pattern::read(bytes, block);
+                let expected = model.cell(*vol, block).latest();
                 ensure!(found == Found::Tag(expected), "lvol {vol} block {block}: {found:?} in place of {expected}");
             }
         }

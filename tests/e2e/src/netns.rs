@@ -73,7 +73,8 @@ impl Net {
         ip(&["-n", &hub, "address", "add", &format!("{}/24", address(HUB)?), "dev", "br0"])?;
         ip(&["-n", &hub, "link", "set", "br0", "up"])?;
         for (number, place) in self.places.iter().enumerate().filter(|(_, place)| *place != HUB) {
-            let (there, port) = (self.namespace(place), format!("port{number}"));
+            let there = self.namespace(place);
+            let port = format!("port{number}");
             ip(&["netns", "add", &there])?;
             ip(&["-n", &hub, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &there])?;
             ip(&["-n", &hub, "link", "set", &port, "master", "br0", "up"])?;
@@ -144,7 +145,8 @@ impl Net {
     /// # Errors
     /// The limit cannot be set.
     pub fn narrow(&self, place: &str, mbit: u32) -> Result<()> {
-        let (there, rate) = (self.namespace(place), format!("{mbit}mbit"));
+        let there = self.namespace(place);
+        let rate = format!("{mbit}mbit");
         let limit = ["tbf", "rate", &rate, "burst", "64k", "latency", "200ms"];
         tool("tc", &[&["-n", &there, "qdisc", "add", "dev", "eth0", "root"][..], &limit].concat())
     }
@@ -158,7 +160,8 @@ impl Net {
     }
 
     fn rule(&self, verb: &str, from: &str, to: &str) -> Result<()> {
-        let (there, source) = (self.namespace(to), format!("{}/32", address(from)?));
+        let there = self.namespace(to);
+        let source = format!("{}/32", address(from)?);
         let what = ["preference", CUT_PREFERENCE, "iif", "eth0", "from", &source, "blackhole"];
         ip(&[&["-n", &there, "rule", verb][..], &what].concat())
     }

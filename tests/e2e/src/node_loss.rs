@@ -112,7 +112,9 @@ impl Watch {
                 }
                 Ok(next) => next.context("the watch has ended")?.context("watch volumes")?,
             };
-            let (name, now, seen) = (volume.name_any(), Instant::now(), Seen::of(&volume));
+            let name = volume.name_any();
+            let now = Instant::now();
+            let seen = Seen::of(&volume);
             let before = self.seen.insert(name.clone(), seen);
             if before.is_some_and(|before| before.record != seen.record) {
                 self.records.push(now);

@@ -75,7 +75,8 @@ impl Objects {
 
     /// Creates a client for the server in a kubeconfig.
     pub fn of(kubeconfig: &std::path::Path) -> anyhow::Result<Self> {
-        let (runtime, kubeconfig) = (Runtime::new()?, kube::config::Kubeconfig::read_from(kubeconfig)?);
+        let runtime = Runtime::new()?;
+        let kubeconfig = kube::config::Kubeconfig::read_from(kubeconfig)?;
         let mut config = runtime.block_on(Config::from_custom_kubeconfig(kubeconfig, &Default::default()))?;
         config.default_retry = false;
         Self::new(runtime, config)
@@ -90,7 +91,9 @@ impl Objects {
         let [_, version, kind, plural, namespace] =
             ours.chain(FOREIGN).find(|names| names[0] == word).expect("no such kind");
         if method == "POST" && !rest.contains('/') {
-            (body["apiVersion"], body["kind"], body["metadata"]["name"]) = (json!(version), json!(kind), json!(rest));
+            body["apiVersion"] = json!(version);
+            body["kind"] = json!(kind);
+            body["metadata"]["name"] = json!(rest);
             rest = "";
         }
         let namespace = body["metadata"]["namespace"].as_str().unwrap_or(namespace);

@@ -110,7 +110,8 @@ fn measure_snapshots(cluster: &LocalCluster, target: &Target, count: usize) -> R
         let longest = done.report["total"]["latency_us"]["max"].as_f64();
         Ok::<_, anyhow::Error>(Duration::from_secs_f64(longest.context("no latency in the report")? / 1e6))
     };
-    let (mut taken, mut idle) = (Vec::new(), Vec::new());
+    let mut taken = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..count {
         let mut took = Duration::ZERO;
         taken.push(longest(&mut || {
@@ -188,7 +189,9 @@ fn measure_engine_crash(cluster: &LocalCluster, runs: usize) -> Result<Vec<Durat
 pub fn report(figures: &[Figure]) -> String {
     let mut out = String::from("| What happens | Goal | Median | Longest | Runs |\n|---|---|---|---|---|\n");
     for figure in figures {
-        let (goal, median, longest) = (figure.goal, figure.median(), figure.longest());
+        let goal = figure.goal;
+        let median = figure.median();
+        let longest = figure.longest();
         let on_purpose = goal < Duration::from_secs(1);
         let marked = |time: Duration, counts: bool| {
             let mark = if counts && time > goal { "**" } else { "" };

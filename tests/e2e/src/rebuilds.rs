@@ -151,9 +151,11 @@ pub fn measure(runs: usize) -> Result<Figures> {
     let target = SocketAddr::from(([127, 0, 0, 1], scene.port));
     for _ in 0..runs {
         scene.begin()?;
-        let (before, started) = (scene.copied()?, Instant::now());
+        let before = scene.copied()?;
+        let started = Instant::now();
         let beside = scene.load()?;
-        let (copied, span) = (scene.copied()? - before, started.elapsed());
+        let copied = scene.copied()? - before;
+        let span = started.elapsed();
         let rebuilding = scene.mirror()?["config"]["in_sync"] == json!(["a"]);
         ensure!(rebuilding, "the rebuild has ended within {span:?}, before its load");
         figures.loaded.push(copied as f64 / span.as_secs_f64());
@@ -183,9 +185,11 @@ pub fn report(figures: &Figures) -> String {
     let column = |pick: fn(&(f64, f64)) -> f64, of: &[(f64, f64)]| median(of.iter().map(pick).collect());
     let mib = |bytes: f64| bytes / f64::from(1 << 20);
     let mut text = String::from("| What | Goal | Median | Made of |\n|---|---|---|---|\n");
-    let (alone, beside) = (column(|p| p.0, &figures.p99), column(|p| p.1, &figures.p99));
+    let alone = column(|p| p.0, &figures.p99);
+    let beside = column(|p| p.1, &figures.p99);
     let ratio = column(|p| p.1 / p.0, &figures.p99);
-    let (idle, raw) = (column(|p| p.0, &figures.idle), column(|p| p.1, &figures.idle));
+    let idle = column(|p| p.0, &figures.idle);
+    let raw = column(|p| p.1, &figures.idle);
     let share = column(|p| p.0 / p.1, &figures.idle);
     let loaded = mib(median(figures.loaded.clone()));
     // Writing to a string does not fail.

@@ -179,7 +179,8 @@ impl Step {
             let namespace = json!({ "nsid": index + 1, "bdev_name": name, "uuid": uuid });
             self.rpc(node, "nvmf_subsystem_add_ns", json!({ "nqn": nqn, "namespace": namespace }))?;
         }
-        let (ip, port) = (address_of(node).ip(), address_of(node).port().to_string());
+        let ip = address_of(node).ip();
+        let port = address_of(node).port().to_string();
         let address = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": ip, "trsvcid": port });
         self.rpc(node, "nvmf_subsystem_add_listener", json!({ "nqn": nqn, "listen_address": address }))?;
         Ok(address)
@@ -205,7 +206,8 @@ impl Step {
             "trsvcid": address["trsvcid"], "subnqn": nqn, "hostnqn": "nqn.2026-11.io.addax:engine:step:1:step",
             "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true });
         self.rpc(0, "bdev_nvme_attach_controller", controller)?;
-        let (data, meta) = (format!("{name}n1"), format!("{name}n2"));
+        let data = format!("{name}n1");
+        let meta = format!("{name}n2");
         Ok(json!({ "replica": name, "bdev_name": data, "meta_bdev_name": meta, "local": node == 0 }))
     }
 

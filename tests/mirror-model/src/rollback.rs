@@ -197,7 +197,8 @@ impl Rollbacks {
         s.false_alarm |= REPLICAS.into_iter().any(|r| behind[r] && s.images[r] != Image::Restored);
         let sources = REPLICAS.map(|r| read[r] && !behind[r]);
         if sources.contains(&true) {
-            (s.in_sync, s.opens) = (sources, s.opens + 1);
+            s.in_sync = sources;
+            s.opens += 1;
             let needs_resync = !std::mem::take(&mut s.clean) && s.members().any(|r| s.disks[r].bit);
             s.engine = Some(Engine { confirmed, needs_resync, ..Engine::default() });
         }
@@ -212,7 +213,9 @@ impl Rollbacks {
         let data = s.served().min().unwrap_or(0);
         match step {
             Step::Write if ready && marked && s.writes < self.writes => {
-                (s.writes, e.job, e.uncovered) = (s.writes + 1, Job::Writing, true);
+                s.writes += 1;
+                e.job = Job::Writing;
+                e.uncovered = true;
             }
             Step::Checkpoint if ready => {
                 let checkpoint = s.next_checkpoint(self.checkpoints)?;
@@ -228,14 +231,16 @@ impl Rollbacks {
             Step::ClearBit(r) if ready && s.in_sync[r] && !e.uncovered => s.disks[r].bit = false,
             Step::Resync(source) if idle && marked && e.needs_resync && s.in_sync[source] => {
                 s.members().for_each(|r| s.disks[r].data = s.disks[source].data);
-                (e.needs_resync, e.uncovered) = (false, true);
+                e.needs_resync = false;
+                e.uncovered = true;
             }
             Step::Record => s.record(e),
             Step::Close if ready && (!e.uncovered || self.has(Bug::CloseWithoutCheckpoint)) => {
                 // The product writes a checkpoint after every open, too.
                 require(e.covered == data || self.has(Bug::CloseWithoutCheckpoint))?;
                 s.record(e);
-                (s.clean, s.protected) = (true, data);
+                s.clean = true;
+                s.protected = data;
                 return Some(false);
             }
             Step::Crash => return Some(false),
@@ -244,7 +249,9 @@ impl Rollbacks {
                 let old = self.has(Bug::JoinWithoutCheckpoint).then_some(s.disks[r].checkpoint);
                 let checkpoint = old.or_else(|| s.next_checkpoint(self.checkpoints))?;
                 s.disks[r] = Disk { data, bit: e.uncovered, checkpoint, confirmed: e.confirmed };
-                (e.confirmed[r], e.lost[r], s.in_sync[r]) = (checkpoint, false, true);
+                e.confirmed[r] = checkpoint;
+                e.lost[r] = false;
+                s.in_sync[r] = true;
                 s.record(e);
             }
             _ => return None,
@@ -259,25 +266,30 @@ impl Rollbacks {
         } else {
             let checkpoint =
                 2 * s.checkpoints + u8::from(e.job == Job::Spreading && !self.has(Bug::SpreadingWithoutAdvance));
-            (s.disks[r].checkpoint, s.disks[r].confirmed) = (checkpoint, e.confirmed);
+            s.disks[r].checkpoint = checkpoint;
+            s.disks[r].confirmed = e.confirmed;
             e.confirmed[r] = checkpoint;
         }
         e.done[r] = true;
         if s.members().all(|r| e.done[r]) {
             let spreads = e.job == Job::Checkpointing && !self.has(Bug::ClearedBeforeSpreading);
             if e.job != Job::Writing && !spreads {
-                (e.uncovered, e.covered) = (false, s.disks[r].data);
+                e.uncovered = false;
+                e.covered = s.disks[r].data;
             }
-            (e.job, e.done) = (if spreads { Job::Spreading } else { Job::Idle }, [false; 2]);
+            e.job = if spreads { Job::Spreading } else { Job::Idle };
+            e.done = [false; 2];
         }
         Some(())
     }
 
     /// Returns whether the engine still runs.
     fn reconnect(self, s: &mut State, e: &mut Engine, r: usize) -> bool {
-        (e.lost[r], e.done[r]) = (false, false);
+        e.lost[r] = false;
+        e.done[r] = false;
         if e.job != Job::Writing {
-            (e.job, e.done) = (Job::Idle, [false; 2]);
+            e.job = Job::Idle;
+            e.done = [false; 2];
         }
         if s.disks[r].checkpoint >= e.confirmed[r] || self.has(Bug::ReconnectUnchecked) {
             e.needs_resync |= e.uncovered && !self.has(Bug::ReconnectWithoutResync);
@@ -285,7 +297,9 @@ impl Rollbacks {
         }
         s.record(e);
         let may_leave = s.members().count() > 1;
-        (s.in_sync[r], e.job, e.done) = (!may_leave, Job::Idle, [false; 2]);
+        s.in_sync[r] = !may_leave;
+        e.job = Job::Idle;
+        e.done = [false; 2];
         may_leave
     }
 }
@@ -314,7 +328,8 @@ impl Model for Rollbacks {
             Step::TakeImage(r) => s.images[r] = (s.images[r] == Image::None).then_some(Image::Taken(s.disks[r]))?,
             Step::Restore(r) => {
                 let Image::Taken(image) = s.images[r] else { return None };
-                (s.disks[r], s.images[r]) = (image, Image::Restored);
+                s.disks[r] = image;
+                s.images[r] = Image::Restored;
                 s.engine.iter_mut().for_each(|engine| engine.lost[r] = true);
             }
             _ => {

@@ -35,7 +35,8 @@ impl Mirror {
     /// Opens a new session for this engine: drains the older one and resends outstanding I/O (rule 13). A replica that
     /// was fenced at a newer epoch rejects the session, and the engine can then only stop (see [`crate::Step::Die`]).
     pub(crate) fn connect(&self, state: &State, e: usize, r: usize) -> Option<State> {
-        let (engine, replica) = (&state.engines[e], &state.replicas[r]);
+        let engine = &state.engines[e];
+        let replica = &state.replicas[r];
         let again = self.broken(Bug::Rule13NoDrain) && replica.disk != 0;
         let useful = !replica.serves(e) || again;
         let refused = replica.promoted > engine.config.version.epoch || engine.leaving().has(r);

@@ -248,7 +248,8 @@ impl Mirror {
         if state.record.version != request.expect {
             return false;
         }
-        let (old, new) = (state.record, request.next);
+        let old = state.record;
+        let new = request.next;
         let sets_changed = (old.in_sync, old.rebuilding) != (new.in_sync, new.rebuilding);
         let shrinks = new.in_sync.len() < old.in_sync.len();
         let below = new.in_sync.len() < self.bounds.members_min.into();

@@ -97,7 +97,9 @@ impl World {
         let id = HostId(self.fresh_id());
         let start = self.stamp();
         let value = if op.changes_blocks() { id.0 } else { 0 };
-        let (sent_to, attempt, ghosts) = (None, None, Vec::new());
+        let sent_to = None;
+        let attempt = None;
+        let ghosts = Vec::new();
         let command = ClientOp { client, op, lba, blocks, value, start, sent_to, attempt, ghosts };
         self.trace(|| format!("host {client} begins {}: {op:?} {lba}+{blocks}", id.0));
         if op.changes_blocks() {
@@ -125,7 +127,8 @@ impl World {
     /// Assigns a new value for a new attempt. `dead` means that all earlier attempts have already taken effect or never
     /// will.
     fn replace_value(&mut self, id: HostId, dead: bool) {
-        let (value, at) = (self.fresh_id(), self.stamp());
+        let value = self.fresh_id();
+        let at = self.stamp();
         let Some(op) = self.ops.get_mut(&id) else { return };
         op.ghosts.push(std::mem::replace(&mut op.value, value));
         let ghosts = if dead { std::mem::take(&mut op.ghosts) } else { Vec::new() };
@@ -138,7 +141,8 @@ impl World {
     fn send(&mut self, id: HostId, to: EngineRef) {
         let attempt = HostId(self.fresh_id());
         let Some(op) = self.ops.get_mut(&id) else { return };
-        (op.sent_to, op.attempt) = (Some(to), Some(attempt));
+        op.sent_to = Some(to);
+        op.attempt = Some(attempt);
         self.attempts.insert(attempt, id);
         let conn = HostConn { client: op.client, number: self.clients[op.client].conn };
         let body = ToEngine::Host { conn, id: attempt, op: op.op, lba: op.lba, blocks: op.blocks, value: op.value };
@@ -171,7 +175,8 @@ impl World {
         self.ops.clear();
         self.attempts.clear();
         for client in &mut self.clients {
-            (client.inflight, client.stale_engine) = (0, None);
+            client.inflight = 0;
+            client.stale_engine = None;
             client.conn += 1;
         }
     }

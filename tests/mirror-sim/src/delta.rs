@@ -48,7 +48,8 @@ impl Changes {
 impl World {
     /// Returns the first and last region that a write may activate, which includes the extent in which it starts.
     fn activated_by(&self, lba: u64, blocks: u32) -> (u32, u32) {
-        let ((first, last), size) = (layout().regions_of(lba, blocks), self.scenario.extent_regions());
+        let (first, last) = layout().regions_of(lba, blocks);
+        let size = self.scenario.extent_regions();
         let first = first - first % size;
         (first, last.max(first + size - 1))
     }

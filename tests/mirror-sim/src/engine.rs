@@ -172,9 +172,10 @@ impl Process {
         let opening = || self.promoted_to.get(&replica).cloned();
         match &self.job {
             Job::Serving(core) => {
-                let (config, replica) = (core.config(), replica_id(replica));
-                let (member, confirmed) =
-                    (config.in_sync.contains(&replica), config.checkpoints.get(&replica).copied());
+                let config = core.config();
+                let replica = replica_id(replica);
+                let member = config.in_sync.contains(&replica);
+                let confirmed = config.checkpoints.get(&replica).copied();
                 Serve { head: config.tree.head.clone(), member, confirmed }
             }
             Job::Opening(_) | Job::Finished => opening().unwrap_or(Serve { head: None, member: true, confirmed: None }),
@@ -625,7 +626,9 @@ impl World {
         };
         let Some(process) = self.process(me) else { return };
         process.rpcs.insert(rpc, Rpc { replica, purpose, conn });
-        let (epoch, instance, serve) = (process.epoch, process.instance.clone(), process.serve(replica));
+        let epoch = process.epoch;
+        let instance = process.instance.clone();
+        let serve = process.serve(replica);
         self.send_replica(me, replica, ToReplica::Attach { rpc, conn, epoch, instance, serve });
         self.post(50 * MS, Event::Engine { to: me, body: ToEngine::RpcTimeout { rpc } });
     }
@@ -721,7 +724,8 @@ impl World {
     }
 
     fn reached(&mut self, me: EngineRef, replica: usize) {
-        let (now, alone) = (self.now, self.reaches_no_member(me));
+        let now = self.now;
+        let alone = self.reaches_no_member(me);
         if let Some(process) = self.process(me) {
             process.losses.back(replica, now, alone);
         }
@@ -991,7 +995,8 @@ impl World {
         process.forget_hashes(leg);
         let Some(state) = process.legs.get_mut(&leg) else { return };
         state.dropped = true;
-        let (conn, replica) = (state.conn.take(), state.replica);
+        let conn = state.conn.take();
+        let replica = state.replica;
         if let Some(conn) = conn {
             self.send_replica(me, replica, ToReplica::Close { conn });
         }
@@ -1008,8 +1013,10 @@ impl World {
         range: (u64, u32),
         payload: Payload,
     ) {
-        let (lba, blocks) = (range.0, range.1 as usize);
-        let (owner, now) = (self.membership_store.record.epoch, self.now);
+        let lba = range.0;
+        let blocks = range.1 as usize;
+        let owner = self.membership_store.record.epoch;
+        let now = self.now;
         let in_sync = |r: usize, w: &Self| w.membership_store.record.in_sync.contains(&replica_id(r));
         // A guest may modify its buffer while the command is in flight. The captured payload must not change (rule 4).
         let scribble = self.breaks(ModelBug::Rule04CaptureAgain) && self.rng.permille(20);

@@ -96,7 +96,8 @@ impl World {
     pub(crate) fn begin_expansion(&mut self, me: EngineRef) {
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
-        let (size, members) = (core.config().size_blocks, core.config().in_sync.clone());
+        let size = core.config().size_blocks;
+        let members = core.config().in_sync.clone();
         let num_blocks = size + STEP_BLOCKS;
         if num_blocks > BLOCKS {
             return;
@@ -150,7 +151,8 @@ impl World {
     fn owns_record(&self, me: EngineRef) -> bool {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
-        let (mine, record) = (core.config(), &self.membership_store.record);
+        let mine = core.config();
+        let record = &self.membership_store.record;
         !self.membership_store.hold
             && mine.epoch == record.epoch
             && mine.engine_incarnation == record.engine_incarnation

@@ -126,7 +126,8 @@ pub(crate) fn draw(
 ) -> Vec<Fault> {
     let mut faults: Vec<Fault> = (0..count)
         .map(|_| {
-            let (engine, replica) = (rng.index(engines), rng.index(replicas));
+            let engine = rng.index(engines);
+            let replica = rng.index(replicas);
             let kind = match rng.range(0, 55) {
                 0..=5 => FaultKind::ReplicaCrash(replica),
                 6..=8 => FaultKind::Cut(engine, replica),

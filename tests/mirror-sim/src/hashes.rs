@@ -117,7 +117,8 @@ impl World {
         asked: (u64, u64),
         result: Result<Vec<u64>, LegError>,
     ) {
-        let (has_extents, now) = (self.scenario.extent_regions() > 1, self.now);
+        let has_extents = self.scenario.extent_regions() > 1;
+        let now = self.now;
         let Some(process) = self.process(me) else { return };
         // A rebuild does not see the hashes that a resync has requested.
         let may_be_resync =

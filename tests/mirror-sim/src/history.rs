@@ -109,7 +109,8 @@ impl History {
         let survivors = (0..blocks).filter_map(|block| Some((block, self.survivors_of(block)?))).collect();
         let strays = std::mem::take(&mut self.strays);
         self.restart();
-        (self.survivors, self.strays) = (survivors, strays);
+        self.survivors = survivors;
+        self.strays = strays;
     }
 
     fn survivors_of(&mut self, block: u64) -> Option<BTreeSet<u64>> {
@@ -224,7 +225,8 @@ impl History {
 
 fn check_block(block: u64, values: &BTreeMap<u64, Value>) -> Result<(), Contradiction> {
     let seen = values.iter().filter(|(_, v)| v.write_end != NEVER || v.reads > 0);
-    let (mut forward, mut backward) = (Vec::new(), Vec::new());
+    let mut forward = Vec::new();
+    let mut backward = Vec::new();
     for (value, v) in seen.clone() {
         let mut first_end = v.first_end.min(v.abandoned);
         if v.stray {
@@ -240,7 +242,8 @@ fn check_block(block: u64, values: &BTreeMap<u64, Value>) -> Result<(), Contradi
     forward.sort_unstable();
     let wrong = |what: String| Err(Contradiction { block, what });
     for pair in forward.windows(2) {
-        let ((start_a, end_a, a), (start_b, _, b)) = (pair[0], pair[1]);
+        let (start_a, end_a, a) = pair[0];
+        let (start_b, _, b) = pair[1];
         if start_b < end_a {
             return wrong(format!(
                 "value {a} must have stood from {start_a} to {end_a}, but value {b} was there at {start_b}: \

@@ -76,7 +76,8 @@ fn main() -> ExitCode {
         report_invariants(&args.seeds);
         return ExitCode::SUCCESS;
     }
-    let (mut total, mut failed) = (Outcome::default(), 0u64);
+    let mut total = Outcome::default();
+    let mut failed = 0u64;
     let began = std::time::Instant::now();
     for seed in args.seeds.clone() {
         let scenario = Scenario {

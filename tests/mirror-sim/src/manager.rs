@@ -238,7 +238,8 @@ impl World {
         // Blocks beyond the end of the volume are unspecified.
         let size = usize::try_from(self.membership_store.record.size_blocks).unwrap_or(usize::MAX);
         for r in 1..REPLICAS {
-            let (a, b) = (&self.replicas[0].media.blocks()[..size], &self.replicas[r].media.blocks()[..size]);
+            let a = &self.replicas[0].media.blocks()[..size];
+            let b = &self.replicas[r].media.blocks()[..size];
             if a != b {
                 let what = format!("r0 and r{r} differ after a clean close: {a:?} {b:?}");
                 self.fail(what);

@@ -106,7 +106,8 @@ impl World {
         if self.breaks(ModelBug::Rule21NoHold) {
             return self.manager.suspect_engine();
         }
-        (self.membership_store.hold, self.membership_store.gone) = (true, gone);
+        self.membership_store.hold = true;
+        self.membership_store.gone = gone;
         self.end_if_nothing_survives();
         self.post(20 * MS, Event::Recover);
     }
@@ -201,7 +202,8 @@ impl World {
         self.history.record_recovered(known.unwrap_or_default());
         self.membership_store.recoveries += 1;
         self.outcome.recoveries += 1;
-        (self.membership_store.hold, self.membership_store.gone) = (false, false);
+        self.membership_store.hold = false;
+        self.membership_store.gone = false;
         self.manager.suspect_engine();
     }
 }

@@ -151,7 +151,8 @@ impl Replica {
         rng: &mut Rng,
     ) -> Result<Vec<u64>, LegError> {
         let hints = bug == Some(ModelBug::Rule05UnmapIsAHint);
-        let (from, to) = (usize::try_from(io.lba).unwrap_or(0), usize::try_from(io.lba).unwrap_or(0) + io.data.len());
+        let from = usize::try_from(io.lba).unwrap_or(0);
+        let to = usize::try_from(io.lba).unwrap_or(0) + io.data.len();
         match io.op {
             Op::Read if now < self.read_errors_until => Err(LegError::Media),
             Op::Read => Ok(self.media.read(from, to - from)),

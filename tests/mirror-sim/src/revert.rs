@@ -184,7 +184,8 @@ impl World {
         let head = Head { id, of };
         self.trace(|| format!("{me:?} begins to revert to {head:?}"));
         if let Some(process) = self.process(me) {
-            let (waiting, prepared) = (BTreeSet::new(), BTreeSet::new());
+            let waiting = BTreeSet::new();
+            let prepared = BTreeSet::new();
             process.revert = Some(RevertAttempt { head: head.clone(), holders, waiting, prepared, failed: false });
         }
         self.feed_core(me, Input::RevertBegin { head, within_ns: WITHIN_NS });
@@ -193,7 +194,8 @@ impl World {
     /// Sends a prepare request to every in-sync replica that has the snapshot, concurrently.
     pub(crate) fn revert_ready(&mut self, me: EngineRef, id: &HeadId, members: &[ReplicaId]) {
         let Some(process) = self.process(me) else { return };
-        let (epoch, instance) = (process.epoch, process.instance().clone());
+        let epoch = process.epoch;
+        let instance = process.instance().clone();
         let Some(preparing) = process.revert.as_mut().filter(|p| p.head.id == *id) else { return };
         let head = preparing.head.clone();
         let holders = &preparing.holders;
@@ -213,7 +215,8 @@ impl World {
         head: &Head,
         (epoch, instance): (Epoch, EngineIncarnation),
     ) {
-        let (now, at_once) = (self.now, self.breaks(ModelBug::Rule19RevertAtOnce));
+        let now = self.now;
+        let at_once = self.breaks(ModelBug::Rule19RevertAtOnce);
         let replica = &mut self.replicas[r];
         let owned = replica.allowed && replica.epoch == epoch && replica.instance.as_ref() == Some(&instance);
         let prepared = owned && now >= replica.full_until && replica.prepare(head, epoch, at_once);
@@ -298,7 +301,8 @@ impl World {
         self.restart_hosts(History::restart);
         if let Some(blocks) = head.as_ref().filter(|_| !back).and_then(|h| self.snapshot_blocks(&h.of)) {
             for (block, value) in (0..BLOCKS).zip(blocks) {
-                let (from, to) = (self.stamp(), self.stamp());
+                let from = self.stamp();
+                let to = self.stamp();
                 if let Err(contradiction) = self.history.read(block, value, from, to) {
                     return self.fail(contradiction.to_string());
                 }
@@ -314,7 +318,8 @@ impl World {
     fn check_heads(&mut self, me: EngineRef, head: &Option<Head>) {
         let Some(process) = self.process_ref(me) else { return };
         let Job::Serving(core) = &process.job else { return };
-        let (epoch, wanted) = (process.epoch, head.as_ref().map(|h| h.id.clone()));
+        let epoch = process.epoch;
+        let wanted = head.as_ref().map(|h| h.id.clone());
         let recorded = &self.membership_store.record.in_sync;
         let members = core.config().in_sync.intersection(recorded).map(replica_index);
         let kept = |replica: &Replica| replica.epoch == epoch && replica.past.image.is_none();

@@ -58,7 +58,8 @@ impl RollbackState {
     /// Records that the replica is rolled back to `checkpoint`.
     pub(crate) fn rewind(&mut self, checkpoint: Checkpoint) {
         self.restored_to.push(checkpoint);
-        (self.image, self.reported) = (Some(checkpoint), false);
+        self.image = Some(checkpoint);
+        self.reported = false;
     }
 
     /// Returns whether an engine has detected the current rollback, so that the replica is not trusted to have any
@@ -86,8 +87,12 @@ impl World {
         }
         let image = |replica: usize| {
             let r = &self.replicas[replica];
-            let (media, snapshots, head) = (r.media.clone(), r.snapshots.clone(), r.head.clone());
-            let (heads, meta, capacity) = (r.heads.clone(), r.meta.clone(), self.sizes.capacity(replica) as u64);
+            let media = r.media.clone();
+            let snapshots = r.snapshots.clone();
+            let head = r.head.clone();
+            let heads = r.heads.clone();
+            let meta = r.meta.clone();
+            let capacity = self.sizes.capacity(replica) as u64;
             Image { replica, media, snapshots, head, heads, meta, capacity }
         };
         let images = (0..REPLICAS).filter(|r| restore.replicas & (1 << r) != 0).map(image).collect();
@@ -122,8 +127,11 @@ impl World {
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
             let replica = &mut self.replicas[r];
-            (replica.media, replica.snapshots, replica.head) = (media, snapshots, head);
-            (replica.heads, replica.meta) = (heads, meta);
+            replica.media = media;
+            replica.snapshots = snapshots;
+            replica.head = head;
+            replica.heads = heads;
+            replica.meta = meta;
             if reboots {
                 replica.lose_power(&mut self.rng); // The image was taken below the cache.
             }
@@ -187,7 +195,8 @@ impl World {
     pub(crate) fn replica_admitted(&mut self, me: EngineRef, leg: LegId, unread: bool) {
         let Some(process) = self.process_ref(me) else { return };
         let Some(state) = process.legs.get(&leg) else { return };
-        let (r, replica) = (state.replica, &self.replicas[state.replica]);
+        let r = state.replica;
+        let replica = &self.replicas[state.replica];
         let is_current = state.conn.is_some() && state.conn == replica.session.map(|(conn, _)| conn);
         let Some(found) = replica.past.image.filter(|_| is_current) else { return };
         if let Some(rollback) = Rollback::detect(&replica_id(r), found, &process.evidence) {
@@ -210,7 +219,8 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg)) else { return };
         let in_sync = &core.config().in_sync;
-        let (alone, joining) = (in_sync.len() == 1, process.joining.contains(&replica_id(state.replica)));
+        let alone = in_sync.len() == 1;
+        let joining = process.joining.contains(&replica_id(state.replica));
         if !in_sync.contains(&replica_id(state.replica)) && !joining {
             return; // Its rebuild starts over.
         }

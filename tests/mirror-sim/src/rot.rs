@@ -81,7 +81,8 @@ impl World {
             self.feed_core(me, Input::ScrubBegin { from: 0, bytes_per_s: 0 });
         }
         for _ in 0..3 {
-            let (lba, r) = (self.bit_rot.rng.range(0, 24), self.bit_rot.rng.index(REPLICAS));
+            let lba = self.bit_rot.rng.range(0, 24);
+            let r = self.bit_rot.rng.index(REPLICAS);
             let Some(process) = self.process_ref(me) else { return };
             let Job::Serving(core) = &process.job else { return };
             let known = lba < core.config().size_blocks && core.claims(lba, 1);
@@ -185,7 +186,8 @@ impl World {
         let Some(conn) = state.conn else {
             return self.fail(format!("the core asks {leg:?} for checksums, which it was told is lost"));
         };
-        let (payload, changes) = (Payload::Probe, (0, 0));
+        let payload = Payload::Probe;
+        let changes = (0, 0);
         process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, sums: Some(lba), changes });
         let data = vec![0; blocks as usize];
         self.send_replica(

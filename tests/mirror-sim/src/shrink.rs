@@ -31,7 +31,10 @@ pub fn shrink(scenario: &Scenario, outcome: &Outcome) -> Shrunk {
             outcome.violation.is_some().then_some((candidate, outcome))
         });
         match smaller {
-            Some((scenario, outcome)) => (found.scenario, found.outcome) = (scenario, outcome),
+            Some((scenario, outcome)) => {
+                found.scenario = scenario;
+                found.outcome = outcome;
+            }
             None => return found,
         }
     }

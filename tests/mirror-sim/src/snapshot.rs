@@ -134,7 +134,8 @@ impl World {
     pub(crate) fn snapshot_held(&mut self, me: EngineRef, id: SnapshotId, members: &[ReplicaId]) {
         self.trace(|| format!("{me:?} holds hosts for {id}"));
         let Some(process) = self.process(me) else { return };
-        let (epoch, instance) = (process.epoch, process.instance().clone());
+        let epoch = process.epoch;
+        let instance = process.instance().clone();
         let Some(taking) = process.snapshot.as_mut().filter(|t| t.id == id) else { return };
         taking.waiting = members.iter().map(replica_index).collect();
         for replica in taking.waiting.clone() {

@@ -158,7 +158,8 @@ impl World {
         let is_simple = |fault: &Fault| {
             matches!(fault.kind, FaultKind::OutOfSpace { copy_on_write: false, .. } | FaultKind::EngineCrash)
         };
-        let (now, first) = (self.now, io.lba as usize);
+        let now = self.now;
+        let first = io.lba as usize;
         let fixed = |r: usize, at: usize| {
             self.replicas[r].shortage.rejects(now, at).then(|| self.replicas[r].media.blocks().get(at).copied())
         };
@@ -201,7 +202,8 @@ impl World {
             return;
         }
         let Job::Serving(core) = &process.job else { return };
-        let (config, minimum) = (core.config(), core.config().members_min());
+        let config = core.config();
+        let minimum = core.config().members_min();
         // The next input may be the one by which a rebuild target joins.
         let others = config.in_sync.len() + config.rebuilding.len() - 1;
         let by_metadata = space.full_metadata.iter().filter(|_| self.is_enough(others, minimum));

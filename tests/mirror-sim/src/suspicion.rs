@@ -61,7 +61,8 @@ impl Losses {
     /// Records that a lost replica was ejected while those in `stay` remain. Returns whether too many replicas were
     /// ejected in too short a time.
     fn left(&mut self, replica: usize, stay: &BTreeSet<usize>, now: u64) -> bool {
-        let (unwanted, asked) = (self.unwanted.remove(&replica), self.asked.remove(&replica));
+        let unwanted = self.unwanted.remove(&replica);
+        let asked = self.asked.remove(&replica);
         if unwanted {
             return false;
         }

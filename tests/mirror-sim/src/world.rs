@@ -494,7 +494,8 @@ impl World {
         let strict = rng.permille(250);
         let has_hotspots = rng.permille(500);
         // Usually all replicas have a metadata area. In some runs only some do, or none.
-        let (all, none) = (rng.permille(800), rng.permille(500));
+        let all = rng.permille(800);
+        let none = rng.permille(500);
         let geometry = layout();
         // Without metadata areas, the loss of a volatile cache cannot be detected.
         let volatile = all && rng.permille(500);
@@ -619,7 +620,8 @@ impl World {
 
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.scenario.trace {
-            let (ms, us) = (self.now / MS, self.now % MS / 1000);
+            let ms = self.now / MS;
+            let us = self.now % MS / 1000;
             println!("{ms:>6}.{us:03} {}", line());
         }
     }
@@ -986,7 +988,8 @@ impl World {
     }
 
     fn crash_staggered(&mut self, first: usize) {
-        let (second, third) = ((first + 1) % REPLICAS, (first + 2) % REPLICAS);
+        let second = (first + 1) % REPLICAS;
+        let third = (first + 2) % REPLICAS;
         self.crash_replica(first, 900 * MS, false);
         let mut later = |from, to, for_ns, kind| {
             let at = self.now + self.rng.range(from * MS, to * MS);

@@ -81,7 +81,8 @@ impl Binary {
         let list = |arguments| -> Result<Vec<String>> {
             Ok(self.output(arguments)?.lines().filter_map(|line| line.strip_suffix(": test")).map(Into::into).collect())
         };
-        let (all, ignored) = (list(&["--list"])?, list(&["--list", "--ignored"])?);
+        let all = list(&["--list"])?;
+        let ignored = list(&["--list", "--ignored"])?;
         self.tests = all.into_iter().map(|name| (name.clone(), ignored.contains(&name).then(String::new))).collect();
         // Stable libtest prints the reason only when it is asked to run an ignored test.
         let report = self.output(&self.select(|name| self.tests[name].is_some()))?;

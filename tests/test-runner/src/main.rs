@@ -170,7 +170,8 @@ fn run(jobs: Vec<Job>, workers: usize, logs: &Path) -> Vec<(String, anyhow::Erro
                 || queues.iter().find_map(|jobs| jobs.lock().unwrap_or_else(PoisonError::into_inner).pop_front());
             scope.spawn(move || {
                 while let Some(mut job) = next() {
-                    let (name, start) = (format!("{} {}", job.tier, job.name), Instant::now());
+                    let name = format!("{} {}", job.tier, job.name);
+                    let start = Instant::now();
                     // The receiver outlives every sender.
                     let _ = events.send(Event::Started(name.clone()));
                     let result = job.run(logs);
@@ -179,7 +180,9 @@ fn run(jobs: Vec<Job>, workers: usize, logs: &Path) -> Vec<(String, anyhow::Erro
             });
         }
         drop(events);
-        let (mut running, mut finished, mut failures) = (BTreeSet::new(), 0, Vec::new());
+        let mut running = BTreeSet::new();
+        let mut finished = 0;
+        let mut failures = Vec::new();
         loop {
             match received.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(Event::Started(name)) => drop(running.insert(name)),
@@ -198,7 +201,8 @@ fn run(jobs: Vec<Job>, workers: usize, logs: &Path) -> Vec<(String, anyhow::Erro
 }
 
 fn main() -> Result<ExitCode> {
-    let (args, start) = (Args::parse(), Instant::now());
+    let args = Args::parse();
+    let start = Instant::now();
     let messages =
         fs::read_to_string(&args.messages).with_context(|| format!("cannot read {}", args.messages.display()))?;
     let target = std::path::absolute(&args.messages)?.with_file_name("");
@@ -216,7 +220,8 @@ fn main() -> Result<ExitCode> {
         jobs.retain(|job| job.tier != tier || (is_requested && missing.is_none()));
     }
 
-    let (total, logs) = (jobs.len(), target.join("test-logs"));
+    let total = jobs.len();
+    let logs = target.join("test-logs");
     fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
     let failures = run(jobs, args.jobs.get(), &logs);
     for (name, error) in &failures {

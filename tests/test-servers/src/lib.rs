@@ -117,7 +117,8 @@ fn read_log(directory: &Path) -> String {
 /// Runs a command that must succeed, and returns its output.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?} failed:\n{stdout}{stderr}");
     stdout.into()
 }
@@ -247,7 +248,8 @@ impl Ganesha {
 
     /// Restarts the server with other export options, such as `Access_Type = RO;`, and other minor versions of NFSv4.
     pub fn restart_with(&mut self, export_options: &str, minor_versions: &str) {
-        let (port, directory) = (self.server.port, self.server.directory.display());
+        let port = self.server.port;
+        let directory = self.server.directory.display();
         // Ganesha cannot resolve 127.0.0.1 in a network that has only loopback, where the address needs no restriction.
         let routes = fs::read_to_string("/proc/thread-self/net/route").expect("cannot read the routing table");
         let bind = if routes.lines().count() > 1 { "Bind_addr = 127.0.0.1;" } else { "" };

@@ -137,7 +137,8 @@ impl pb::backups_server::Backups for Backups {
         &self,
         request: Request<pb::ReadSnapshotRequest>,
     ) -> Result<Response<Self::ReadSnapshotStream>, Status> {
-        let (services, (messages, stream)) = (self.0.services.clone(), mpsc::channel(4));
+        let services = self.0.services.clone();
+        let (messages, stream) = mpsc::channel(4);
         tokio::spawn(services.shutdown.clone().run_until_cancelled_owned(async move {
             if let Err(status) = read::send_snapshot(&services, request.into_inner(), &messages).await {
                 let _ = messages.send_timeout(Err(status), 30 * UPDATE_INTERVAL).await;
@@ -154,7 +155,8 @@ impl pb::backups_server::Backups for Backups {
             RUNTIME.as_ref().map_err(|error| Status::internal(format!("cannot start threads for jobs: {error}")))?;
         let full = |_| Status::resource_exhausted(format!("the agent already has {JOBS_MAX} jobs; try again later"));
         let permit = self.0.jobs.clone().try_acquire_owned().map_err(full)?;
-        let (shared, (updates, stream)) = (self.0.clone(), mpsc::channel(1));
+        let shared = self.0.clone();
+        let (updates, stream) = mpsc::channel(1);
         let cancel = shared.services.shutdown.child_token();
         let object = object_of(&target, &task);
         if let Some(earlier) = object.clone().and_then(|object| locked(&shared.latest).insert(object, cancel.clone())) {
@@ -196,7 +198,8 @@ impl Shared {
         cancel: &CancellationToken,
     ) {
         let transfer = Transfer { bandwidth: Some(target.bytes_per_second), ..Transfer::default() };
-        let (progress, name) = (transfer.progress.clone(), target.name.clone());
+        let progress = transfer.progress.clone();
+        let name = target.name.clone();
         let report = async {
             while updates.send(Ok(with_progress(&progress, pb::JobUpdate::default()))).await.is_ok() {
                 tokio::time::sleep(UPDATE_INTERVAL).await;
@@ -273,7 +276,8 @@ impl Job<'_> {
         steps::before("delete_started");
         match self.store.delete_identified(volume, backups, ids).await {
             Ok(report) => {
-                let (blocks, collection_skipped) = (report.deleted_blocks, report.skipped);
+                let blocks = report.deleted_blocks;
+                let collection_skipped = report.skipped;
                 tracing::info!(volume, ?backups, blocks, collection_skipped, "deleted backups");
             }
             Err(Error::NotFound(_)) => {}
@@ -285,7 +289,9 @@ impl Job<'_> {
 }
 
 fn with_progress(progress: &Progress, update: pb::JobUpdate) -> pb::JobUpdate {
-    let (done_bytes, total_bytes, transferred_bytes) = (progress.done(), progress.total(), progress.transferred());
+    let done_bytes = progress.done();
+    let total_bytes = progress.total();
+    let transferred_bytes = progress.transferred();
     pb::JobUpdate { done_bytes, total_bytes, transferred_bytes, ..update }
 }
 

@@ -93,7 +93,8 @@ impl Job<'_> {
         // The task was derived from the Volume's status, which may have been lost or rolled back.
         let base =
             base.filter(|_| matches!(contents, Some(Contents::Base(name)) if begun.before.holds(name, &task.base_id)));
-        let (size, volume_size) = (image.size(), connection.size());
+        let size = image.size();
+        let volume_size = connection.size();
         if size > volume_size {
             return Err(Status::invalid_argument(format!(
                 "backup {backup} has {size} bytes, but volume '{volume}' has only {volume_size}; use a larger volume"
@@ -162,7 +163,8 @@ impl Job<'_> {
 
     /// Returns the ranges of a volume that may differ from zeroes, or `None` if no replica on this node can tell.
     async fn allocated_extents(&self, volume: &str) -> Result<Option<Vec<Range<u64>>>, AgentError> {
-        let (engines, replicas) = (&self.services.engines, &self.services.replicas);
+        let engines = &self.services.engines;
+        let replicas = &self.services.replicas;
         let before = engines.settled_replicas(volume).await?;
         let Some(replica) = before.replicas.iter().find(|replica| replicas.has(replica)) else { return Ok(None) };
         let extents = match replicas.export_for_job(replica, None).await {

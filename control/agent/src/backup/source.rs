@@ -76,7 +76,8 @@ impl<'a> ReplicaSource<'a> {
     }
 
     async fn can_compare_with(&self, base: Uuid) -> Result<bool, AgentError> {
-        let (present, base) = (self.services.replicas.snapshots(self.replica).await?, base.to_string());
+        let present = self.services.replicas.snapshots(self.replica).await?;
+        let base = base.to_string();
         match &self.services.declarations {
             _ if present.iter().all(|found| found.snapshot != base) => Ok(false),
             Some(declarations) => declarations.holds_snapshot(self.volume, self.replica, &base).await,
@@ -93,7 +94,8 @@ impl<'a> ReplicaSource<'a> {
         {
             return Ok(None);
         }
-        let (mut extents, mut next) = (Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut next = 0;
         while next < self.size {
             let batch = self.services.replicas.compare_snapshots(self.replica, (snapshot, base), next).await?;
             if batch.next_byte <= next {
@@ -154,7 +156,8 @@ impl Job<'_> {
         let unknown = |_| invalid("compression", &task.compression, "lz4, gzip and none are allowed");
         request.compression = task.compression.parse().map_err(unknown)?;
         request.snapshot_created_at = parse_time("snapshot_created_unix_ms", task.snapshot_created_unix_ms)?;
-        (request.labels, request.full) = (task.labels.clone().into_iter().collect(), task.full);
+        request.labels = task.labels.clone().into_iter().collect();
+        request.full = task.full;
         request.volume_uid.clone_from(&task.volume_uid);
         request.sequence = task.sequence;
         request.is_newest = task.is_newest;
@@ -188,7 +191,8 @@ impl Job<'_> {
         };
         steps::before("backup_committed");
         tracing::info!(volume = task.volume, backup = task.backup, info.incremental, info.uploaded_size, "backed up");
-        let (name, size_bytes) = (task.volume, info.size);
+        let name = task.volume;
+        let size_bytes = info.size;
         let volume = pb::VolumeInfo { name, size_bytes, backups: vec![describe(info)], ..Default::default() };
         Ok(pb::JobUpdate { volume: Some(volume), ..Default::default() })
     }
@@ -222,7 +226,8 @@ impl Job<'_> {
         }
         let only = Some(std::slice::from_ref(backup)).filter(|_| !backup.is_empty());
         let mut report = self.store.verify(volume, only, None, &self.transfer).await.map_err(store_error)?;
-        let (checked_blocks, mut repaired_blocks) = (report.checked_blocks, 0);
+        let checked_blocks = report.checked_blocks;
+        let mut repaired_blocks = 0;
         let mut corrupt_backups: Vec<String> = std::mem::take(&mut report.unreadable).into_keys().collect();
         let can_repair = !replica.is_empty() && !read_only && !report.damaged.is_empty();
         let mut sources = Vec::new();

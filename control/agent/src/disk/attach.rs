@@ -302,7 +302,8 @@ impl Attach<'_> {
 
     /// Returns a handle to the local device on which the data plane has the lvstore open.
     pub(super) async fn hold_open(&self, lvstore: Uuid) -> Option<Arc<File>> {
-        let ((path, _), pid) = (self.local()?, self.plane.process.pid);
+        let (path, _) = self.local()?;
+        let pid = self.plane.process.pid;
         let found = blocking(move || health::find_open(pid, &path, lvstore)).await.ok()??;
         match hold(&found).await {
             Ok(file) => Some(file),
@@ -316,7 +317,9 @@ impl Attach<'_> {
     /// Opens the lvstore through `held` if the disk's path no longer refers to the held device. Returns `None` if the
     /// path is still valid or the held device is no longer usable; the caller may then close `held`.
     async fn reopen_detached(&self, held: &Arc<File>, lvstore: Uuid) -> Option<Result<Step, Refusal>> {
-        let ((path, _), file, via) = (self.local()?, held.clone(), health::handle_path(held));
+        let (path, _) = self.local()?;
+        let file = held.clone();
+        let via = health::handle_path(held);
         let is_needed = move || {
             health::detachment(&file, &path).is_some()
                 && health::holds(&health::handle_path(&file), lvstore).unwrap_or_else(|_| health::is_last_link(&file))
@@ -358,7 +361,8 @@ impl Attach<'_> {
         let desired = &self.record.desired;
         match &desired.place {
             Place::File { path, size } => {
-                let (path, size) = (path.clone(), *size);
+                let path = path.clone();
+                let size = *size;
                 let never_made =
                     self.record.identity.is_none() && desired.uuid.is_none() && self.record.forming.is_none();
                 let may_make = desired.create && size > 0 && never_made;
@@ -541,7 +545,9 @@ impl Attach<'_> {
         let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.desired.place else {
             return Err(NotReady::lasting(DiskReason::WrongKind, "the disk is not a remote namespace").into());
         };
-        let (client, name, bdev) = (&self.plane.client, controller(self.record), base_bdev(self.record));
+        let client = &self.plane.client;
+        let name = controller(self.record);
+        let bdev = base_bdev(self.record);
         if let Some(found) = client.find_bdev(&bdev).await? {
             return Ok(found.uuid);
         }
@@ -757,10 +763,14 @@ mod tests {
         let blobstore = |store| Seen::Local(Content::Blobstore { fingerprint: print(), store });
         let named = |name| blobstore(Store::Named(names(name)));
         let far = |store| Seen::Remote { store, fingerprint: print() };
-        let (make, import) = (record(true, "", None), record(false, "", None));
-        let (erase, wrong) = (record(true, "abc", None), record(true, "abd", None));
-        let (import_erase, forming) = (record(false, "abc", None), record(true, "", Some("serial")));
-        let (elsewhere, no_more) = (record(true, "", Some("another")), record(false, "", Some("serial")));
+        let make = record(true, "", None);
+        let import = record(false, "", None);
+        let erase = record(true, "abc", None);
+        let wrong = record(true, "abd", None);
+        let import_erase = record(false, "abc", None);
+        let forming = record(true, "", Some("serial"));
+        let elsewhere = record(true, "", Some("another"));
+        let no_more = record(false, "", Some("serial"));
         for (record, seen, expected) in [
             (&make, empty(), "form"),
             (&import, empty(), "NoLvstore"),

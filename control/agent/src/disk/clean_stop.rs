@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn rule_01_a_restored_or_damaged_marker_is_not_valid() {
         let directory = tempfile::tempdir().unwrap();
-        let (marker, backup) = (directory.path().join(MARKER), directory.path().join("backup"));
+        let marker = directory.path().join(MARKER);
+        let backup = directory.path().join("backup");
         write_marker(directory.path(), "b1").unwrap();
         fs::copy(&marker, &backup).unwrap();
         assert_eq!(resume(directory.path(), "b2").unwrap(), "b1");

@@ -107,7 +107,8 @@ impl Monitor {
         let check = move || checker.lock().unwrap_or_else(PoisonError::into_inner).confirmed_check();
         let running = self.running.get_or_insert_with(|| tokio::task::spawn_blocking(check));
         if let Ok(report) = tokio::time::timeout(WAIT, running).await {
-            (self.running, self.polls) = (None, 0);
+            self.running = None;
+            self.polls = 0;
             return report.ok();
         }
         self.polls += 1;
@@ -434,7 +435,8 @@ mod tests {
     /// A disk file with an lvstore, and its checker after a first, sound check.
     fn disk() -> (tempfile::TempDir, PathBuf, Checker) {
         let directory = tempfile::tempdir().unwrap();
-        let (path, lvstore) = (directory.path().join("disk"), Uuid::new_v4());
+        let path = directory.path().join("disk");
+        let lvstore = Uuid::new_v4();
         probe::make_file(&path, SIZE).unwrap();
         FakeStore { uuid: lvstore.to_string(), name: "s".to_owned(), clusters: 8, lvols: [].into() }.write_names(&path);
         let held = Arc::new(File::open(&path).unwrap());

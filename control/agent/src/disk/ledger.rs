@@ -115,7 +115,9 @@ impl Ledger {
             Some(reservation_limit(signed(disk.size_bytes), excluded, percent.into()))
         });
         let mut state = self.lock();
-        (state.place, state.limit, state.is_measured) = (format!("{node}/{}", disk.name), limit, disk.size_bytes > 0);
+        state.place = format!("{node}/{}", disk.name);
+        state.limit = limit;
+        state.is_measured = disk.size_bytes > 0;
         state.unmanaged = usage.unmanaged.iter().map(|lvol| lvol.name.clone()).collect();
     }
 

@@ -289,7 +289,8 @@ impl Owner {
         if let Some(plane) = self.plane().ok().filter(|_| !is_lost)
             && self.attach(&plane).store().await?.is_some()
         {
-            let (node, name) = (&self.context.node, self.name());
+            let node = &self.context.node;
+            let name = self.name();
             return Err(AgentError::Forbidden(format!(
                 "disk '{name}' is open on another device than the one at its new location; to switch to a \
                  duplicate, run `addax disk release {node} {name}`, copy the disk, and import the duplicate"
@@ -309,7 +310,8 @@ impl Owner {
         let result = self.forget().await;
         self.table.end_removal(self.name(), result.is_ok());
         if result.is_ok() {
-            (self.held, self.monitor) = (None, None);
+            self.held = None;
+            self.monitor = None;
             self.context.hub.remove(Key::Disk(self.name().to_owned()));
             tracing::info!(disk = %self.name(), "forgotten");
         }
@@ -395,7 +397,8 @@ impl Owner {
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
         }
-        (self.lost, self.monitor) = (0, None);
+        self.lost = 0;
+        self.monitor = None;
         match self.open(&plane).await {
             Ok((store, block_bytes)) => self.ready(plane, store, block_bytes).await,
             Err(refusal) => {
@@ -483,8 +486,10 @@ impl Owner {
     async fn ready(&mut self, plane: Arc<Plane>, store: Lvstore, block_bytes: u32) {
         self.fingerprint.clear();
         self.found = None;
-        let (uuid, name) = (store.uuid, store.name.clone());
-        let (cluster_bytes, opening) = (store.cluster_size, Uuid::new_v4());
+        let uuid = store.uuid;
+        let name = store.name.clone();
+        let cluster_bytes = store.cluster_size;
+        let opening = Uuid::new_v4();
         let (volatile, power_cycle) = self.cache(&plane, opening).await;
         let ready = ReadyDisk {
             plane,
@@ -496,7 +501,9 @@ impl Owner {
             volatile,
             power_cycle,
         };
-        (self.fault, self.smart, self.grown_for) = (None, None, 0);
+        self.fault = None;
+        self.smart = None;
+        self.grown_for = 0;
         self.read_smart(&ready.plane).await;
         // Check the device before the state changes, because replicas export their lvols as soon as the disk is ready.
         if !self.check_device(&ready).await {
@@ -715,7 +722,8 @@ impl Owner {
             uuid: lvol.uuid,
             is_snapshot: lvol.is_snapshot,
         });
-        let (size, used) = (bytes(store.total_data_clusters), used_bytes(&store));
+        let size = bytes(store.total_data_clusters);
+        let used = used_bytes(&store);
         let file_system = if used == self.usage.used { self.settled_file_system() } else { self.file_system };
         Ok(Usage { size, used, file_system, allocated, snapshots, unmanaged: unmanaged.collect() })
     }

@@ -266,7 +266,8 @@ pub fn lvstore(
         return Ok(Store::Unfinished);
     }
     let Ok(geometry) = Geometry::of(super_block, size) else { return Ok(Store::Unknown) };
-    let (mut pages, mut next) = (Vec::new(), super_block.super_blob.page());
+    let mut pages = Vec::new();
+    let mut next = super_block.super_blob.page();
     while let Some(index) = next.filter(|index| *index < geometry.md_len && pages.len() < NAME_PAGES_MAX) {
         let Ok(page) = MdPage::parse(&read_page(geometry.page_offset(index))?) else { return Ok(Store::Unknown) };
         next = (page.next != NO_PAGE).then_some(page.next);
@@ -441,7 +442,8 @@ mod tests {
     #[test]
     fn file_creation_is_atomic() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, new) = (dir.path().join("disk"), dir.path().join(".disk.addax-new"));
+        let path = dir.path().join("disk");
+        let new = dir.path().join(".disk.addax-new");
         // Simulate crashes before the file was sized, and after it was linked.
         File::create(&new).unwrap();
         make_file(&path, 8192).unwrap();
@@ -492,7 +494,8 @@ mod tests {
     #[test]
     fn rule_01_only_a_device_that_writes_through_has_no_volatile_cache() {
         let sys = tempfile::tempdir().unwrap();
-        let (disk, part) = (nix::sys::stat::makedev(8, 0), nix::sys::stat::makedev(8, 1));
+        let disk = nix::sys::stat::makedev(8, 0);
+        let part = nix::sys::stat::makedev(8, 1);
         assert!(has_block_cache(sys.path(), disk), "nobody knows");
         fs::create_dir_all(sys.path().join("8:0/queue")).unwrap();
         fs::create_dir_all(sys.path().join("8:0/sda1")).unwrap();
@@ -506,7 +509,8 @@ mod tests {
     #[test]
     fn block_device_identity_is_stable() {
         let sys = tempfile::tempdir().unwrap();
-        let (disk, part) = (nix::sys::stat::makedev(8, 0), nix::sys::stat::makedev(8, 1));
+        let disk = nix::sys::stat::makedev(8, 0);
+        let part = nix::sys::stat::makedev(8, 1);
         assert_eq!(block_identity(sys.path(), disk), "");
         let directory = sys.path().join("8:0");
         fs::create_dir_all(directory.join("device")).unwrap();

@@ -36,7 +36,8 @@ pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
         }
         Place::Nvme { traddr, trsvcid, subnqn, nsid } => {
             request.set_kind(pb::DiskKind::Nvme);
-            let (traddr, nqn) = (traddr.clone(), subnqn.clone());
+            let traddr = traddr.clone();
+            let nqn = subnqn.clone();
             request.nvme_address = Some(pb::Address { traddr, trsvcid: u32::from(*trsvcid), nqn });
             request.nsid = *nsid;
         }

@@ -28,7 +28,9 @@ fn open(dir: &Path, plane: watch::Receiver<PlaneStatus>, hub: &Hub, shutdown: &C
 }
 
 async fn node() -> Node {
-    let (dir, fabric, hub) = (tempfile::tempdir().unwrap(), Fabric::default(), Hub::default());
+    let dir = tempfile::tempdir().unwrap();
+    let fabric = Fabric::default();
+    let hub = Hub::default();
     let plane = FakePlane::serve(dir.path(), fabric.clone());
     let (status, receiver) = watch::channel(connect(&plane).await);
     let shutdown = CancellationToken::new();
@@ -78,7 +80,8 @@ impl Node {
     async fn reboot(self) -> Self {
         self.shutdown.cancel();
         self.restart().await;
-        let (hub, shutdown) = (Hub::default(), CancellationToken::new());
+        let hub = Hub::default();
+        let shutdown = CancellationToken::new();
         let disks = open(self.dir.path(), self.status.subscribe(), &hub, &shutdown);
         Self { shutdown, disks, hub, ..self }
     }
@@ -148,7 +151,8 @@ async fn new_file_is_created_formatted_once_and_reopened() {
 
 #[tokio::test]
 async fn two_agents_cannot_share_a_disk() {
-    let (one, other) = (node().await, node().await);
+    let one = node().await;
+    let other = node().await;
     one.disks.put(one.desired("d", true)).await.unwrap();
     let made = one.until("d", "").await;
     let theirs = pb::PutDiskRequest { create: false, ..one.desired("d", true) };
@@ -465,7 +469,8 @@ async fn failed_or_cancelled_removal_leaves_the_disk_unchanged() {
     node.disks.unregister("d", "r");
     node.with_plane(|plane| plane.failing.clear());
     // The request is cancelled before the owner receives it.
-    let (disks, other) = (node.disks.clone(), node.disks.clone());
+    let disks = node.disks.clone();
+    let other = node.disks.clone();
     assert!(futures::FutureExt::now_or_never(disks.remove("d")).is_none());
     node.disks.register("d", "r").unwrap();
     node.settled().await;

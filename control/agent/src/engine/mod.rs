@@ -243,7 +243,8 @@ impl Engines {
         for desired in requests {
             engines.spawn(desired, false);
         }
-        let (status, shutdown) = (engines.context.plane.clone(), engines.context.shutdown.clone());
+        let status = engines.context.plane.clone();
+        let shutdown = engines.context.shutdown.clone();
         tokio::spawn(events::run(engines.clone(), status, shutdown));
         engines
     }
@@ -349,8 +350,8 @@ impl Engines {
     pub async fn set_hosts(&self, request: pb::SetAllowedHostsRequest) -> Result<pb::Engine, AgentError> {
         let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, access_policy } = request;
         check_hosts(&hosts)?;
-        let (handle, access_policy) =
-            (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_policy(access_policy)?);
+        let handle = self.handle(&volume).ok_or_else(|| not_found(&volume))?;
+        let access_policy = parse_policy(access_policy)?;
         self.ask(&handle, |reply| Command::SetHosts { hosts, access_policy, reply }).await
     }
 
@@ -446,8 +447,10 @@ impl Engines {
             return handle.clone();
         }
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
-        let (mut context, image) = (self.context.clone(), watch::Sender::new(desired.image.clone()));
-        let (own, stop) = (desired.own_port.zip(context.isolator.clone()), context.shutdown.child_token());
+        let mut context = self.context.clone();
+        let image = watch::Sender::new(desired.image.clone());
+        let own = desired.own_port.zip(context.isolator.clone());
+        let stop = context.shutdown.child_token();
         if let Some((port, isolator)) = &own {
             context.plane = isolator.supervise(*port, image.subscribe(), &stop);
             context.data_address.set_port(*port);

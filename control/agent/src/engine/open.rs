@@ -321,7 +321,8 @@ impl<'a> Run<'a> {
 
     fn promote(&mut self, replica: ReplicaId, epoch: u64, head: DesiredHead, confirmed: Option<Checkpoint>) {
         let Some(config) = &self.config else { return };
-        let (attempt, known) = (self.attempt, self.known.clone());
+        let attempt = self.attempt;
+        let known = self.known.clone();
         let identity = self.identity(config, epoch);
         let members: Vec<String> = config.in_sync.iter().map(|member| member.as_str().to_owned()).collect();
         self.pending.push(Box::pin(async move {
@@ -338,7 +339,8 @@ impl<'a> Run<'a> {
             OpenEvent::LeaseWait { .. } => progress.waits_for_lease = true,
             OpenEvent::Decided { .. } => progress.waits_for_lease = false,
             OpenEvent::RolledBack(rollback) => {
-                let (found, confirmed) = (checkpoint_to_api(rollback.found), checkpoint_to_api(rollback.confirmed));
+                let found = checkpoint_to_api(rollback.found);
+                let confirmed = checkpoint_to_api(rollback.confirmed);
                 progress.rollbacks.insert(rollback.replica.to_string(), Rollback { found, confirmed });
             }
             _ => {}
@@ -369,7 +371,9 @@ async fn promote_and_attach(
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
-    let (volatile, instance, idle_ns) = (promoted.volatile, boot_id_of(&promoted), promoted.idle_ns);
+    let volatile = promoted.volatile;
+    let instance = boot_id_of(&promoted);
+    let idle_ns = promoted.idle_ns;
     if members.iter().any(|name| name == replica) {
         lock(known).facts.extend(VolumeFacts::parse(&promoted.facts));
     }

@@ -175,7 +175,8 @@ impl Peers {
         if self.is_local(&member.replica) {
             return self.local.delete_snapshot(&member.replica, snapshot).await;
         }
-        let (name, snapshot) = (member.replica.clone(), snapshot.to_string());
+        let name = member.replica.clone();
+        let snapshot = snapshot.to_string();
         let request = pb::DeleteReplicaSnapshotRequest { name, snapshot };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.delete_replica_snapshot(request)).await)
@@ -193,7 +194,8 @@ impl Peers {
         if self.is_local(&holder.replica) {
             return self.local.send_snapshot(&holder.replica, request).await;
         }
-        let (traddr, trsvcid) = (request.target.ip().to_string(), request.target.port().into());
+        let traddr = request.target.ip().to_string();
+        let trsvcid = request.target.port().into();
         let request = pb::SendSnapshotRequest {
             name: holder.replica.clone(),
             snapshot: request.snapshot.to_string(),

@@ -268,14 +268,15 @@ impl Work<'_> {
             return Ok(None);
         }
         let damaged = |error: ConfigError| AgentError::Damaged(format!("replica {replica}: {error}"));
-        let (id, of) =
-            (HeadId::new(&found.head).map_err(damaged)?, SnapshotId::new(&found.head_parent).map_err(damaged)?);
+        let id = HeadId::new(&found.head).map_err(damaged)?;
+        let of = SnapshotId::new(&found.head_parent).map_err(damaged)?;
         Ok(Some(Head { id, of }))
     }
 
     /// Waits until an older engine's read lease has expired, so that it cannot serve stale data under the new record.
     async fn wait_for_lease_expiry(&self, fenced: Instant) {
-        let (lease, margin) = (Options::default().lease_ns, OpenWaits::default().lease_margin_ns);
+        let lease = Options::default().lease_ns;
+        let margin = OpenWaits::default().lease_margin_ns;
         let over = fenced + Duration::from_nanos(lease.saturating_add(margin));
         tracing::info!(volume = self.request.volume, "waiting for the previous engine's read lease to expire");
         tokio::time::sleep_until(over).await;
@@ -432,7 +433,8 @@ impl Work<'_> {
             };
             (replica.clone(), report)
         });
-        let (mut reports, mut reasons) = (BTreeMap::new(), BTreeMap::new());
+        let mut reports = BTreeMap::new();
+        let mut reasons = BTreeMap::new();
         let read = join_all(reads).await;
         let known = read.iter().filter_map(|(_, report)| match report {
             Ok(Some(Report::Knows(knows))) => Some(&knows.record),
@@ -537,7 +539,8 @@ impl Work<'_> {
         if !attached.map_err(|error| format!("the connection to it failed: {error}"))? {
             return Ok(None);
         }
-        let (client, device) = (&self.plane.client, build::meta_bdev(&identity, replica.as_str()));
+        let client = &self.plane.client;
+        let device = build::meta_bdev(&identity, replica.as_str());
         let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
         let bytes = client.addax_mirror_read_metadata(&device, 0, slots).await;
         if let Err(error) = build::detach(client, &identity, replica.as_str()).await {
@@ -547,7 +550,8 @@ impl Work<'_> {
         let own = |s: &Superblock| s.volume.as_str() == identity.volume && s.replica == *replica;
         match superblock {
             Some(superblock) if !own(&superblock) => {
-                let (volume, other) = (superblock.volume, superblock.replica);
+                let volume = superblock.volume;
+                let other = superblock.replica;
                 Err(format!("its superblock is that of replica {other} of volume {volume}"))
             }
             other => Ok(other),
@@ -595,7 +599,8 @@ impl Work<'_> {
         entry: RecoveryHistoryEntry,
     ) -> Result<String, AgentError> {
         self.request.check_time()?;
-        let (volume, message) = (self.request.volume.as_str(), entry.message.clone());
+        let volume = self.request.volume.as_str();
+        let message = entry.message.clone();
         tracing::warn!(volume, request = %entry.id, by = %entry.requested_by, action = entry.action.as_str(),
             lineage = %config.lineage, epoch = config.epoch.0, config_number = config.config_number.0,
             in_sync = ?config.in_sync, quarantined = ?entry.quarantined, "replacing the membership record: {message}");

@@ -27,8 +27,10 @@ impl Engines {
     /// See [`AgentError`].
     pub fn trim(&self, pb::TrimVolumeRequest { volume, id }: pb::TrimVolumeRequest) -> Result<pb::Engine, AgentError> {
         check_id(&id)?;
-        let (handle, engine) = (self.handle(&volume).ok_or_else(|| not_found(&volume))?, self.get(&volume)?);
-        let (signals, uuid) = (handle.signals.clone(), handle.uuid);
+        let handle = self.handle(&volume).ok_or_else(|| not_found(&volume))?;
+        let engine = self.get(&volume)?;
+        let signals = handle.signals.clone();
+        let uuid = handle.uuid;
         let mut state = handle.signals.lock();
         match &state.trim {
             Some(known) if known.id == id => {}
@@ -106,7 +108,8 @@ mod tests {
 
     #[test]
     fn file_systems_on_partitions_and_holders_are_found_once_and_no_others() {
-        let (root, uuid) = (tempfile::tempdir().unwrap(), Uuid::from_u128(7));
+        let root = tempfile::tempdir().unwrap();
+        let uuid = Uuid::from_u128(7);
         let table = "1 0 259:1 / /ro ro - ext4 /dev/x rw\n2 0 259:1 / /a\\040b rw,noatime shared:1 - ext4 /dev/x rw\n\
             3 0 259:1 /sub /bind rw - ext4 /dev/x rw\n4 0 0:40 / /secret rw - btrfs /dev/mapper/c rw\n5 0 259:9 / /other rw - xfs /dev/nvme1n1 rw";
         for (path, text) in [

@@ -126,7 +126,8 @@ impl Conclusion {
         let mut all: Vec<QuarantinedReplica> = before.iter().filter(|old| !named(&old.replica)).cloned().collect();
         for replica in self.account.quarantined.iter().filter(|replica| !named(replica)) {
             if !all.iter().any(|old| old.replica == *replica) {
-                let (at, by) = (self.account.at.clone(), self.account.id.clone());
+                let at = self.account.at.clone();
+                let by = self.account.id.clone();
                 all.push(QuarantinedReplica { replica: replica.clone(), at, by, purging: false });
             }
         }

@@ -85,7 +85,8 @@ impl Owner {
         }
         let part = self.prepare_destination(&disk, &record, &request, is_data).await?;
         let request = CopyRequest { base: part.base, ..request };
-        let (replica, address) = (self.name.clone(), self.data_address());
+        let replica = self.name.clone();
+        let address = self.data_address();
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
         let ledger = (!is_data && !record.is_standby()).then(|| self.ledger());
         let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
@@ -238,7 +239,8 @@ impl Owner {
     /// Performs one rebase step.
     pub(super) async fn rebase_step(&mut self) {
         let (Some(next), Ok(disk)) = (self.over.first().cloned(), self.require_disk()) else { return };
-        let (lvol, snapshot) = (disk.lvol_alias(&next.lvol), disk.lvol_alias(&next.snapshot));
+        let lvol = disk.lvol_alias(&next.lvol);
+        let snapshot = disk.lvol_alias(&next.snapshot);
         if self.copy_failed.as_ref().is_some_and(|(at, _)| at.elapsed() < PAUSE) {
             return;
         }
@@ -333,7 +335,8 @@ impl Owner {
     pub(super) fn copying_now(&self) -> Option<pb::SnapshotCopy> {
         let copying = self.copying.as_ref()?;
         let now = copying.progress.borrow();
-        let (snapshot, message) = (copying.snapshot.to_string(), now.message.clone());
+        let snapshot = copying.snapshot.to_string();
+        let message = now.message.clone();
         // Round the progress, because the manager writes every change to the API.
         let step = (now.total / STEPS).max(1);
         Some(pb::SnapshotCopy { snapshot, done_bytes: now.done / step * step, total_bytes: now.total, message })

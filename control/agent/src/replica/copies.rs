@@ -195,10 +195,12 @@ impl Copy {
 
     /// Exports the lvol to only the given host.
     async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
-        let (client, nqn) = (&self.disk.plane.client, copy_nqn(&self.replica));
+        let client = &self.disk.plane.client;
+        let nqn = copy_nqn(&self.replica);
         // Remove the export of an earlier attempt, whose source may still be writing.
         client.nvmf_delete_subsystem(&nqn).await?;
-        let (serial, model) = (serial(&self.lvol), "Addax Copy");
+        let serial = serial(&self.lvol);
+        let model = "Addax Copy";
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model, max_namespaces: 1, path: None };
         client.nvmf_create_subsystem(&new).await?;
         let uuid = Uuid::new_v5(&self.lvol, b"copy");
@@ -241,7 +243,10 @@ impl Copy {
                 return Err(AgentError::Internal(format!("no progress at byte {}", self.done)));
             }
             self.done = sent.next_byte;
-            progress.send_modify(|now| (now.done, now.total) = (sent.next_byte, sent.size_bytes));
+            progress.send_modify(|now| {
+                now.done = sent.next_byte;
+                now.total = sent.size_bytes;
+            });
             if sent.next_byte >= sent.size_bytes {
                 return Ok(());
             }

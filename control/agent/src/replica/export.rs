@@ -55,7 +55,8 @@ pub(super) async fn make(
     }
     if client.find_subsystem(&nqn).await?.is_none() {
         let serial = serial(&record.uuid);
-        let (model, max_namespaces) = ("Addax Replica", META_NSID);
+        let model = "Addax Replica";
+        let max_namespaces = META_NSID;
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model, max_namespaces, path: None };
         client.nvmf_create_subsystem(&new).await?;
     }

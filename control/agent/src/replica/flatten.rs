@@ -117,7 +117,8 @@ impl Owner {
         let is_urgent = now.complete || now.message != state.reported.message;
         let is_due = is_urgent || (now != state.reported && state.reported_at.elapsed() >= REPORT_INTERVAL);
         if is_due {
-            (state.reported, state.reported_at) = (now, Instant::now());
+            state.reported = now;
+            state.reported_at = Instant::now();
         }
         self.flattening = Some(Flattening { pause, ..state });
         if is_due {
@@ -144,7 +145,8 @@ impl Owner {
             }
             bytes = grant.insert(self.ledger().admit(&disk, Claim::Copy(bytes)).await?).bytes();
         }
-        let (lvol, first) = (disk.lvol_alias(&root.lvol), root.next.unwrap_or(0));
+        let lvol = disk.lvol_alias(&root.lvol);
+        let first = root.next.unwrap_or(0);
         let next = disk.plane.client.addax_lvol_flatten(&lvol, first, bytes / cluster).await?;
         drop(grant);
         let remaining_bytes = root.remaining_bytes.saturating_sub(bytes);

@@ -39,7 +39,8 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     // An lvol whose external snapshot is missing has no bdev.
     client.find_bdev(&lvol.uuid.to_string()).await?.ok_or_else(external)?;
     let head = client.relatives_of(&lvol.uuid.to_string()).await?;
-    let (mut tree, mut is_exclusive) = (SnapshotTree::new(), true);
+    let mut tree = SnapshotTree::new();
+    let mut is_exclusive = true;
     let mut relatives = head.clone();
     while let Some(parent) = relatives.base_snapshot.clone() {
         relatives = client.relatives_of(&disk.lvol_alias(&parent)).await?;
@@ -73,7 +74,8 @@ async fn add_subtree(
     root: String,
     tree: &mut SnapshotTree,
 ) -> Result<bool, AgentError> {
-    let (mut added, mut pending) = (SnapshotTree::new(), vec![root]);
+    let mut added = SnapshotTree::new();
+    let mut pending = vec![root];
     while let Some(name) = pending.pop() {
         let Some(lvol) = lvols.iter().find(|lvol| lvol.name == name && lvol.is_snapshot) else { return Ok(false) };
         let relatives = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?;

@@ -46,11 +46,13 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epo
         // The recorded head ID was derived from an lvol name. It may be outdated, because a rebuild assigns a new head
         // ID without renaming the lvol. If the replica has only one head, assume that it is the requested one.
         if record.heads.is_empty() || record.head == desired.head {
-            (record.head, record.head_parent) = (desired.head.clone(), desired.of.clone());
+            record.head = desired.head.clone();
+            record.head_parent = desired.of.clone();
         }
         record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
     }
-    let (serves, wanted) = (head_id(&record.head).map_err(damaged)?, head_id(&desired.head).map_err(damaged)?);
+    let serves = head_id(&record.head).map_err(damaged)?;
+    let wanted = head_id(&desired.head).map_err(damaged)?;
     match change_over(serves.as_ref(), wanted.as_ref(), index.is_some(), desired.member) {
         Over::Stays => return Ok(false),
         Over::Renames => {
@@ -212,7 +214,8 @@ mod tests {
     fn record() -> ReplicaRecord {
         let mut record = crate::state::tests::record("r");
         record.lvol = Some(Uuid::from_u128(1));
-        let (lvol, lvol_name) = (Some(Uuid::from_u128(2)), "r-head-x".to_owned());
+        let lvol = Some(Uuid::from_u128(2));
+        let lvol_name = "r-head-x".to_owned();
         record.heads = vec![SpareHead { head: "h".to_owned(), lvol, lvol_name, epoch: 3, left: false }];
         record
     }

@@ -25,7 +25,8 @@ use crate::state::{self, ReplicaRecord, meta_lvol_name};
 impl Owner {
     /// Reads the cached record.
     pub(super) async fn load(&mut self) {
-        let (directory, name) = (self.context.directory.clone(), self.name.clone());
+        let directory = self.context.directory.clone();
+        let name = self.name.clone();
         let cached = blocking(move || state::cached_replica(&directory, &name)).await.ok().flatten();
         self.record = cached.map(|record| ReplicaRecord { disk: self.disk.clone(), ..record });
     }
@@ -51,7 +52,8 @@ impl Owner {
                     self.forget().await;
                 }
             }
-            (self.check, self.checked) = (self.start_check(), None);
+            self.check = self.start_check();
+            self.checked = None;
         }
         if let Some(record) = self.record.clone().filter(|_| self.lacks_label()) {
             self.save(record).await?;
@@ -83,7 +85,8 @@ impl Owner {
             },
         };
         restore::merge(&mut record, cached, &lvols);
-        (record.disk, record.lvstore) = (self.disk.clone(), disk.store);
+        record.disk = self.disk.clone();
+        record.lvstore = disk.store;
         restore::describe_unknown_snapshots(disk, &mut record, &lvols).await?;
         Ok(Some(record))
     }
@@ -137,7 +140,8 @@ impl Owner {
     /// Drops the record. A cached record that cannot be removed does no harm: the next agent compares it with the disk.
     pub(super) async fn forget(&mut self) {
         self.record = None;
-        let (directory, name) = (self.context.directory.clone(), self.name.clone());
+        let directory = self.context.directory.clone();
+        let name = self.name.clone();
         if let Ok(Err(error)) = blocking(move || state::remove_replica(&directory, &name)).await {
             tracing::warn!(replica = %self.name, %error, "cannot remove the cached replica record");
         }
@@ -146,7 +150,8 @@ impl Owner {
     /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another
     /// disk. Returns whether there was a membership record to check against; during a recovery there may be none.
     pub(super) async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
-        let (name, membership_store) = (&self.name, &self.context.membership_store);
+        let name = &self.name;
+        let membership_store = &self.context.membership_store;
         let (record, placement) =
             tokio::join!(membership_store.read(&promotion.volume), membership_store.placement(name));
         match (record, placement) {
@@ -163,7 +168,8 @@ impl Owner {
             }
             (Err(RecordError::NotFound), _) => Ok(false),
             (Ok(record), _) => {
-                let (epoch, instance) = (record.epoch.0, record.engine_incarnation.as_str());
+                let epoch = record.epoch.0;
+                let instance = record.engine_incarnation.as_str();
                 if promotion.epoch > epoch || (promotion.epoch == epoch && promotion.instance == instance) {
                     return Ok(true);
                 }

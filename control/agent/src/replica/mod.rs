@@ -286,7 +286,8 @@ impl Replicas {
     /// # Errors
     /// See [`AgentError`].
     pub async fn flatten(&self, name: &str, cancel: bool) -> Result<pb::Replica, AgentError> {
-        let (handle, copy_permit) = (self.owner(name)?, self.copy_permit.clone());
+        let handle = self.owner(name)?;
+        let copy_permit = self.copy_permit.clone();
         call_owner(&handle, |reply| Command::Flatten { cancel, copy_permit, reply }).await
     }
 
@@ -415,7 +416,8 @@ impl Replicas {
         mut request: PartRequest,
     ) -> Result<pb::SendSnapshotResponse, AgentError> {
         let handle = self.owner(name)?;
-        let (snapshot, base) = (request.snapshot, request.base);
+        let snapshot = request.snapshot;
+        let base = request.base;
         // Copy outside the owner task, so that it stays responsive.
         let Located { disk, lvol, base } =
             call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;

@@ -154,7 +154,8 @@ impl Timer {
 impl Owner {
     pub(super) fn new(name: &str, disk: &str, replicas: Replicas) -> Self {
         let disks = replicas.disks.clone();
-        let (disk_state, disk_usage) = (disks.state(disk), disks.usage(disk));
+        let disk_state = disks.state(disk);
+        let disk_usage = disks.usage(disk);
         Self {
             name: name.to_owned(),
             disk: disk.to_owned(),
@@ -789,8 +790,8 @@ impl Owner {
         let damaged = |text: String| Err(AgentError::Damaged(text));
         let client = &disk.plane.client;
         let internal = |error: mirror_core::format::MetaError| AgentError::Internal(error.to_string());
-        let (bytes, least) =
-            (MetaArea::bytes_for(size).map_err(internal)?, MetaArea::min_bytes_for(size).map_err(internal)?);
+        let bytes = MetaArea::bytes_for(size).map_err(internal)?;
+        let least = MetaArea::min_bytes_for(size).map_err(internal)?;
         let name = meta_lvol_name(&self.name);
         let alias = disk.lvol_alias(&name);
         let found = client.find_bdev(&alias).await?;
@@ -913,7 +914,8 @@ impl Owner {
             trsvcid: u32::from(self.data_address().port()),
             nqn: replica_nqn(&self.name),
         };
-        let (record, usage) = (self.record.as_ref(), self.disk_usage.borrow().clone());
+        let record = self.record.as_ref();
+        let usage = self.disk_usage.borrow().clone();
         pb::Replica {
             name: self.name.clone(),
             volume: record.map(|record| record.volume.clone()).unwrap_or_default(),
@@ -954,7 +956,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn frequent_events_do_not_starve_a_timer() {
-        let (mut timer, mut fired) = (Timer(None), 0);
+        let mut timer = Timer(None);
+        let mut fired = 0;
         for _ in 0..50 {
             tokio::select! {
                 () = timer.fire(true, Duration::from_secs(1)) => fired += 1,

@@ -97,7 +97,8 @@ impl Permit {
         // Anything from a superseded lineage is older than the record.
         let known = &mut view.record;
         if self.over.contains(known.lineage.as_str()) {
-            (known.lineage, known.config_number) = (self.record.lineage.clone(), ConfigNumber(0));
+            known.lineage = self.record.lineage.clone();
+            known.config_number = ConfigNumber(0);
         }
         Ok(view)
     }
@@ -155,7 +156,8 @@ mod tests {
         let refuse = |permit: &Permit, replica: &ReplicaRecord, superblock: Option<Superblock>| {
             permit.check(replica, superblock.as_ref()).unwrap_err().to_string()
         };
-        let (now, used) = (permit(&[]), replica("c", 3, "l"));
+        let now = permit(&[]);
+        let used = replica("c", 3, "l");
         assert!(refuse(&now, &replica("a", 3, "l"), None).contains("in_sync"));
         assert!(refuse(&now, &replica("b", 0, ""), None).contains("rebuilding"));
         assert!(refuse(&now, &used, Some(superblock(7, "l"))).contains("config_number 7"));

@@ -34,7 +34,8 @@ pub(super) fn replica_names(lvols: &[Lvol]) -> BTreeSet<String> {
 
 /// Whether an lvol is the data, the metadata area, a head or a snapshot of a replica.
 pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
-    let (meta, prefixes) = (meta_lvol_name(replica), lvol_prefixes(replica));
+    let meta = meta_lvol_name(replica);
+    let prefixes = lvol_prefixes(replica);
     move |lvol| lvol == replica || lvol == meta || prefixes.iter().any(|prefix| lvol.starts_with(prefix))
 }
 
@@ -197,7 +198,8 @@ pub(super) async fn describe_unknown_snapshots(
     }
     let newest = disk.plane.client.relatives_of(&data.to_string()).await?.base_snapshot;
     describe_tree(&mut description, &tree, newest.as_deref(), record);
-    (record.description, record.labeled) = (description.to_json(), false);
+    record.description = description.to_json();
+    record.labeled = false;
     Ok(())
 }
 

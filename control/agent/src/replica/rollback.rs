@@ -30,7 +30,8 @@ pub(super) type Check = AbortOnDropHandle<Option<Rollback>>;
 impl Owner {
     /// Starts the comparison for a disk that has just been opened.
     pub(super) fn start_check(&self) -> Option<Check> {
-        let (record, disk) = (self.record.clone()?, self.require_disk().ok()?);
+        let record = self.record.clone()?;
+        let disk = self.require_disk().ok()?;
         let id = ReplicaId::new(&self.name).ok()?;
         let membership_store = self.context.membership_store.clone();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {

@@ -71,7 +71,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_during_a_listing_share_the_next_one() {
-        let (cache, calls) = (CoalescedList::default(), Cell::new(0));
+        let cache = CoalescedList::default();
+        let calls = Cell::new(0);
         let list = async || {
             calls.set(calls.get() + 1);
             let now = calls.get();

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn each_identity_can_call_only_what_its_role_needs() {
-        let (own, other) = (|| "own".to_owned(), || "other".to_owned());
+        let own = || "own".to_owned();
+        let other = || "other".to_owned();
         let callers = [
             Identity::Manager(own()),
             Identity::Manager(other()),

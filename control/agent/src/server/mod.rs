@@ -79,7 +79,8 @@ fn parse_snapshot(value: &str) -> Result<Uuid, AgentError> {
 
 fn parse_head(request: pb::PrepareHeadRequest) -> Result<(String, HeadRequest), AgentError> {
     let pb::PrepareHeadRequest { name, head, snapshot, epoch, engine_incarnation: instance } = request;
-    let (head, snapshot) = (parse_uuid("head", &head)?, parse_snapshot(&snapshot)?);
+    let head = parse_uuid("head", &head)?;
+    let snapshot = parse_snapshot(&snapshot)?;
     Ok((name, HeadRequest { head, snapshot, epoch, instance }))
 }
 
@@ -115,7 +116,8 @@ fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest),
 fn parse_revert(request: pb::RevertSnapshotRequest) -> Result<(String, RevertRequest), AgentError> {
     let pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted } = request;
     let accepted = accepted.map(|pb::Binding { request, lineage, epoch }| Binding { request, lineage, epoch });
-    let (snapshot, head) = (parse_snapshot(&snapshot)?, parse_uuid("head", &head)?);
+    let snapshot = parse_snapshot(&snapshot)?;
+    let head = parse_uuid("head", &head)?;
     Ok((volume, RevertRequest { snapshot, head, holders: holders.into_iter().collect(), accepted }))
 }
 
@@ -427,7 +429,8 @@ impl pb::events_server::Events for Services {
 
     async fn watch(&self, _request: Request<pb::WatchRequest>) -> Answer<EventStream> {
         let (sender, receiver) = mpsc::channel(WATCH_BUFFER);
-        let (hub, shutdown) = (self.hub.clone(), self.shutdown.clone());
+        let hub = self.hub.clone();
+        let shutdown = self.shutdown.clone();
         tokio::spawn(async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}

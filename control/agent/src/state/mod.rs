@@ -410,7 +410,8 @@ pub(crate) mod tests {
     #[test]
     fn names_and_sizes_of_meta_lvols_are_what_lvols_may_have() {
         assert_eq!(meta_lvol_name("v-r-1"), "v-r-1-meta");
-        let (long, other) = ("a".repeat(63), "a".repeat(62));
+        let long = "a".repeat(63);
+        let other = "a".repeat(62);
         assert!(meta_lvol_name(&long).len() <= LVOL_NAME_MAX && meta_lvol_name(&long).ends_with(META_SUFFIX));
         assert_ne!(meta_lvol_name(&long), meta_lvol_name(&other));
         let snapshot = Uuid::from_u128(7);

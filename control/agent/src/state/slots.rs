@@ -57,7 +57,8 @@ impl Slots {
         let mut slots = Self { directory: directory.to_owned(), name: name.to_owned(), sequence: 0, next: 0 };
         let whole = (0..SUFFIXES.len()).filter_map(|slot| Some((slots.read(slot)?, slot)));
         let Some(((sequence, payload), slot)) = whole.max() else { return (slots, None) };
-        (slots.sequence, slots.next) = (sequence, 1 - slot);
+        slots.sequence = sequence;
+        slots.next = 1 - slot;
         (slots, Some(payload))
     }
 
@@ -84,7 +85,8 @@ impl Slots {
     pub fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
         crate::steps::before("state");
         let sequence = self.sequence + 1;
-        let (path, bytes) = (self.path(self.next), encode(sequence, payload));
+        let path = self.path(self.next);
+        let bytes = encode(sequence, payload);
         let staged = path.with_added_extension("new");
         let written = reserve::with_space(&self.directory, || {
             if self.sequence == 0 {

@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn a_retry_after_a_failed_write_fails_until_it_has_written() {
         let root = tempfile::tempdir().unwrap();
-        let (directory, moved) = (root.path().join("state"), root.path().join("moved"));
+        let directory = root.path().join("state");
+        let moved = root.path().join("moved");
         fs::create_dir(&directory).unwrap();
         let mut table = Table::<String>::open(&directory);
         let stored = || Table::<String>::open(&directory).all().count();

@@ -37,7 +37,8 @@ impl ImageChoice {
     }
 
     pub(super) async fn keep(&self, directory: &Path) {
-        let (directory, bytes) = (directory.to_owned(), serde_json::to_vec(self).unwrap_or_default());
+        let directory = directory.to_owned();
+        let bytes = serde_json::to_vec(self).unwrap_or_default();
         let kept = tokio::task::spawn_blocking(move || Slots::open(&directory, FILE).0.write(&bytes)).await;
         if !matches!(kept, Ok(Ok(()))) {
             tracing::warn!(?kept, "cannot persist the outcome of an image's trial; the next agent repeats the trial");
@@ -46,7 +47,9 @@ impl ImageChoice {
 
     pub(super) fn want(&mut self, image: &str) {
         if self.wanted != image {
-            (self.wanted, self.error, self.failures) = (image.to_owned(), String::new(), 0);
+            self.wanted = image.to_owned();
+            self.error = String::new();
+            self.failures = 0;
         }
     }
 
@@ -84,7 +87,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_an_image_on_trial_is_rolled_back_and_the_rollback_persists() {
-        let (directory, mut choice) = (tempfile::tempdir().unwrap(), ImageChoice::default());
+        let directory = tempfile::tempdir().unwrap();
+        let mut choice = ImageChoice::default();
         choice.want("good");
         choice.prove();
         assert!((0..5).all(|_| !choice.ended("crash")));

@@ -100,8 +100,11 @@ impl Images {
         self.remove(&name, is_used).await?;
         let _turn = self.turn()?;
         let refuse = |error: io::Error| AgentError::Forbidden(format!("{program}: {error}"));
-        let (new, place) = (self.directory.join(".new"), self.directory.join(&name));
-        let (from, to, digest) = (PathBuf::from(&program), new.clone(), sha256.clone());
+        let new = self.directory.join(".new");
+        let place = self.directory.join(&name);
+        let from = PathBuf::from(&program);
+        let to = new.clone();
+        let digest = sha256.clone();
         blocking(move || copy(&from, &to, &digest)).await?.map_err(refuse)?;
         let version = probe(&new.join(PROGRAM)).await.map_err(refuse)?;
         let about = serde_json::json!([sha256, version]).to_string();
@@ -125,7 +128,8 @@ impl Images {
         if is_used || *self.wanted.borrow() == name {
             return Err(AgentError::Forbidden(format!("engine image '{name}' is in use on this node")));
         }
-        let (place, old) = (self.directory.join(name), self.directory.join(".old"));
+        let place = self.directory.join(name);
+        let old = self.directory.join(".old");
         let removed = blocking(move || {
             remove_directory(&old).and_then(|()| rename(&place, &old)).and_then(|()| remove_directory(&old))
         });
@@ -140,7 +144,8 @@ impl Images {
     pub(crate) async fn want(&self, name: String) -> Result<(), AgentError> {
         let _turn = self.turn()?;
         self.require(&name)?;
-        let (directory, text) = (self.directory.clone(), name.clone());
+        let directory = self.directory.clone();
+        let text = name.clone();
         let keep = move || {
             fs::create_dir_all(&directory)?;
             let new = directory.join(".wanted.new");

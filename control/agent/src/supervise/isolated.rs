@@ -56,7 +56,8 @@ impl Isolator {
 
     /// Reserves a free port.
     pub(crate) async fn reserve(&self) -> Result<u16, AgentError> {
-        let (this, address) = (self.clone(), self.config.address);
+        let this = self.clone();
+        let address = self.config.address;
         let ports = address.port().saturating_add(1)..=address.port().saturating_add(PORTS);
         let none = format!(
             "no port in {ports:?} is free for a dedicated process, or {} cannot be written",

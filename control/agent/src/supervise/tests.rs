@@ -49,7 +49,8 @@ async fn spdk_tgt_is_rejected_before_it_is_initialized() {
 #[tokio::test]
 async fn status_reports_whether_the_old_process_exited() {
     let dir = tempfile::tempdir().unwrap();
-    let (own, foreign) = (supervision(dir.path()), Supervision { program: None, ..supervision(dir.path()) });
+    let own = supervision(dir.path());
+    let foreign = Supervision { program: None, ..supervision(dir.path()) };
     let (status, _) = watch::channel(PlaneStatus::default());
     let (mut child, process) = process::spawn(dir.path(), Path::new("/bin/sleep"), &["1000".to_owned()]).unwrap();
     let of = |config: &Supervision, last| Supervisor {

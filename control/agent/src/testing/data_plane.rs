@@ -235,7 +235,8 @@ impl FakePlane {
             }
             framer.push(&chunk[..count]);
             while let Some(request) = framer.next_value().unwrap() {
-                let (plane, write) = (self.clone(), write.clone());
+                let plane = self.clone();
+                let write = write.clone();
                 tokio::spawn(async move {
                     let answer = tokio::select! {
                         () = plane.life.cancelled() => return,
@@ -698,7 +699,8 @@ impl FakeState {
                 Ok(json!(uuid))
             }
             "bdev_lvol_clone" => {
-                let (of, name) = (params["snapshot_name"].as_str().unwrap(), params["clone_name"].as_str().unwrap());
+                let of = params["snapshot_name"].as_str().unwrap();
+                let name = params["clone_name"].as_str().unwrap();
                 for store in disks.values_mut() {
                     let named = |lvol: &str| format!("{}/{lvol}", store.name) == of;
                     let Some(size) = store.lvols.iter().find(|(lvol, _)| named(lvol)).map(|(_, lvol)| lvol.size) else {

@@ -174,7 +174,10 @@ impl MembershipStore for MemoryStore {
             match decide_checkpoints(current, of) {
                 UpdateDecision::Refuse => return WriteOutcome::Refused,
                 UpdateDecision::Done => {}
-                UpdateDecision::Write(next) => (*version, *current) = (*version + 1, *next),
+                UpdateDecision::Write(next) => {
+                    *version += 1;
+                    *current = *next;
+                }
             }
             WriteOutcome::Done
         })
@@ -268,7 +271,9 @@ mod tests {
     #[tokio::test]
     async fn queued_request_fails_after_the_outcome_is_settled() {
         let membership_store = MemoryStore::default();
-        let (base, add, leave) = (config(1, &["a"]), config(2, &["a", "c"]), config(2, &["a"]));
+        let base = config(1, &["a"]);
+        let add = config(2, &["a", "c"]);
+        let leave = config(2, &["a"]);
         membership_store.put("v", base.clone());
         membership_store.fault(Fault::Held);
         assert_eq!(membership_store.swap("v", &base.version(), &add).await, UpdateOutcome::Unknown);
@@ -285,8 +290,9 @@ mod tests {
             checkpoints: record.in_sync.iter().map(|replica| (replica.clone(), at(sequence))).collect(),
             ..record
         };
-        let (membership_store, base, leave) =
-            (MemoryStore::default(), config(1, &["a", "b"]), with(config(2, &["a"]), 3));
+        let membership_store = MemoryStore::default();
+        let base = config(1, &["a", "b"]);
+        let leave = with(config(2, &["a"]), 3);
         membership_store.put("v", base.clone());
         assert_eq!(membership_store.record_checkpoints("v", &with(base.clone(), 7)).await, WriteOutcome::Done);
         for _ in 0..2 {
@@ -302,7 +308,8 @@ mod tests {
     #[tokio::test]
     async fn retry_reveals_the_outcome() {
         let membership_store = MemoryStore::default();
-        let (base, next) = (config(1, &["a", "b"]), config(2, &["a"]));
+        let base = config(1, &["a", "b"]);
+        let next = config(2, &["a"]);
         for (fault, commits) in [(Fault::Lost, 2), (Fault::CommittedSilently, 2), (Fault::Held, 2)] {
             let membership_store = MemoryStore::default();
             membership_store.put("v", base.clone());

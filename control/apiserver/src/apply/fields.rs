@@ -157,7 +157,8 @@ pub(super) fn encode(set: &Set) -> Value {
 
 /// The set that `FieldsV1` names.
 pub(super) fn decode(tree: &Value) -> Set {
-    let (mut set, mut todo) = (Set::new(), vec![(Path::new(), tree)]);
+    let mut set = Set::new();
+    let mut todo = vec![(Path::new(), tree)];
     while let Some((path, node)) = todo.pop() {
         let Some(below) = node.as_object() else { continue };
         let steps = below.iter().filter(|(step, _)| *step != ".");

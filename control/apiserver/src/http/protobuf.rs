@@ -174,7 +174,8 @@ fn time(bytes: &[u8], depth: usize) -> Option<Value> {
 
 fn map_entry(content: Shape, wire: &Wire<'_>, depth: usize) -> Option<(String, Value)> {
     let &Wire::Slice(mut bytes) = wire else { return None };
-    let (mut key, mut entry) = (String::new(), json!(""));
+    let mut key = String::new();
+    let mut entry = json!("");
     while !bytes.is_empty() {
         match next_field(&mut bytes)? {
             (1, Wire::Slice(text)) => key = std::str::from_utf8(text).ok()?.to_owned(),

@@ -241,7 +241,8 @@ impl ApiService {
     }
 
     async fn delete_collection(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
-        let (list, options) = (list_options(call)?, delete_options(call, &body)?);
+        let list = list_options(call)?;
+        let options = delete_options(call, &body)?;
         let namespace = call.path.namespace.as_deref();
         let deleted = self.inner.api.delete_collection(&call.kind, namespace, &list, &options).await?;
         let metadata = json!({"resourceVersion": self.inner.api.store.revision().to_string()});

@@ -313,7 +313,8 @@ impl Api {
     fn take_envelope(&self, kind: &Kind, object: Value) -> Result<Value, ApiError> {
         check_bounds(&object)?;
         let field = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
-        let (api_version, found) = (field("apiVersion"), field("kind"));
+        let api_version = field("apiVersion");
+        let found = field("kind");
         if found.is_empty() {
             return Err(ApiError::bad_request("Object 'Kind' is missing"));
         }
@@ -356,7 +357,8 @@ fn check_preconditions(kind: &Kind, name: &str, new: &Value, old: &Value) -> Res
     if !version.is_empty() && version != meta::text(old, "resourceVersion") {
         return Err(ApiError::stale(kind.about(name)));
     }
-    let (wanted, found) = (meta::text(new, "uid"), meta::text(old, "uid"));
+    let wanted = meta::text(new, "uid");
+    let found = meta::text(old, "uid");
     if !wanted.is_empty() && wanted != found {
         let why = format!("Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}");
         return Err(ApiError::conflict(kind.about(name), &why));
@@ -433,7 +435,8 @@ fn field_warnings(kind: &Kind, unknown: &[String], validation: FieldValidation) 
 /// Strips the fields that a write to `part` does not affect. Preconditions are kept.
 fn only_part(kind: &Kind, mut manifest: Value, part: Subresource) -> Value {
     if part == Subresource::Status {
-        let (uid, version) = (meta::text(&manifest, "uid"), meta::text(&manifest, "resourceVersion"));
+        let uid = meta::text(&manifest, "uid");
+        let version = meta::text(&manifest, "resourceVersion");
         let mut status = json!({"metadata": {"uid": uid, "resourceVersion": version}});
         copy_status(&mut status, &manifest);
         return status;

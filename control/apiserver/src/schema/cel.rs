@@ -71,7 +71,10 @@ fn cause(schema: &CompiledSchema, error: &ValidationError, object: &Value) -> Ca
 
 /// Formats a rule's field path with map keys in brackets, like list indices, and returns the value at that path.
 fn place<'a>(schema: &CompiledSchema, object: &'a Value, path: &str) -> (String, Option<&'a Value>) {
-    let (mut schema, mut value, mut rest, mut told) = (Some(schema), Some(object), path, String::new());
+    let mut schema = Some(schema);
+    let mut value = Some(object);
+    let mut rest = path;
+    let mut told = String::new();
     while !rest.is_empty() {
         let map = schema.and_then(|s| s.additional_properties.as_deref());
         let key = map.and(value).and_then(|value| longest_key(value, rest));
@@ -79,7 +82,8 @@ fn place<'a>(schema: &CompiledSchema, object: &'a Value, path: &str) -> (String,
         if let Some(key) = key {
             (name, tail) = rest.split_at(key);
             told.push_str(&format!("[{name}]"));
-            (schema, value) = (map, value.and_then(|value| value.get(name)));
+            schema = map;
+            value = value.and_then(|value| value.get(name));
         } else if let Some((index, after)) = rest.strip_prefix('[').and_then(|list| list.split_once(']')) {
             tail = after;
             told.push_str(&format!("[{index}]"));
@@ -89,7 +93,8 @@ fn place<'a>(schema: &CompiledSchema, object: &'a Value, path: &str) -> (String,
             (name, tail) = rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len()));
             told.push_str(if told.is_empty() { "" } else { "." });
             told.push_str(name);
-            (schema, value) = (schema.and_then(|s| s.properties.get(name)), value.and_then(|value| value.get(name)));
+            schema = schema.and_then(|s| s.properties.get(name));
+            value = value.and_then(|value| value.get(name));
         }
         rest = tail.strip_prefix('.').unwrap_or(tail);
     }

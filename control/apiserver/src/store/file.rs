@@ -67,7 +67,8 @@ impl DataFile {
         let lock = lock(path)?;
         let io = |source| open_error(path, source);
         let copy_path = beside(path, "copy");
-        let (found, copy) = (read(path)?, read(&copy_path)?);
+        let found = read(path)?;
+        let copy = read(&copy_path)?;
         let (bytes, scan, salvaged) = match salvage::check(found.as_deref(), copy.as_deref()) {
             Ok(scan) => (found.unwrap_or_default(), scan, None),
             Err(Damage::Missing) if copy.is_none() => {
@@ -77,14 +78,16 @@ impl DataFile {
                 (bytes, scan, None)
             }
             Err(damage) => {
-                let (found, copy) = (found.unwrap_or_default(), copy.as_deref().unwrap_or_default());
+                let found = found.unwrap_or_default();
+                let copy = copy.as_deref().unwrap_or_default();
                 let (bytes, salvaged) = salvage_file(path, damage, &found, copy, hook)?;
                 let scan = log::scan(&bytes)?;
                 (bytes, scan, Some(salvaged))
             }
         };
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(io)?;
-        let (good_bytes, base_bytes) = (scan.good_bytes as u64, load(scan.frames, state)?);
+        let good_bytes = scan.good_bytes as u64;
+        let base_bytes = load(scan.frames, state)?;
         if scan.good_bytes < bytes.len() {
             tracing::warn!(cut_bytes = bytes.len() - scan.good_bytes, "cutting the torn tail of the data file");
             file.set_len(good_bytes).map_err(io)?;
@@ -259,7 +262,9 @@ impl DataFile {
             shared.lock().failed = Some(why);
             return;
         }
-        (self.file, self.good_bytes, self.base_bytes) = (file, bytes.len() as u64, bytes.len() as u64);
+        self.file = file;
+        self.good_bytes = bytes.len() as u64;
+        self.base_bytes = bytes.len() as u64;
         self.set_copy(replace(&copy_path, &bytes));
     }
 }

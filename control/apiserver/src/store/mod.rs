@@ -189,7 +189,8 @@ impl std::fmt::Display for Salvage {
             false => "from the readable parts of both copies, so objects may be missing or out of date",
         };
         let kept: Vec<_> = self.kept.iter().map(|path| path.display().to_string()).collect();
-        let (path, kept) = (self.path.display(), kept.join(" and "));
+        let path = self.path.display();
+        let kept = kept.join(" and ");
         write!(
             f,
             "The API server's data file {path} {}. {} objects were recovered {source}. ",
@@ -262,7 +263,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Salvage`], [`StoreError::OtherFormat`], [`StoreError::Corrupt`], [`StoreError::InUse`] or [`StoreError::Open`].
     pub fn open(path: &Path, options: StoreOptions) -> Result<Self, StoreError> {
-        let (hook, mut state) = (options.on_salvage, State::new(options, true));
+        let hook = options.on_salvage;
+        let mut state = State::new(options, true);
         let (file, salvage) = file::DataFile::open(path, &mut state, hook)?;
         let shared = shared(state);
         let flusher = std::thread::Builder::new()

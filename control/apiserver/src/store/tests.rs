@@ -217,7 +217,8 @@ fn values(model: &Model) -> Vec<(&str, u64)> {
 fn open(files: Files) -> (Model, Option<Salvage>) {
     let (directory, path) = lay_out(&files);
     let store = Store::open(&path, StoreOptions::default()).unwrap();
-    let (model, salvage) = (payloads(&store), store.salvage().cloned());
+    let model = payloads(&store);
+    let salvage = store.salvage().cloned();
     drop(store);
     if let Some(salvage) = &salvage {
         let kept: Vec<_> = salvage.kept.iter().map(|path| std::fs::read(path).unwrap()).collect();
@@ -254,7 +255,8 @@ fn two_files_that_are_damaged_at_different_bytes_supply_every_object() {
     let intact = salvage::recover(&[], &bytes).records;
     for at in 0..bytes.len() {
         for other in [at + 2, at + 40, at + 300].map(|other| other % bytes.len()) {
-            let (file, copy) = (flipped(&bytes, at), flipped(&bytes, other));
+            let file = flipped(&bytes, at);
+            let copy = flipped(&bytes, other);
             assert!(salvage::check(Some(&file), Some(&copy)).is_err(), "bytes {at} and {other}");
             assert_eq!(salvage::recover(&file, &copy).records, intact, "bytes {at} and {other}");
         }

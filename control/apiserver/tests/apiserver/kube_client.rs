@@ -95,7 +95,8 @@ async fn objects_are_created_read_changed_and_deleted() {
         refusal(apply).message,
         r#"Apply failed with 1 conflict: conflict with "before-first-apply" using test.example/v1: .spec.size"#
     );
-    let (force, manifest) = (PatchParams::apply("me").force(), Patch::Apply(gadget("a", json!({"size": 8}))));
+    let force = PatchParams::apply("me").force();
+    let manifest = Patch::Apply(gadget("a", json!({"size": 8})));
     let applied = api.patch("a", &force, &manifest).await.unwrap();
     assert_eq!(applied.data["spec"]["size"], 8);
     assert_eq!(api.patch("a", &force, &manifest).await.unwrap().metadata, applied.metadata, "nothing is written again");
@@ -112,10 +113,8 @@ async fn names_can_be_generated_and_are_checked() {
     let mut object = gadget("", json!({"size": 2}));
     object.metadata.name = None;
     object.metadata.generate_name = Some("gen-".to_owned());
-    let (first, second) = (
-        api.create(&PostParams::default(), &object).await.unwrap(),
-        api.create(&PostParams::default(), &object).await.unwrap(),
-    );
+    let first = api.create(&PostParams::default(), &object).await.unwrap();
+    let second = api.create(&PostParams::default(), &object).await.unwrap();
     assert!(first.name_any().starts_with("gen-") && first.name_any() != second.name_any());
     for name in ["Upper", "under_score", "-dash"] {
         let refused = refusal(api.create(&PostParams::default(), &gadget(name, json!({"size": 2}))).await);

@@ -42,13 +42,17 @@ async fn every_bad_request_gets_a_status() {
         object.to_string()
     };
     let version = gadget(json!({"metadata": {"resourceVersion": "7"}}));
-    let (other_kind, other_namespace) =
-        (gadget(json!({"kind": "Other"})), gadget(json!({"metadata": {"namespace": "x"}})));
+    let other_kind = gadget(json!({"kind": "Other"}));
+    let other_namespace = gadget(json!({"metadata": {"namespace": "x"}}));
     let one = &format!("{GADGETS}/a");
-    let (bad_limit, bad_match) = (&format!("{GADGETS}?limit=x"), &format!("{GADGETS}?resourceVersionMatch=Never"));
-    let (bad_label, bad_version) = (&format!("{GADGETS}?labelSelector=a%20b"), &format!("{GADGETS}?resourceVersion=x"));
-    let (future, bad_continue) = (&format!("{GADGETS}?resourceVersion=99999"), &format!("{GADGETS}?continue=zz"));
-    let (bad_dry_run, bad_scale) = (&format!("{GADGETS}?dryRun=Some"), &format!("{GADGETS}/a/scale"));
+    let bad_limit = &format!("{GADGETS}?limit=x");
+    let bad_match = &format!("{GADGETS}?resourceVersionMatch=Never");
+    let bad_label = &format!("{GADGETS}?labelSelector=a%20b");
+    let bad_version = &format!("{GADGETS}?resourceVersion=x");
+    let future = &format!("{GADGETS}?resourceVersion=99999");
+    let bad_continue = &format!("{GADGETS}?continue=zz");
+    let bad_dry_run = &format!("{GADGETS}?dryRun=Some");
+    let bad_scale = &format!("{GADGETS}/a/scale");
     for (method, path, body, code) in [
         ("GET", "/nothing", String::new(), 404),
         ("GET", "/apis/none.example/v1", String::new(), 404),

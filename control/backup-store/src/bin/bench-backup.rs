@@ -58,7 +58,8 @@ fn measure(program: &str, args: &[&str]) -> Result {
     if !Command::new(program).args(args).stdout(Stdio::null()).status()?.success() {
         return Err(format!("{program} {args:?} failed").into());
     }
-    let (elapsed, usage) = (start.elapsed(), getrusage(UsageWho::RUSAGE_CHILDREN)?);
+    let elapsed = start.elapsed();
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let cpu = (usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6;
     nix::unistd::syncfs(File::open(".")?)?;
     let sync = start.elapsed() - elapsed;
@@ -114,7 +115,8 @@ async fn addax(options: Options, args: &[&str]) -> Result {
 
 /// Writes a block in which every 4 KiB page is half noise and half one repeated byte.
 fn write_block(image: &File, offset: u64, seed: u64) -> io::Result<()> {
-    let (mut block, mut random) = (vec![b'x'; BLOCK as usize], fastrand::Rng::with_seed(offset + seed));
+    let mut block = vec![b'x'; BLOCK as usize];
+    let mut random = fastrand::Rng::with_seed(offset + seed);
     block.chunks_mut(4096).for_each(|page| random.fill(&mut page[..2048]));
     image.write_all_at(&block, offset)
 }
@@ -188,7 +190,8 @@ impl Bench {
         let operation = format!("Increment of {} MiB, {:4} GiB", ranges.len() as u64 * BLOCK / MIB, size / GIB);
         for run in 1..=runs {
             changed.clone().try_for_each(|offset| write_block(&image, offset, run as u64))?;
-            let (name, base) = (format!("b{run}"), format!("snapshot-b{}", run - 1));
+            let name = format!("b{run}");
+            let base = format!("snapshot-b{}", run - 1);
             for contender in turns(run) {
                 let mut args = vec!["backup", &urls[contender], "data", &name, "image", &base];
                 args.extend(ranges.iter().map(String::as_str));

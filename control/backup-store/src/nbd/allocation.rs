@@ -36,7 +36,8 @@ pub(super) async fn list(stream: impl AsyncRead + AsyncWrite + Unpin, name: &str
         select_export(&mut stream, name).await
     };
     let size = timeout(DEADLINE, handshake).await??;
-    let (mut extents, mut offset) = (Vec::new(), 0);
+    let mut extents = Vec::new();
+    let mut offset = 0;
     while offset < size {
         offset = timeout(DEADLINE, block_status(&mut stream, offset..size, &mut extents)).await??;
     }
@@ -65,14 +66,17 @@ async fn block_status(
     extents: &mut Vec<Range<u64>>,
 ) -> io::Result<u64> {
     const ZERO: u32 = 2;
-    let (mut offset, length) = (range.start, (range.end - range.start).min(REQUEST_BYTES) as u32);
+    let mut offset = range.start;
+    let length = (range.end - range.start).min(REQUEST_BYTES) as u32;
     stream.write_all(&fields!(REQUEST_MAGIC, 0u16, command::BLOCK_STATUS, 0u64, offset, length)).await?;
     let head = (stream.read_u32().await?, stream.read_u16().await?, stream.read_u16().await?);
     let failed = || violation(format!("the NBD server reported no block status at offset {}", range.start));
     if head != (STRUCTURED_REPLY_MAGIC, CHUNK_DONE, CHUNK_BLOCK_STATUS) {
         return Err(failed());
     }
-    let (_cookie, payload, _context) = (stream.read_u64().await?, stream.read_u32().await?, stream.read_u32().await?);
+    let _cookie = stream.read_u64().await?;
+    let payload = stream.read_u32().await?;
+    let _context = stream.read_u32().await?;
     for _ in 0..payload / 8 {
         let end = range.end.min(offset + u64::from(stream.read_u32().await?));
         if stream.read_u32().await? & ZERO == 0 {

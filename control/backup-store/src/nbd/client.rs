@@ -93,7 +93,8 @@ impl Client {
     pub async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
         for start in (0..buffer.len()).step_by(READ_BYTES) {
             let part = start..buffer.len().min(start + READ_BYTES);
-            let (offset, length) = (offset + start as u64, part.len() as u64);
+            let offset = offset + start as u64;
+            let length = part.len() as u64;
             buffer = self.request(command::READ, offset, length, Bytes::new(), (buffer, part)).await?;
         }
         Ok(buffer)
@@ -209,7 +210,9 @@ async fn send(
 
 async fn receive(mut reader: impl AsyncRead + Unpin, pending: &Pending) -> io::Result<()> {
     loop {
-        let (magic, error, cookie) = (reader.read_u32().await?, reader.read_u32().await?, reader.read_u64().await?);
+        let magic = reader.read_u32().await?;
+        let error = reader.read_u32().await?;
+        let cookie = reader.read_u64().await?;
         let request = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&cookie);
         let request =
             request.filter(|_| magic == SIMPLE_REPLY_MAGIC).ok_or_else(|| violation("unexpected NBD reply"))?;

@@ -121,7 +121,9 @@ async fn handshake(
     let padding = if reader.read_u32().await? & u32::from(NO_ZEROES) == 0 { 124 } else { 0 };
     let mut negotiated = Negotiated::default();
     loop {
-        let (magic, option, length) = (reader.read_u64().await?, reader.read_u32().await?, reader.read_u32().await?);
+        let magic = reader.read_u64().await?;
+        let option = reader.read_u32().await?;
+        let length = reader.read_u32().await?;
         if magic != OPTION_MAGIC || length > OPTION_BYTES_MAX {
             return Err(violation(format!("malformed NBD option, or option of more than {OPTION_BYTES_MAX} bytes")));
         }
@@ -200,8 +202,11 @@ async fn receive<'a>(reader: &mut (impl AsyncRead + Unpin), memory: &'a Semaphor
         Err(error) => return Err(error),
     }
     let rest = async {
-        let (flags, command, cookie) = (reader.read_u16().await?, reader.read_u16().await?, reader.read_u64().await?);
-        let (offset, length) = (reader.read_u64().await?, reader.read_u32().await?);
+        let flags = reader.read_u16().await?;
+        let command = reader.read_u16().await?;
+        let cookie = reader.read_u64().await?;
+        let offset = reader.read_u64().await?;
+        let length = reader.read_u32().await?;
         if command == command::WRITE {
             tokio::io::copy(&mut reader.take(length.into()), &mut tokio::io::sink()).await?;
         }
@@ -253,7 +258,8 @@ async fn execute<'a, E: Export + ?Sized>(
 fn extents<E: Export + ?Sized>(export: &E, request: &Request<'_>) -> Vec<u8> {
     const ONE_EXTENT: u16 = 1 << 3;
     const HOLE_AND_ZERO: u32 = 3;
-    let (mut payload, mut done) = (fields!(ALLOCATION_ID), 0);
+    let mut payload = fields!(ALLOCATION_ID);
+    let mut done = 0;
     for _ in 0..if request.flags & ONE_EXTENT == 0 { EXTENTS_MAX } else { 1 } {
         let (length, is_hole) = export.extent(request.offset + u64::from(done));
         let length = length.clamp(1, (request.length - done).into()) as u32;

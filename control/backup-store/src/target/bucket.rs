@@ -214,7 +214,8 @@ impl BucketTarget {
             }
             return TargetError::Unavailable(self.describe(verb, key, &cause));
         };
-        let (code, message) = (element(body, "Code"), element(body, "Message"));
+        let code = element(body, "Code");
+        let message = element(body, "Message");
         let advice = match status {
             401 | 403 => Some("check the credentials and their permissions"),
             300..=399 | 404 => Some("check that the bucket exists, and check the region and the endpoint"),

@@ -354,7 +354,8 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary directory");
         let gate = Arc::new(std::sync::Barrier::new(THREADS_PER_ROOT + 1));
         for _ in 0..2 * THREADS_PER_ROOT {
-            let (target, gate) = (Directory::new(root.path().into()), gate.clone());
+            let target = Directory::new(root.path().into());
+            let gate = gate.clone();
             let write = target.run("write", "late", move |call| {
                 gate.wait();
                 call.write(b"data").map_err(|error| call.failed(error))

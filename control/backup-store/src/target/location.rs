@@ -175,7 +175,9 @@ pub struct BackupUrl {
 /// [`TargetError::Invalid`] if the target's URL is malformed, or if `backup` or `volume` is missing or repeated.
 pub fn split_backup_url(url: &str) -> Result<BackupUrl, TargetError> {
     let (base, query) = url.split_once('?').unwrap_or((url, ""));
-    let (mut volumes, mut backups, mut others) = (Vec::new(), Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut backups = Vec::new();
+    let mut others = Vec::new();
     for parameter in query.split('&') {
         match form_urlencoded::parse(parameter.as_bytes()).next() {
             Some((name, value)) if name == "volume" => volumes.push(value),

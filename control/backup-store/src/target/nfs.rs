@@ -62,7 +62,8 @@ impl Drop for Background {
 impl Connection {
     fn start() -> std::io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (mounted, stop) = (Mounted::default(), CancellationToken::new());
+        let mounted = Mounted::default();
+        let stop = CancellationToken::new();
         let connection = Self {
             runtime: runtime.handle().clone(),
             mounted: mounted.clone(),
@@ -132,7 +133,9 @@ impl Nfs {
         check_key(key, verb == "list")?;
         let unavailable = |cause: &dyn std::fmt::Display| TargetError::Unavailable(self.describe(verb, key, cause));
         let mut used = self.connection().map_err(|error| unavailable(&error))?;
-        let (mounted, export, owned_key) = (used.connection.mounted.clone(), self.export.clone(), key.to_owned());
+        let mounted = used.connection.mounted.clone();
+        let export = self.export.clone();
+        let owned_key = key.to_owned();
         // Dropping the set aborts the task, so that a cancelled call sends no further requests.
         let mut task = tokio::task::JoinSet::new();
         let call = async move {
@@ -349,7 +352,8 @@ async fn write(mount: &dyn Mount, key: &str, data: Bytes) -> nfs_rs::Result<()> 
 
 /// Returns the handle of the directory that contains `key`, and creates the missing directories.
 async fn create_parents(mount: &dyn Mount, key: &str) -> nfs_rs::Result<Bytes> {
-    let (mut handle, mut missing) = (mount.getfh().await, Vec::new());
+    let mut handle = mount.getfh().await;
+    let mut missing = Vec::new();
     for parent in parents(key) {
         if let Some(found) = if_present(mount.lookup_path(parent).await)? {
             handle = found.fh;

@@ -35,14 +35,16 @@ async fn backup(store: &Store, name: &str, image: &BackingImageReference, volume
 
 #[tokio::test(start_paused = true)]
 async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image() -> Result<()> {
-    let (store, volume) = (store(&MemoryTarget::new()), clone_of("ijkl"));
+    let store = store(&MemoryTarget::new());
+    let volume = clone_of("ijkl");
     let image = put_image(&store, "os", "ijkl").await;
     for (name, blocks, listed) in [("b1", "a.kl..", 2), ("b2", "a..lb.", 4)] {
         advance(&volume, name, blocks);
         let info = backup(&store, name, &image, &volume).await?;
         assert_eq!((info.stored_size, info.incremental), (listed * BLOCK as u64, name == "b2"));
     }
-    let (first, second) = (store.image(VOLUME, "b1").await?, store.image(VOLUME, "b2").await?);
+    let first = store.image(VOLUME, "b1").await?;
+    let second = store.image(VOLUME, "b2").await?;
     let below = store.raw_backing_image_of(&first).await?.expect("a backing image");
     for (before, mode, backup, after) in [
         ("ijkl..", Mode::Empty, &second, "a..lb."),
@@ -63,7 +65,8 @@ async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image()
 async fn a_different_image_with_the_same_name_replaces_nothing() -> Result<()> {
     let target = MemoryTarget::new();
     let store = store(&target);
-    let (old, new) = (put_image(&store, "os", "ij").await, put_image(&store, "os", "k.").await);
+    let old = put_image(&store, "os", "ij").await;
+    let new = put_image(&store, "os", "k.").await;
     assert_eq!(put_image(&store, "os", "k.").await, new);
     assert_eq!(store.list_backing_images().await?, names(&["os", &new.name]));
     assert_eq!(backup(&store, "b1", &old, &clone_of("ij")).await?.backing_image, Some(old.name));
@@ -76,7 +79,8 @@ async fn a_different_image_with_the_same_name_replaces_nothing() -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_deletion_spares_images_in_use_and_shared_blocks() -> Result<()> {
     let target = MemoryTarget::new();
-    let (store, volume) = (store(&target), clone_of("ij"));
+    let store = store(&target);
+    let volume = clone_of("ij");
     let image = put_image(&store, "os", "ij").await;
     put_image(&store, "twin", "ij").await;
     backup(&store, "b1", &image, &volume).await?;

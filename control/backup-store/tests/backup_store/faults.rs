@@ -60,7 +60,8 @@ impl Operation {
             Self::FirstBackup => drop(backup(store, "b1", volume).await?),
             Self::IncrementalBackup => drop(backup(store, "b3", volume).await?),
             Self::Restore | Self::Increment => {
-                let (old, new) = (store.image(VOLUME, "b1").await?, store.image(VOLUME, "b3").await?);
+                let old = store.image(VOLUME, "b1").await?;
+                let new = store.image(VOLUME, "b3").await?;
                 let mode = if self == Self::Restore { Mode::Empty } else { Mode::Increment(&old) };
                 store.restore(&new, sink, mode, false, &transfer).await?;
                 assert!(sink.content() == content(CONTENTS[2]));
@@ -113,7 +114,8 @@ async fn explore(operation: Operation) {
     let healthy = initial.copy();
     operation.run(&store(&healthy), &volume, &operation.sink()).await.expect("a run without faults");
     assert_eq!(healthy.keys(".lck"), names(&[]));
-    let (expected, complete) = (summary(&healthy).await, operation.check(&healthy, true, "no fault").await);
+    let expected = summary(&healthy).await;
+    let complete = operation.check(&healthy, true, "no fault").await;
 
     let omit = |text: &str| Fault::Omit(text.to_owned());
     let common = [Fault::Unavailable, Fault::LostReply, Fault::Hang, Fault::Truncated, omit(""), omit("backup_b2")];
@@ -122,7 +124,9 @@ async fn explore(operation: Operation) {
     for (fault, extent) in once.chain(lasting.map(|fault| (fault, Extent::Forever))) {
         for position in 0..healthy.requests().len() {
             let case = format!("{operation:?}, {fault:?} {extent:?} at request {position}");
-            let (target, sink, injected) = (initial.copy(), operation.sink(), fault.clone());
+            let target = initial.copy();
+            let sink = operation.sink();
+            let injected = fault.clone();
             target.inject(move |number, _, _| match extent {
                 _ if number == position => Some(injected.clone()),
                 Extent::Forever if number > position && injected == Fault::LostReply => Some(Fault::Unavailable),

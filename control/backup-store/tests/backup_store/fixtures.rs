@@ -53,7 +53,8 @@ async fn extents(path: &Path) -> Value {
     let mut pieces: Vec<u64> =
         allocated.iter().flat_map(|range| range.start / PIECE..range.end.div_ceil(PIECE)).collect();
     pieces.dedup();
-    let (file, zeroes) = (File::open(path).expect("open"), vec![0; PIECE as usize]);
+    let file = File::open(path).expect("open");
+    let zeroes = vec![0; PIECE as usize];
     let mut runs: Vec<(u64, u64, Sha256)> = Vec::new();
     for offset in pieces.into_iter().map(|piece| piece * PIECE) {
         let mut data = zeroes.clone();
@@ -157,8 +158,10 @@ async fn a_deletion_leaves_what_longhorn_leaves() {
 #[tokio::test]
 async fn backing_images_and_the_backups_over_them_give_their_hashes() {
     let entry = stores().into_iter().find(|entry| entry["file"] == "backing-image.tar.zst").expect("the store");
-    let ((directory, store), transfer) = (unpack(&entry), Transfer::default());
-    let (path, expected) = (directory.path().join("image"), &entry["backing_images"][0]);
+    let (directory, store) = unpack(&entry);
+    let transfer = Transfer::default();
+    let path = directory.path().join("image");
+    let expected = &entry["backing_images"][0];
     let hash = || format!("{:x}", Sha256::digest(std::fs::read(&path).expect("read")));
     assert_eq!(store.list_backing_images().await.expect("list"), [text(&expected["name"])]);
     let file = store.backing_image(text(&expected["name"])).await.expect("open");

@@ -211,7 +211,8 @@ async fn longhorn_restores_other_formats() -> Result {
     for (compression, block_size) in
         [(Compression::Gzip, 2 * MIB), (Compression::None, 2 * MIB), (Compression::Lz4, 16 * MIB)]
     {
-        let (shared, snapshot) = (Shared::new()?, Snapshot::new().change("none", 15 * MIB..16 * MIB, 1));
+        let shared = Shared::new()?;
+        let snapshot = Snapshot::new().change("none", 15 * MIB..16 * MIB, 1);
         let request = BackupRequest::new(VOLUME, "b1", "snapshot");
         let request = BackupRequest { compression, block_size: block_size as u64, ..request };
         shared.store.backup(&request, &snapshot, &Transfer::default()).await?;
@@ -240,7 +241,8 @@ async fn the_size_at_backup_survives_longhorn_growing_the_volume() -> Result {
 #[tokio::test]
 #[ignore = "needs Go"]
 async fn longhorn_locks_exclude_addax() -> Result {
-    let (shared, snapshot) = (Shared::new()?, Snapshot::new());
+    let shared = Shared::new()?;
+    let snapshot = Snapshot::new();
     shared.addax_backup("b1", &snapshot).await?;
     for kind in ["backup", "deletion"] {
         let mut lock = Command::new(&*PROGRAM);
@@ -286,7 +288,8 @@ impl Source for Paused {
 async fn an_addax_backup_excludes_a_deletion_by_longhorn() -> Result {
     // The build must not delay the refresh of the lock.
     LazyLock::force(&PROGRAM);
-    let (shared, first) = (Shared::new()?, Snapshot::new());
+    let shared = Shared::new()?;
+    let first = Snapshot::new();
     shared.addax_backup("b1", &first).await?;
     let second =
         Paused { snapshot: first.change("b1", 5..9, 7), reading: Semaphore::new(0), resumed: Semaphore::new(0) };
@@ -306,7 +309,9 @@ async fn an_addax_backup_excludes_a_deletion_by_longhorn() -> Result {
 #[tokio::test]
 #[ignore = "needs Go"]
 async fn longhorn_restores_a_backing_image_and_the_changes_to_it() -> Result {
-    let (shared, transfer, mut image) = (Shared::new()?, Transfer::default(), Snapshot::new());
+    let shared = Shared::new()?;
+    let transfer = Transfer::default();
+    let mut image = Snapshot::new();
     // The image has a hole and a short last block.
     image.data.truncate(9 * MIB);
     let info = shared.store.backup_backing_image("os", "uuid", 512, &image, &transfer).await?;

@@ -43,9 +43,11 @@ fn padded(data: &[u8], length: usize) -> Vec<u8> {
 }
 
 async fn run(steps: Vec<Step>, compression: Compression) {
-    let (target, transfer) = (MemoryTarget::new(), Transfer::default());
+    let target = MemoryTarget::new();
+    let transfer = Transfer::default();
     let store = store(&target);
-    let (volume, standby) = (MemoryVolume::new(vec![0; 9 * SECTOR]), MemoryVolume::new(vec![0; 9 * SECTOR]));
+    let volume = MemoryVolume::new(vec![0; 9 * SECTOR]);
+    let standby = MemoryVolume::new(vec![0; 9 * SECTOR]);
     let mut backups: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let mut followed: Option<Image> = None;
     for (number, step) in steps.into_iter().enumerate() {

@@ -37,15 +37,19 @@ async fn only_distinct_changed_blocks_are_transferred() {
     assert_eq!((info.incremental, info.stored_size), (true, 5 * BLOCK as u64));
     assert_eq!(block_requests(&target, Method::Put), 1);
 
-    let (old, new) = (store(&target).image(VOLUME, "b1").await, store(&target).image(VOLUME, "b2").await);
-    let (old, new) = (old.expect("open"), new.expect("open"));
+    let old = store(&target).image(VOLUME, "b1").await;
+    let new = store(&target).image(VOLUME, "b2").await;
+    let old = old.expect("open");
+    let new = new.expect("open");
     for (mode, before, downloads) in [
         (Mode::Empty, "......", 3),
         (Mode::Increment(&old), "abcdef", 2),
         (Mode::Compare, "ax.zea", 1),
         (Mode::Overwrite, "ax.zea", 1),
     ] {
-        let (client, sink, transfer) = (target.client(), MemoryVolume::new(content(before)), Transfer::default());
+        let client = target.client();
+        let sink = MemoryVolume::new(content(before));
+        let transfer = Transfer::default();
         store(&client).restore(&new, &sink, mode, false, &transfer).await.expect("restore");
         assert!(sink.content() == content("axx.ea"));
         assert_eq!(block_requests(&client, Method::Get), downloads, "{mode:?}");
@@ -103,7 +107,8 @@ async fn overwriting_repairs_every_replica_and_blocks_that_cannot_be_read() {
 #[tokio::test(start_paused = true)]
 async fn an_increment_can_change_the_block_size() {
     let (target, volume) = chain(&["ab.c"]).await;
-    let (store, transfer) = (store(&target), Transfer::default());
+    let store = store(&target);
+    let transfer = Transfer::default();
     let old = store.image(VOLUME, "b1").await.expect("open");
     store.delete_volume(VOLUME).await.expect("delete");
     advance(&volume, "b2", "a...");
@@ -111,7 +116,8 @@ async fn an_increment_can_change_the_block_size() {
         .backup(&BackupRequest { block_size: 2 * BLOCK as u64, ..request("b2") }, &volume, &transfer)
         .await
         .expect("backup");
-    let (new, sink) = (store.image(VOLUME, "b2").await.expect("open"), MemoryVolume::new(content("ab.c")));
+    let new = store.image(VOLUME, "b2").await.expect("open");
+    let sink = MemoryVolume::new(content("ab.c"));
     store.restore(&new, &sink, Mode::Increment(&old), false, &transfer).await.expect("restore");
     assert!(sink.content() == content("a..."));
 }
@@ -176,9 +182,11 @@ async fn a_resumed_backup_keeps_its_blocks_and_its_snapshot() {
 #[tokio::test(start_paused = true)]
 async fn missing_and_bad_blocks_are_not_inherited() {
     let (target, volume) = chain(&["abcb"]).await;
-    let (store, transfer) = (store(&target), Transfer::default());
+    let store = store(&target);
+    let transfer = Transfer::default();
     target.put(&block_key(&target, "b"), vec![0; 4 * BLOCK].into()).await.expect("put");
-    let (image, sink) = (store.image(VOLUME, "b1").await.expect("open"), MemoryVolume::new(content("zzzz")));
+    let image = store.image(VOLUME, "b1").await.expect("open");
+    let sink = MemoryVolume::new(content("zzzz"));
     let report = store.restore(&image, &sink, Mode::Compare, true, &transfer).await.expect("restore");
     assert_eq!(report.bad_offsets, [BLOCK as u64, 3 * BLOCK as u64]);
     assert!(sink.content() == content("a.c."));
@@ -215,7 +223,8 @@ async fn verification_repairs_what_the_source_holds_and_records_the_rest() {
     for block in ["a", "b"] {
         target.put(&block_key(&target, block), "damaged".into()).await.expect("put");
     }
-    let (reader, transfer) = (target.client(), Transfer::default());
+    let reader = target.client();
+    let transfer = Transfer::default();
     reader.inject(|_, _, _| Some(Fault::ReadOnly));
     let report = store(&reader).verify(VOLUME, None, Some(&volume), &transfer).await.expect("verify");
     assert_eq!((report.checked_blocks, report.repaired_blocks, report.bad_blocks, report.recorded), (4, 0, 2, false));
@@ -261,7 +270,8 @@ async fn operations_wait_for_live_locks_by_the_clock_of_the_server() {
     const DELETION: &str = r#"{"Name":"lock-0","Type":2,"Acquired":true}"#;
     for (lock, backup_waits) in [(SHARED, false), (DELETION, true), ("{", true)] {
         let (target, volume) = chain(&["ab"]).await;
-        let (store, start) = (store(&target), Instant::now());
+        let store = store(&target);
+        let start = Instant::now();
         plant_lock(&target, lock).await;
         assert_restores(&target, "b1", "ab").await;
         let impatient = store.with_options(Options { lock_wait: 10 * SECOND, ..Options::default() });
@@ -323,7 +333,8 @@ async fn a_lock_that_is_not_refreshed_stops_commits_and_collections() {
         let (target, volume) = chain(&["abcdef", "ghijkl"]).await;
         advance(&volume, "b3", "mnopqr");
         let client = || {
-            let (client, start) = (target.client(), Instant::now());
+            let client = target.client();
+            let start = Instant::now();
             client.inject(move |_, method, key| match method {
                 Method::Put | Method::Delete if key.ends_with(".blk") => Some(Fault::Delay(50 * SECOND)),
                 Method::Put if key.ends_with(".lck") && !refreshed && start.elapsed() > 5 * SECOND => Some(Fault::Hang),
@@ -344,8 +355,9 @@ async fn a_lock_that_is_not_refreshed_stops_commits_and_collections() {
 async fn a_cancelled_backup_releases_its_lock() {
     let (target, volume) = chain(&["a"]).await;
     advance(&volume, "b2", "b");
-    let (store, transfer, request) =
-        (store(&slow(&target, Method::Put, ".blk", 50 * SECOND)), Transfer::default(), request("b2"));
+    let store = store(&slow(&target, Method::Put, ".blk", 50 * SECOND));
+    let transfer = Transfer::default();
+    let request = request("b2");
     let cancel = async {
         sleep(10 * SECOND).await;
         assert_eq!(target.keys(".lck").len(), 1);
@@ -362,10 +374,12 @@ async fn a_cancelled_backup_releases_its_lock() {
 async fn a_lock_is_removed_only_after_its_write_has_finished() {
     let (target, volume) = chain(&["a"]).await;
     advance(&volume, "b2", "b");
-    let (store, request) = (store(&slow(&target, Method::Put, ".lck", 4 * SECOND)), request("b2"));
+    let store = store(&slow(&target, Method::Put, ".lck", 4 * SECOND));
+    let request = request("b2");
     // The second write begins after the settle time of two seconds.
     for (cancelled, written) in [(1, 4), (7, 10)] {
-        let (transfer, start) = (Transfer::default(), Instant::now());
+        let transfer = Transfer::default();
+        let start = Instant::now();
         let cancel = async {
             sleep(cancelled * SECOND).await;
             transfer.cancel.cancel();
@@ -378,8 +392,10 @@ async fn a_lock_is_removed_only_after_its_write_has_finished() {
 
 #[tokio::test(start_paused = true)]
 async fn transfers_keep_the_bandwidth_limit() {
-    let (store, volume) = (store(&MemoryTarget::new()), MemoryVolume::new(content("abcdefghij")));
-    let (transfer, start) = (Transfer { bandwidth: Some(BLOCK as u64), ..Transfer::default() }, Instant::now());
+    let store = store(&MemoryTarget::new());
+    let volume = MemoryVolume::new(content("abcdefghij"));
+    let transfer = Transfer { bandwidth: Some(BLOCK as u64), ..Transfer::default() };
+    let start = Instant::now();
     store
         .backup(&BackupRequest { compression: Compression::None, ..request("b1") }, &volume, &transfer)
         .await

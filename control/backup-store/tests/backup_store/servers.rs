@@ -103,11 +103,14 @@ async fn check_contract(target: &dyn Target) -> Result<(), TargetError> {
 /// Backs up an image through `writer`, restores it through `reader`, and deletes it.
 async fn check_round_trip(writer: Arc<dyn Target>, reader: Arc<dyn Target>) -> Result<(), Box<dyn std::error::Error>> {
     let directory = tempfile::tempdir()?;
-    let (source, restored) = (directory.path().join("source"), directory.path().join("restored"));
+    let source = directory.path().join("source");
+    let restored = directory.path().join("restored");
     let data = [noise(3 * MIB), vec![0; 3 * MIB].into(), noise(2 * MIB)].concat();
     std::fs::write(&source, &data)?;
     let store = |target| Store::new(target, Options { lock_settle: Duration::ZERO, ..Options::default() });
-    let (objects, writer, reader) = (writer.clone(), store(writer), store(reader));
+    let objects = writer.clone();
+    let writer = store(writer);
+    let reader = store(reader);
     let transfer = Transfer::default();
     writer.backup(&BackupRequest::new("data", "first", "snapshot"), &FileSource::open(&source)?, &transfer).await?;
     assert_eq!(reader.list_volumes().await?, ["data"]);
@@ -179,7 +182,8 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}", listener.local_addr()?);
         let proxy = Self { url, fault: Arc::new(Mutex::new(Fault::None)), requests: Arc::default() };
-        let (fault, requests) = (proxy.fault.clone(), proxy.requests.clone());
+        let fault = proxy.fault.clone();
+        let requests = proxy.requests.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let fault = *fault.lock().expect("not poisoned");
@@ -212,7 +216,8 @@ impl Proxy {
         };
         let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
         server.write_all(&head).await?;
-        let ((mut from_client, mut to_client), (from_server, mut to_server)) = (client.split(), server.split());
+        let (mut from_client, mut to_client) = client.split();
+        let (from_server, mut to_server) = server.split();
         let mut from_server = from_server.take(limit);
         tokio::select! {
             result = tokio::io::copy(&mut from_client, &mut to_server) => result.map(drop),
@@ -266,7 +271,8 @@ async fn a_full_directory_keeps_the_old_object() -> Outcome {
 #[ignore = "needs MinIO"]
 async fn s3_meets_the_contract_over_tls() -> Outcome {
     let minio = Minio::start_with_tls();
-    let (url, credentials) = (format!("{}some/prefix", minio.url()), minio.credentials());
+    let url = format!("{}some/prefix", minio.url());
+    let credentials = minio.credentials();
     target(&minio.url(), &credentials).put("some/prefix-of-another-store/x", noise(1)).await?;
     let writer = target(&url, &credentials);
     check_contract(&*writer).await?;
@@ -333,7 +339,8 @@ async fn s3_failures_are_never_reported_as_absence() -> Outcome {
 #[ignore = "needs root and NFS-Ganesha"]
 async fn nfs_meets_the_contract() -> Outcome {
     let mut ganesha = Ganesha::start();
-    let (url, none) = (ganesha.url(), Credentials::new());
+    let url = ganesha.url();
+    let none = Credentials::new();
     for version in ["4.1", "4.2"] {
         check_contract(&*target(&format!("{url},nfsvers={version}"), &none)).await?;
     }

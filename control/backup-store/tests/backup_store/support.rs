@@ -38,7 +38,8 @@ pub async fn backup(store: &Store, name: &str, volume: &MemoryVolume) -> Result<
 
 /// Creates a store with the backups `b1`, `b2` and so on.
 pub async fn chain(contents: &[&str]) -> (Arc<MemoryTarget>, MemoryVolume) {
-    let (target, volume) = (MemoryTarget::new(), MemoryVolume::new(Vec::new()));
+    let target = MemoryTarget::new();
+    let volume = MemoryVolume::new(Vec::new());
     for (blocks, number) in contents.iter().zip(1..) {
         advance(&volume, &format!("b{number}"), blocks);
         backup(&store(&target), &format!("b{number}"), &volume).await.expect("backup");

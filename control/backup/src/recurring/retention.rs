@@ -37,7 +37,8 @@ fn set_policy(plan: &mut Plan, old: &Backup, policy: DeletionPolicy) {
 
 /// Applies the job's retention to the volume's backups, after the backup `latest` has completed or failed.
 pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, latest: &Backup) {
-    let (observed, target) = (plan.observed, latest.spec.backup_target.as_str());
+    let observed = plan.observed;
+    let target = latest.spec.backup_target.as_str();
     let is_own = |backup: &&Backup| {
         // A backup that failed before it began has no volume UID, and no data.
         let is_of_volume = backup.volume_uid() == volume.uuid()
@@ -87,7 +88,8 @@ pub fn system_backups_of<'a>(observed: &'a Observed, job: &RecurringJob) -> impl
 
 /// Applies the job's retention to its system backups, and to the volume backups that those made.
 pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
-    let (observed, target) = (plan.observed, target_of(job));
+    let observed = plan.observed;
+    let target = target_of(job);
     let mut own: Vec<&SystemBackup> = system_backups_of(observed, job).collect();
     own.sort_by_key(|backup| Reverse((run_number(job, backup), backup.creation_timestamp(), created_at(backup))));
     let in_state = |state| own.iter().copied().filter(move |backup| system::state(backup) == state);

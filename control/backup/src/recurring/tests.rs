@@ -18,7 +18,8 @@ pub fn cluster(volumes: &[&str]) -> Observed {
     observed.targets.insert(BackupTarget::new(DEFAULT, BackupTargetSpec::new("vfs:///store")));
     for name in volumes {
         let mut volume = Volume::new(name, VolumeSpec::with_size(1 << 20));
-        (volume.metadata.uid, volume.metadata.creation_timestamp) = (Some((*name).to_owned()), Some(Time(at(5))));
+        volume.metadata.uid = Some((*name).to_owned());
+        volume.metadata.creation_timestamp = Some(Time(at(5)));
         observed.volumes.insert(volume);
     }
     observed
@@ -27,8 +28,11 @@ pub fn cluster(volumes: &[&str]) -> Observed {
 /// A backup of volume `a` that job `j` made at this second.
 pub fn backup(name: &str, second: i64, state: BackupState) -> Backup {
     let mut backup = new_backup(name, "a", DEFAULT, (LABEL_TAKEN_BY, "j"));
-    let (status, time) = (backup.status.get_or_insert_default(), Some(Time(at(second))));
-    (status.state, status.snapshot_created_at, status.completed_at) = (state, time.clone(), time.clone());
+    let status = backup.status.get_or_insert_default();
+    let time = Some(Time(at(second)));
+    status.state = state;
+    status.snapshot_created_at = time.clone();
+    status.completed_at = time.clone();
     status.identity =
         Some(BackupIdentity { volume_uid: "a".to_owned(), sequence: second, ..BackupIdentity::default() });
     backup.metadata.creation_timestamp = time;
@@ -48,15 +52,19 @@ pub fn system_backup(name: &str, second: i64, state: BackupState) -> SystemBacku
         SystemBackup::new(name, SystemBackupSpec { backup_target: DEFAULT.to_owned(), ..Default::default() });
     backup.labels_mut().insert(LABEL_TAKEN_BY.to_owned(), "j".to_owned());
     backup.finalizers_mut().push(addax_api::backup::FINALIZER.to_owned());
-    (backup.metadata.uid, backup.metadata.creation_timestamp) = (Some(name.to_owned()), Some(Time(at(second))));
+    backup.metadata.uid = Some(name.to_owned());
+    backup.metadata.creation_timestamp = Some(Time(at(second)));
     let status = backup.status.get_or_insert_default();
-    (status.state, status.created_at) = (state, Some(Time(at(second))));
+    status.state = state;
+    status.created_at = Some(Time(at(second)));
     backup
 }
 
 /// The objects that a plan creates, the patches that it sends, and the names that it deletes.
 pub fn writes(observed: &Observed, key: &Key, second: i64) -> (Vec<Value>, Vec<Value>, Vec<String>) {
-    let (mut created, mut patches, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut created = Vec::new();
+    let mut patches = Vec::new();
+    let mut deleted = Vec::new();
     for action in plan(observed, key, at(second)).actions {
         match action {
             Action::Create { body, .. } => created.push(body),
@@ -90,7 +98,8 @@ fn runs(volume: &str) -> Key {
 
 #[test]
 fn volumes_take_turns_without_a_deadline_and_restoring_volumes_are_skipped() {
-    let (mut observed, mut job) = (cluster(&["a", "b", "c"]), job(Task::Backup, 1));
+    let mut observed = cluster(&["a", "b", "c"]);
+    let mut job = job(Task::Backup, 1);
     job.spec.concurrency = 1;
     observed.recurring_jobs.insert(job);
     let starting = |observed: &Observed| ["a", "b", "c"].map(|volume| writes(observed, &runs(volume), 100_000).1.len());
@@ -150,14 +159,16 @@ fn retention_deletes_only_the_surplus_backups_of_this_job_after_a_success() {
     observed.system_backups.insert(system_backup("s", 15, BackupState::Completed));
     assert_eq!(writes(&observed, &runs("a"), 100).2, ["failed", "b20"]);
     let mut by_age = job(Task::Backup, 1);
-    (by_age.spec.retain, by_age.spec.retain_seconds) = (0, 1);
+    by_age.spec.retain = 0;
+    by_age.spec.retain_seconds = 1;
     observed.recurring_jobs.insert(by_age);
     assert_eq!(writes(&observed, &runs("a"), 100_000).2, ["failed", "b30", "b20"]);
 }
 
 #[test]
 fn a_backup_fails_only_if_it_has_stopped_advancing() {
-    let (mut observed, mut running) = (cluster(&["a"]), backup("latest", 0, BackupState::InProgress));
+    let mut observed = cluster(&["a"]);
+    let mut running = backup("latest", 0, BackupState::InProgress);
     running.status.as_mut().unwrap().progress = 1;
     observed.backups.insert(running.clone());
     assert!(writes(&observed, &runs("a"), STALL_SECONDS - 1).1.is_empty());
@@ -170,7 +181,9 @@ fn a_backup_fails_only_if_it_has_stopped_advancing() {
 
 #[test]
 fn a_system_backup_job_runs_once_and_one_at_a_time() {
-    let (mut observed, key, mut job) = (cluster(&["a"]), Key::RecurringJob("j".to_owned()), job(Task::SystemBackup, 1));
+    let mut observed = cluster(&["a"]);
+    let key = Key::RecurringJob("j".to_owned());
+    let mut job = job(Task::SystemBackup, 1);
     observed.recurring_jobs.insert(job.clone());
     assert_eq!(writes(&observed, &runs("a"), 100), Default::default());
     let name = writes(&observed, &key, 100).0[0]["metadata"]["name"].as_str().unwrap().to_owned();
@@ -186,7 +199,8 @@ fn a_system_backup_job_runs_once_and_one_at_a_time() {
 
 #[test]
 fn an_expired_system_backup_takes_its_volume_backups_along_unless_they_are_still_needed() {
-    let (mut observed, key) = (cluster(&["a"]), Key::RecurringJob("j".to_owned()));
+    let mut observed = cluster(&["a"]);
+    let key = Key::RecurringJob("j".to_owned());
     observed.recurring_jobs.insert(job(Task::SystemBackup, 3));
     let made_by = |system: &str, second| backup(&hashed_name(system, &[system, "a"]), second, BackupState::Completed);
     for (name, second) in [("s1", 10), ("s2", 20), ("s3", 30)] {

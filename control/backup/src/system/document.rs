@@ -169,11 +169,13 @@ impl Document {
         // Any other source would let a document download a URL or copy an existing volume.
         self.backing_images.retain(|image| image.spec.source.backup.is_some());
         for image in &mut self.backing_images {
-            (image.metadata, image.status) = (portable(&image.metadata), None);
+            image.metadata = portable(&image.metadata);
+            image.status = None;
         }
         self.storage_classes.retain(|class| class.provisioner == CSI_DRIVER);
         for class in &mut self.storage_classes {
-            (class.metadata, class.allowed_topologies) = (portable(&class.metadata), None);
+            class.metadata = portable(&class.metadata);
+            class.allowed_topologies = None;
         }
         let volumes: std::collections::BTreeSet<&str> = self.volumes.iter().map(name).collect();
         self.persistent_volumes.retain(|found| handle(found).is_some_and(|volume| volumes.contains(volume)));
@@ -188,7 +190,9 @@ impl Document {
             claim.metadata = ObjectMeta { namespace: claim.metadata.namespace.take(), ..portable(&claim.metadata) };
             claim.status = None;
             let spec = claim.spec.get_or_insert_default();
-            (spec.data_source, spec.data_source_ref, spec.selector) = (None, None, None);
+            spec.data_source = None;
+            spec.data_source_ref = None;
+            spec.selector = None;
         }
         self
     }

@@ -186,7 +186,8 @@ pub fn plan_catalog(plan: &mut Plan, target: &str) {
             } else {
                 hashed_name(&stored.name, &[target, &stored.name, &writer(stored)])
             };
-            let (backup_target, stored_name) = (target.to_owned(), stored.name.clone());
+            let backup_target = target.to_owned();
+            let stored_name = stored.name.clone();
             let mut backup =
                 SystemBackup::new(&object, SystemBackupSpec { backup_target, stored_name, ..Default::default() });
             backup.labels_mut().insert(LABEL_TARGET.to_owned(), target.to_owned());
@@ -255,7 +256,9 @@ fn advance(
     system: &SystemBackup,
     status: &mut SystemBackupStatus,
 ) -> (BackupState, &'static str, String) {
-    let (observed, target, id) = (plan.observed, system.spec.backup_target.as_str(), uid(system));
+    let observed = plan.observed;
+    let target = system.spec.backup_target.as_str();
+    let id = uid(system);
     if let Some(why) = unwritable(observed, target) {
         return (BackupState::Failed, "TargetUnusable", why);
     }
@@ -349,7 +352,9 @@ fn pin_backups(plan: &mut Plan, system: &SystemBackup, document: &Document) {
 
 /// Backs up the ready backing images that the target lacks. Returns the images that are not done.
 fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
-    let (observed, target, mut waiting) = (plan.observed, &system.spec.backup_target, Vec::new());
+    let observed = plan.observed;
+    let target = &system.spec.backup_target;
+    let mut waiting = Vec::new();
     for image in document::images(observed).filter(|image| backup_of(observed, target, image).is_none()) {
         let object = hashed_name(name(image), &[uid(system), uid(image)]);
         let backup = observed.image_backups.get(&object);
@@ -387,7 +392,8 @@ fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a st
 
 /// Starts the next volume backups. Returns the volumes that are not done.
 fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
-    let (observed, mut waiting) = (plan.observed, Vec::new());
+    let observed = plan.observed;
+    let mut waiting = Vec::new();
     for volume in document::volumes(observed) {
         let backup = volume_backup(observed, system, name(volume));
         if backup.map_or_else(
@@ -395,7 +401,8 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a st
             |backup| is_unfinished(backup.state()) && !is_deleted(backup),
         ) {
             if backup.is_none() && waiting.len() < CONCURRENCY {
-                let (backup, creator) = (volume_backup_name(system, name(volume)), (LABEL_SYSTEM_BACKUP, name(system)));
+                let backup = volume_backup_name(system, name(volume));
+                let creator = (LABEL_SYSTEM_BACKUP, name(system));
                 plan.create(new_backup(&backup, name(volume), &system.spec.backup_target, creator));
             }
             waiting.push(name(volume));
@@ -406,7 +413,8 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a st
 
 /// Describes the volumes for which the system backup has no backup, or an older one than requested.
 fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Vec<&'a str>) -> String {
-    let (mut missing, mut older) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut older = Vec::new();
     for volume in document::volumes(observed) {
         if document::source(observed, system, volume).is_none() {
             missing.push(name(volume));
@@ -428,7 +436,8 @@ fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Ve
 }
 
 fn delete(plan: &mut Plan, old: &SystemBackup) {
-    let (target, id) = (&old.spec.backup_target, format!("delete-{}", uid(old)));
+    let target = &old.spec.backup_target;
+    let id = format!("delete-{}", uid(old));
     // The name of an unfinished or failed system backup may belong to the document of another cluster.
     let is_stored =
         !old.spec.stored_name.is_empty() || matches!(state(old), BackupState::Completed | BackupState::Unavailable);

@@ -55,7 +55,8 @@ pub fn plan_restore(plan: &mut Plan, restore: &str) {
 }
 
 fn create_objects(plan: &mut Plan, restore: &SystemRestore) -> Step {
-    let (id, wanted) = (uid(restore), &restore.spec.system_backup);
+    let id = uid(restore);
+    let wanted = &restore.spec.system_backup;
     let Some(backup) = plan.observed.system_backups.get(wanted).filter(|backup| !is_deleted(*backup)) else {
         let message = format!("system backup {wanted} does not exist; run `addax system-backup ls` to see which do");
         return (SystemRestoreState::Pending, "WaitingForSystemBackup", message);
@@ -83,7 +84,10 @@ fn create_objects(plan: &mut Plan, restore: &SystemRestore) -> Step {
 
 fn follow_volumes(plan: &mut Plan, restore: &SystemRestore, status: &mut SystemRestoreStatus) -> Step {
     let is_ours = |volume: &&Volume| volume.labels().get(LABEL_SYSTEM_BACKUP) == Some(&restore.spec.system_backup);
-    let (mut restored, mut waiting, mut failed, mut error) = (0, Vec::new(), Vec::new(), String::new());
+    let mut restored = 0;
+    let mut waiting = Vec::new();
+    let mut failed = Vec::new();
+    let mut error = String::new();
     for volume in plan.observed.volumes.iter().filter(is_ours).filter(|volume| !volume.is_being_erased()) {
         match volume.status.as_ref().and_then(|status| status.restore.as_ref()) {
             Some(state) if state.initialized || !state.restored_backup.is_empty() => restored += 1,

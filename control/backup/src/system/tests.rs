@@ -80,7 +80,8 @@ fn a_replaced_system_backup_becomes_unavailable_and_its_namesake_is_imported() {
 
 #[test]
 fn a_failed_volume_backup_is_replaced_by_an_earlier_one_and_reported() {
-    let (mut observed, system) = (cluster(&["a", "b"]), system_backup("s", 10, BackupState::InProgress));
+    let mut observed = cluster(&["a", "b"]);
+    let system = system_backup("s", 10, BackupState::InProgress);
     observed.backups.insert(backup("old", 6, BackupState::Completed));
     observed.backups.insert(backup(&volume_backup_name(&system, "a"), 10, BackupState::Failed));
     let sources: Vec<_> =
@@ -192,7 +193,8 @@ fn a_deleted_backup_is_replaced_by_the_newest_complete_one() {
 
 #[test]
 fn a_listing_imports_system_backups_and_an_empty_one_deletes_nothing() {
-    let (mut observed, key) = (cluster(&[]), Key::SystemCatalog(DEFAULT.to_owned()));
+    let mut observed = cluster(&[]);
+    let key = Key::SystemCatalog(DEFAULT.to_owned());
     let system_backups = vec![pb::SystemBackupInfo { name: "s1".to_owned(), ..Default::default() }];
     observed.listings.insert(DEFAULT.to_owned(), Listing { system_backups, ..Listing::default() });
     assert_eq!(writes(&observed, &key, 0).0[0]["spec"]["storedName"], "s1");
@@ -210,14 +212,16 @@ fn a_listing_imports_system_backups_and_an_empty_one_deletes_nothing() {
 
 #[test]
 fn only_the_policy_delete_holds_a_system_backup_for_the_store() {
-    let (mut observed, key) = (cluster(&[]), Key::SystemBackup("s".to_owned()));
+    let mut observed = cluster(&[]);
+    let key = Key::SystemBackup("s".to_owned());
     for (policy, state, is_released) in [
         (DeletionPolicy::Retain, BackupState::Completed, true),
         (DeletionPolicy::Delete, BackupState::Failed, true),
         (DeletionPolicy::Delete, BackupState::Completed, false),
     ] {
         let mut system = system_backup("s", 0, state);
-        (system.spec.deletion_policy, system.metadata.deletion_timestamp) = (policy, Some(Time(at(1))));
+        system.spec.deletion_policy = policy;
+        system.metadata.deletion_timestamp = Some(Time(at(1)));
         observed.system_backups.insert(system);
         assert_eq!(writes(&observed, &key, 1).1.contains(&json!({"metadata": {"finalizers": []}})), is_released);
     }
@@ -225,7 +229,8 @@ fn only_the_policy_delete_holds_a_system_backup_for_the_store() {
 
 #[test]
 fn a_system_restore_ends_with_its_volumes() {
-    let (mut observed, key) = (cluster(&["a", "unrelated"]), Key::SystemRestore("r".to_owned()));
+    let mut observed = cluster(&["a", "unrelated"]);
+    let key = Key::SystemRestore("r".to_owned());
     let mut request = SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned() });
     request.status =
         Some(SystemRestoreStatus { state: SystemRestoreState::Restoring, volumes: 1, ..Default::default() });

@@ -113,8 +113,9 @@ async fn list<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug>(
     api: Api<K>,
     keep: fn(&K) -> bool,
 ) -> Result<Vec<K>, Status> {
-    let (what, mut params, mut all) =
-        (format!("list {}", K::plural(&())), ListParams::default().limit(PAGE), Vec::new());
+    let what = format!("list {}", K::plural(&()));
+    let mut params = ListParams::default().limit(PAGE);
+    let mut all = Vec::new();
     while let Some(page) = require(&what, api.list(&params)).await? {
         all.extend(page.items.into_iter().filter(keep));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -132,7 +133,8 @@ async fn download(call: &Call, stored: String) -> Result<pb::SystemBackupInfo, S
 
 /// Adds the remaining kinds to the document, stores it, and reads it back.
 async fn upload(call: &Call, mut info: pb::SystemBackupInfo) -> Result<Outcome, Status> {
-    let (client, mut document) = (&call.client, Document::parse(&info.document).map_err(Status::invalid_argument)?);
+    let client = &call.client;
+    let mut document = Document::parse(&info.document).map_err(Status::invalid_argument)?;
     let settings = list(Api::<Setting>::namespaced(client.clone(), NAMESPACE), |_| true).await?;
     document.settings = settings.into_iter().map(|setting| (setting.name_any(), setting.spec.value)).collect();
     document.storage_classes = list(Api::<StorageClass>::all(client.clone()), |_| true).await?;
@@ -146,7 +148,8 @@ async fn upload(call: &Call, mut info: pb::SystemBackupInfo) -> Result<Outcome, 
     }
     info.document = document.sanitized().to_bytes();
     check_limits(&info.document).map_err(Status::invalid_argument)?;
-    let (name, writer) = (info.name.clone(), info.labels.get(STORED_UID).cloned());
+    let name = info.name.clone();
+    let writer = info.labels.get(STORED_UID).cloned();
     call.run(Task::PutSystemBackup(info), drop).await?;
     let stored = pb::SystemBackupInfo { document: Vec::new(), ..download(call, name.clone()).await? };
     if stored.labels.get(STORED_UID) != writer.as_ref() {
@@ -202,7 +205,8 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
         &shorten(message),
         Timestamp::now(),
     );
-    (status.state, status.volumes) = (SystemRestoreState::Restoring, u32::try_from(volumes).unwrap_or(u32::MAX));
+    status.state = SystemRestoreState::Restoring;
+    status.volumes = u32::try_from(volumes).unwrap_or(u32::MAX);
     status.owner_id.clone_from(&call.node);
     status.skipped = failures.into_iter().chain(notes).take(SKIPPED_MAX).map(shorten).collect();
     status.review = review.into_iter().take(SKIPPED_MAX).map(shorten).collect();
@@ -292,7 +296,8 @@ impl Creator<'_> {
             self.create(NAMESPACE, image, "/spec/checksum").await?;
         }
         let label = format!("/metadata/labels/{}", LABEL_SYSTEM_BACKUP.replace('/', "~1"));
-        let (mut volumes, mut persistent) = (BTreeSet::new(), BTreeSet::new());
+        let mut volumes = BTreeSet::new();
+        let mut persistent = BTreeSet::new();
         for volume in &document.volumes {
             if volume.spec.from_backup.is_none() {
                 self.failures
@@ -370,8 +375,8 @@ impl Creator<'_> {
             }
             return Ok(());
         }
-        let (api, what) =
-            (Api::<Setting>::namespaced(self.client.clone(), NAMESPACE), format!("restore setting {name}"));
+        let api = Api::<Setting>::namespaced(self.client.clone(), NAMESPACE);
+        let what = format!("restore setting {name}");
         let old = require(&what, api.get(name)).await?;
         if old.as_ref().is_none_or(|old| old.spec.value.is_empty()) {
             if WITHHELD_SETTINGS.contains(&name) {

@@ -168,7 +168,9 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
     }
     adopt_images(client, &orphans, &found, args.name.is_none()).await?;
     let bar = cx.progress(format!("adopting {} volumes", found.len()));
-    let (found, lost, sector_size) = (&found, &args.lost, args.sector_size);
+    let found = &found;
+    let lost = &args.lost;
+    let sector_size = args.sector_size;
     let adoptions = futures::stream::iter(found).map(|one| async move {
         let adopted = async {
             check(one, found, existing(one.name), lost)?;
@@ -195,7 +197,8 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
 
 /// Rejects an adoption that needs a decision of the operator.
 fn check(found: &FoundVolume<'_>, all: &[FoundVolume<'_>], existing: Option<&Volume>, lost: &[String]) -> Result<()> {
-    let (name, uuid) = (found.name, found.uuid);
+    let name = found.name;
+    let uuid = found.uuid;
     let is_resumed = |volume: &Volume| {
         let adoption = volume.spec.adoption.as_ref().filter(|_| volume.is_adopting());
         adoption.is_some_and(|adoption| ["", uuid].contains(&adoption.uuid.as_str()))
@@ -222,7 +225,8 @@ fn check(found: &FoundVolume<'_>, all: &[FoundVolume<'_>], existing: Option<&Vol
 
 /// Creates the volume unless it `exists`, requests the recovery of its membership record, and waits for the outcome.
 async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String], limit: Duration) -> Result<()> {
-    let (volumes, name) = (api::<Volume>(client), volume.name_any());
+    let volumes = api::<Volume>(client);
+    let name = volume.name_any();
     let ask = RecoveryParams {
         volume: name.clone(),
         action: RecoveryAction::Recover,
@@ -307,7 +311,8 @@ async fn cancel(client: &Client, name: &str, limit: Duration) -> Result<()> {
 
 /// The orphans, once those of disks that were just imported have appeared.
 async fn search(client: &Client) -> Result<Vec<Orphan>> {
-    let (began, mut before) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut before = None;
     loop {
         let nodes: Vec<Node> = list(client).await?;
         let ready = nodes.iter().filter_map(|node| node.status.as_ref());
@@ -323,7 +328,8 @@ async fn search(client: &Client) -> Result<Vec<Orphan>> {
         let instances = managers.into_iter().filter_map(|manager| manager.status).flat_map(|status| status.instances);
         let reported: BTreeSet<String> =
             instances.filter(|(_, one)| one.kind == InstanceKind::Replica).map(|(name, _)| name).collect();
-        let (orphans, replicas): (Vec<Orphan>, Vec<Replica>) = (list(client).await?, list(client).await?);
+        let orphans: Vec<Orphan> = list(client).await?;
+        let replicas: Vec<Replica> = list(client).await?;
         let read = orphans.iter().filter(|orphan| orphan.status.as_ref().is_some_and(|status| status.label.is_some()));
         let known: BTreeSet<String> =
             read.map(ResourceExt::name_any).chain(replicas.iter().map(ResourceExt::name_any)).collect();

@@ -162,8 +162,8 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<BackingImage> {
     let spec =
         BackingImageSpec { checksum, sector_size, allow_local_addresses, ..BackingImageSpec::with_source(source) };
     let fields: Map<String, Value> = given(&spec)?.into_iter().chain(given(&copies)?).collect();
-    let (images, new) =
-        (api::<BackingImage>(&cx.client), BackingImage::new(&name, serde_json::from_value(fields.into())?));
+    let images = api::<BackingImage>(&cx.client);
+    let new = BackingImage::new(&name, serde_json::from_value(fields.into())?);
     let image = match images.get_opt(&name).await.map_err(api_error)? {
         None => images.create(&PostParams::default(), &new).await.map_err(api_error)?,
         Some(found) if file.is_some() && is_same_request(&found.spec, &new.spec) && found.is_importing() => found,
@@ -186,7 +186,8 @@ fn is_same_request(found: &BackingImageSpec, requested: &BackingImageSpec) -> bo
 }
 
 async fn upload(cx: &Context, image: &BackingImage, mut file: File, limit: Duration) -> Result<()> {
-    let (name, size_bytes) = (image.name_any(), file.metadata().await?.len());
+    let name = image.name_any();
+    let size_bytes = file.metadata().await?.len();
     let node = follow::<BackingImage, _>(cx, &name, &format!("{name}: choosing a node"), limit, |found| {
         let import = found.context("the image was deleted")?.import_status().cloned().unwrap_or_default();
         Ok(if import.node_id.is_empty() { Step::waiting(import.error) } else { Step::Done(import.node_id) })

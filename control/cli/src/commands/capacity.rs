@@ -20,7 +20,8 @@ use super::list;
 /// Returns the reason why each disk is ineligible, or the error from reading the objects.
 pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result<()> {
     let (observed, now) = observe(client).await?;
-    let (replicas, nodes) = (spec.number_of_replicas, observed.nodes.len());
+    let replicas = spec.number_of_replicas;
+    let nodes = observed.nodes.len();
     if replicas as usize > nodes && !Request::new(volume, spec, &observed.settings_in_force()).may_share.node {
         bail!("--replicas {replicas}: each replica needs its own node, but the cluster has only {nodes} nodes");
     }

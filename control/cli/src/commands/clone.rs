@@ -27,9 +27,11 @@ pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -
          reason"
         );
     };
-    let (least, size) = (status.size, given.unwrap_or(status.size));
+    let least = status.size;
+    let size = given.unwrap_or(status.size);
     if size < least {
-        let (size, text) = (output::bytes(size), output::bytes(least));
+        let size = output::bytes(size);
+        let text = output::bytes(least);
         bail!("--size {size}: must be at least {text}, the size of snapshot {snapshot}");
     }
     Ok(size)

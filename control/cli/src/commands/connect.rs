@@ -128,7 +128,8 @@ impl State {
         volume: &str,
         work: impl FnOnce(&Self, &str, PlainHost) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (state, volume) = (self.clone(), volume.to_owned());
+        let state = self.clone();
+        let volume = volume.to_owned();
         let task = tokio::task::spawn_blocking(move || {
             let host = PlainHost::new(state.nqn()?, &state.state_dir);
             let lock = File::create(state.state_dir.join(format!("{volume}.lock")))?;
@@ -299,7 +300,8 @@ fn replace_host(parameters: &mut TicketParameters, old: &str, new: &str) -> bool
 /// placeholder takes the host's place in its ticket, so the engine sees the host detach. The ticket thus records the
 /// progress, and keeps other hosts out meanwhile.
 async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
-    let (nqn, engines) = (state.nqn()?, api::<Engine>(client));
+    let nqn = state.nqn()?;
+    let engines = api::<Engine>(client);
     let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
     let is_denied = is_denied(engine.as_ref(), &nqn);
     if is_denied {
@@ -336,9 +338,11 @@ pub async fn connect(
     let Some(name) = volume else { return follow(state).await };
     validate_volume_name(&name)?;
     let kubeconfig = std::path::absolute(kubeconfig.map_or_else(|| layout.map(|found| found.kubeconfig()), Ok)?)?;
-    let (client, nqn) = (client(&kubeconfig).await?, state.nqn()?);
+    let client = client(&kubeconfig).await?;
+    let nqn = state.nqn()?;
     let bar = progress(quiet, format!("{name}: attaching"));
-    let (limit, volumes) = (Duration::from_secs(state.timeout), api::<Volume>(&client));
+    let limit = Duration::from_secs(state.timeout);
+    let volumes = api::<Volume>(&client);
     within(limit, attach(&client, &state, &name, node, &nqn)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
@@ -375,7 +379,8 @@ pub async fn connect(
 
 /// Keeps every recorded volume connected, each in its own task, so that none delays another.
 async fn follow(state: State) -> Result<()> {
-    let (signalled, mut tasks) = (crate::serve::on_signals()?, BTreeMap::<String, tokio::task::JoinHandle<()>>::new());
+    let signalled = crate::serve::on_signals()?;
+    let mut tasks = BTreeMap::<String, tokio::task::JoinHandle<()>>::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
         for entry in fs::read_dir(&state.state_dir).into_iter().flatten().flatten() {
@@ -392,7 +397,9 @@ async fn follow(state: State) -> Result<()> {
 
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
-    let (mut cached, mut reported, mut is_serving) = (None::<Client>, String::new(), false);
+    let mut cached = None::<Client>;
+    let mut reported = String::new();
+    let mut is_serving = false;
     while state.record_file(&name).exists() {
         let refresh = async {
             let record = state.load(&name)?.context("it was disconnected")?;
@@ -453,7 +460,8 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
         fs::remove_file(state.record_file(volume))?;
         Ok(record)
     });
-    let (record, limit) = (removed.await?, Duration::from_secs(state.timeout));
+    let record = removed.await?;
+    let limit = Duration::from_secs(state.timeout);
     let detach = async {
         let client = client(&record.ok().context("its record was damaged")?.kubeconfig).await?;
         let nqn = state.nqn()?;

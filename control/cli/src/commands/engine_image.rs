@@ -117,7 +117,8 @@ pub async fn run(cx: &Context, command: EngineImageCommand) -> Result<()> {
 
 /// Waits until all nodes run the image.
 async fn wait_for_rollout(cx: &Context, image: &str, seconds: u32) -> Result<()> {
-    let (bar, until) = (cx.progress(String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+    let bar = cx.progress(String::new());
+    let until = Instant::now() + Duration::from_secs(seconds.into());
     loop {
         let agents = list::<InstanceManager>(&cx.client).await?;
         let next = agents.iter().find_map(|agent| {

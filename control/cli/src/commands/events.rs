@@ -47,7 +47,8 @@ impl VolumeEventFilter {
 
     fn is_about(&self, event: &Event) -> bool {
         let object = event.regarding.clone().unwrap_or_default();
-        let (kind, name) = (object.kind.unwrap_or_default(), object.name.unwrap_or_default());
+        let kind = object.kind.unwrap_or_default();
+        let name = object.name.unwrap_or_default();
         match kind.as_str() {
             "Volume" | "VolumeAttachment" => name == self.volume,
             "Engine" => name == name::engine_name(&self.volume),

@@ -55,14 +55,16 @@ pub async fn run(cx: &Context, args: &ExportArgs) -> Result<()> {
     }
     let directory = to.parent().unwrap_or(&to);
     let temporary = || NamedTempFile::new_in(directory).with_context(|| format!("cannot create {}", to.display()));
-    let (raw, taken) = (temporary()?, args.snapshot.clone().unwrap_or_else(|| snapshot::generate_name(&args.name)));
+    let raw = temporary()?;
+    let taken = args.snapshot.clone().unwrap_or_else(|| snapshot::generate_name(&args.name));
     if args.snapshot.is_none() {
         snapshot::create(&cx.client, &args.name, &taken, "temporary snapshot for an export".to_owned()).await?;
     }
     let export = async {
         read(cx, args, &taken, raw.as_file()).await?;
         let file = if is_qcow2 {
-            let (converted, mut command) = (temporary()?, Command::new("qemu-img"));
+            let converted = temporary()?;
+            let mut command = Command::new("qemu-img");
             qemu_img(command.args(["convert", "-f", "raw", "-O", "qcow2"]).args([raw.path(), converted.path()]))
                 .await?;
             converted
@@ -95,7 +97,8 @@ async fn qemu_img(command: &mut Command) -> Result<()> {
 
 /// Writes the snapshot to a sparse file, from the first of its replicas that can be read.
 async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Result<()> {
-    let (snapshots, limit) = (api::<Snapshot>(&cx.client), Duration::from_secs(args.timeout));
+    let snapshots = api::<Snapshot>(&cx.client);
+    let limit = Duration::from_secs(args.timeout);
     let owner = snapshots.get(name).await.map_err(api_error)?.spec.volume;
     ensure!(owner == args.name, "snapshot {name} belongs to volume {owner}");
     snapshot::wait_taken(&cx.client, name, limit).await?;
@@ -122,7 +125,8 @@ async fn read_replica(
     bar: &ProgressBar,
 ) -> Result<()> {
     let node = api::<Replica>(&cx.client).get(&request.replica).await.map_err(api_error)?.spec.node_id;
-    let (mut connection, size) = (agent::connect(cx, &node).await?, request.size_bytes);
+    let mut connection = agent::connect(cx, &node).await?;
+    let size = request.size_bytes;
     let stopped = || format!("the agent of node {node} stopped sending data");
     let response = timeout(limit, connection.read_snapshot(request)).await.with_context(stopped)?;
     let mut chunks = response.map_err(agent::error)?.into_inner();

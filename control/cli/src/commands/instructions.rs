@@ -172,7 +172,8 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
 }
 
 fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
-    let (name, secret) = (quote(&host.nqn), host.secret.as_deref().unwrap_or_default());
+    let name = quote(&host.nqn);
+    let secret = host.secret.as_deref().unwrap_or_default();
     let trtype = transport.as_str();
     let mut text =
         format!("To connect host {name}, run these commands in a root shell on it:\n  modprobe nvme-{trtype}\n");
@@ -184,7 +185,8 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
         )?;
     }
     let target = output::socket_address(traddr, trsvcid);
-    let (traddr, nqn) = (quote(traddr), quote(nqn));
+    let traddr = quote(traddr);
+    let nqn = quote(nqn);
     let mut connect = format!("nvme connect -t {trtype} -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
     let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));
     for entry in &host.entries {
@@ -234,7 +236,8 @@ mod tests {
     #[test]
     fn keys_that_are_not_saved_are_exported_first_and_names_are_quoted() {
         let endpoint = Endpoint { nqn: "nqn.v".into(), traddr: "fd00::1".into(), trsvcid: 4420, ..Endpoint::default() };
-        let (nqn, entries) = ("nqn.a:it's $(me)".to_owned(), vec![ENTRY_DHCHAP]);
+        let nqn = "nqn.a:it's $(me)".to_owned();
+        let entries = vec![ENTRY_DHCHAP];
         let host = Host { nqn, secret: Some("s".into()), entries, ..Host::default() };
         let text = nvme_commands(&endpoint, &host).unwrap();
         for expected in [
@@ -269,7 +272,8 @@ mod tests {
     #[test]
     fn key_files_stay_in_their_directory_and_only_they_are_deleted() {
         let root = tempfile::tempdir().unwrap();
-        let (store, dir) = (KeyStore::local(root.path()), root.path().join("keys/v"));
+        let store = KeyStore::local(root.path());
+        let dir = root.path().join("keys/v");
         let data = Some([(ENTRY_DHCHAP.to_owned(), ByteString(b"key".into()))].into());
         let saved = save(&dir, &[("nqn.a:/../../x", Secret { data, ..Secret::default() })].into()).unwrap();
         let file = &saved["nqn.a:/../../x"][ENTRY_DHCHAP];

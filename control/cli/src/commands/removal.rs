@@ -127,7 +127,8 @@ impl Removal {
 
     /// Deletes the replicas and confirms the loss of their snapshots. Returns those whose volumes can release them now.
     pub(super) async fn delete_replicas(&self, client: &Client) -> Result<Vec<&str>> {
-        let (replicas, mut awaited) = (api::<Replica>(client), Vec::new());
+        let replicas = api::<Replica>(client);
+        let mut awaited = Vec::new();
         let confirmed = Patch::Merge(json!({ "spec": { "confirmLoss": true } }));
         for loss in &self.losses {
             for name in loss.replicas.iter().filter(|name| !self.is_last(loss, name)) {

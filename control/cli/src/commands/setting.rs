@@ -91,7 +91,8 @@ async fn write_value(client: &Client, name: &str, value: &str) -> Result<Setting
 
 async fn wait_applied(client: &Client, chosen: Setting, limit: Duration) -> Result<Setting> {
     let mut last = String::new();
-    let (settings, name) = (api::<Setting>(client), chosen.name_any());
+    let settings = api::<Setting>(client);
+    let name = chosen.name_any();
     let waited = wait_until(&settings, &name, limit, "in effect", |found| {
         let found = found?;
         let status = found.status.clone().unwrap_or_default();

@@ -64,7 +64,8 @@ impl ShareArgs {
 }
 
 pub async fn share(cx: &Context, args: ShareArgs) -> Result<()> {
-    let (shares, name) = (api::<ShareManager>(&cx.client), args.name.as_str());
+    let shares = api::<ShareManager>(&cx.client);
+    let name = args.name.as_str();
     match shares.get_opt(name).await.map_err(api_error)? {
         None => create(&cx.client, &args).await?,
         Some(found) => {
@@ -96,7 +97,8 @@ pub async fn share(cx: &Context, args: ShareArgs) -> Result<()> {
 }
 
 async fn create(client: &Client, args: &ShareArgs) -> Result<()> {
-    let (name, clients) = (args.name.as_str(), args.clients());
+    let name = args.name.as_str();
+    let clients = args.clients();
     let volume = api::<Volume>(client).get(name).await.map_err(api_error)?;
     let address = args.address.filter(|_| !clients.is_empty());
     let address =

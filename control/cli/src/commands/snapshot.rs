@@ -180,7 +180,8 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
 /// Waits until the snapshot is ready. After a timeout the request remains. If a disk lacks space, the request is
 /// withdrawn.
 pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
-    let (mut reason, mut message) = (String::new(), String::new());
+    let mut reason = String::new();
+    let mut message = String::new();
     let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
         let status = found?.status.as_ref()?;
         (reason, message) = reason_and_message(&status.conditions, CONDITION_READY);
@@ -250,7 +251,8 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
 const REVERT_HEADER: [&str; 4] = ["volume", "snapshot", "state", "attempts"];
 
 fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
-    let (phase, attempts) = (revert.phase.as_str().to_owned(), revert.attempts.to_string());
+    let phase = revert.phase.as_str().to_owned();
+    let attempts = revert.attempts.to_string();
     vec![volume.to_owned(), revert.snapshot.clone(), phase, attempts]
 }
 

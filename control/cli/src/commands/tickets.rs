@@ -132,7 +132,8 @@ async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: 
 
 /// Requests the volume on `node` for these hosts, and warns about every host whose access changes.
 pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) -> Result<()> {
-    let (name, count) = (volume.name_any(), args.host_nqn.len());
+    let name = volume.name_any();
+    let count = args.host_nqn.len();
     ensure!(count <= HOSTS_MAX, "--host-nqn: {count} hosts were given, but at most {HOSTS_MAX} can be allowed");
     if let Some(secret) = &args.host_secret {
         host_secret::find(client, secret).await?;
@@ -273,7 +274,8 @@ mod tests {
 
     #[test]
     fn every_change_of_an_allowed_host_is_reported() {
-        let (s, t) = (Some("s"), Some("t"));
+        let s = Some("s");
+        let t = Some("t");
         let before = secrets(&[("dropped", s), ("opened", s), ("replaced", s), ("same", s), ("secured", None)]);
         let after = secrets(&[("new", s), ("opened", None), ("replaced", t), ("same", s), ("secured", s)]);
         let reported: Vec<String> =

@@ -144,8 +144,8 @@ pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample
         .filter_map(|stats| {
             let old = old.get(&(&stats.volume, &stats.replica))?;
             let name = if replicas { stats.replica.clone() } else { stats.volume.clone() };
-            let (read, write) =
-                (rate(old.read.as_ref(), stats.read.as_ref()), rate(old.write.as_ref(), stats.write.as_ref()));
+            let read = rate(old.read.as_ref(), stats.read.as_ref());
+            let write = rate(old.write.as_ref(), stats.write.as_ref());
             Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })
         })
         .collect()

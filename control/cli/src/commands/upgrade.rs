@@ -60,7 +60,8 @@ pub async fn before(cx: &Context) -> Result<()> {
 }
 
 pub async fn after(cx: &Context, seconds: u32) -> Result<()> {
-    let (bar, until) = (cx.progress(String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+    let bar = cx.progress(String::new());
+    let until = Instant::now() + Duration::from_secs(seconds.into());
     let mut rollout = Rollout::new(cx.client.clone());
     let checks = loop {
         let mut checks = vec![agent_pods(&mut rollout).await?];

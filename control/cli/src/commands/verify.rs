@@ -55,7 +55,8 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duratio
         let size = status.config.as_ref().map_or(0, |config| config.size);
         last = progress_text(&verify, size);
         bar.set_message(format!("{volume}: {last}"));
-        let (volume, damage) = (volume.to_owned(), integrity.corruptions.clone());
+        let volume = volume.to_owned();
+        let damage = integrity.corruptions.clone();
         let without_checksums = integrity.without_checksums.clone();
         (!verify.is_under_way()).then_some(Outcome { volume, verify, corruptions: damage, without_checksums })
     });
@@ -72,7 +73,8 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duratio
     if verify.is_good() {
         return Ok(());
     }
-    let (lost, undecided) = (bytes(verify.lost), bytes(verify.undecided));
+    let lost = bytes(verify.lost);
+    let undecided = bytes(verify.undecided);
     bail!(
         "{volume}: {lost} of data is corrupted on all replicas, and {undecided} differs between replicas with \
      no way to determine which is correct"

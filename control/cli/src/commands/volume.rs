@@ -860,7 +860,9 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     super::hosts::print(&found);
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "completed" } else { "was rejected" };
-        let (action, by, at) = (recovery::subcommand(account.action), &account.requested_by, account.at.0);
+        let action = recovery::subcommand(account.action);
+        let by = &account.requested_by;
+        let at = account.at.0;
         let line = format!("{action} requested by {by} {outcome} at {at:.0}: {}", account.message);
         println!("{}", output::printable(&line));
     }

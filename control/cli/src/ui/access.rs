@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn a_read_only_session_cannot_write_or_reach_secrets_by_any_spelling() {
-        let (volumes, core) =
-            ("/apis/addax.io/v1alpha1/namespaces/addax-system/volumes", "/api/v1/namespaces/addax-system");
+        let volumes = "/apis/addax.io/v1alpha1/namespaces/addax-system/volumes";
+        let core = "/api/v1/namespaces/addax-system";
         assert_eq!(check(&Method::GET, volumes, true), Ok(()));
         assert_eq!(check(&Method::POST, &format!("{core}/secrets"), false), Ok(()));
         for method in [Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {

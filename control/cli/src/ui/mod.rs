@@ -81,7 +81,8 @@ pub async fn run(options: &GlobalOptions, args: UiArgs) -> Result<()> {
         listen.ip().is_loopback() || tls_dir.is_some(),
         "--listen {listen}: tokens would cross the network unencrypted; pass --tls-dir, or use a loopback address"
     );
-    let (files, tls) = (files()?, || acceptor_from(tls_dir.as_deref()));
+    let files = files()?;
+    let tls = || acceptor_from(tls_dir.as_deref());
     tls().map_err(|error| anyhow!("--tls-dir: {error}"))?;
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let url = format!("{}://{}", if tls_dir.is_some() { "https" } else { "http" }, listener.local_addr()?);

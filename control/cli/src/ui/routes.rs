@@ -122,7 +122,8 @@ impl Server {
 
 /// Denies requests from other origins, and adds the deadline and the security headers.
 async fn protect(request: Request, next: Next) -> Response {
-    let (uri, headers) = (request.uri(), request.headers());
+    let uri = request.uri();
+    let headers = request.headers();
     // A link on another site may open the application, but not call it.
     let is_denied = uri.path() != "/" && access::is_cross_origin(headers, uri.authority().map(|found| found.as_str()));
     let mut response = if is_denied {
@@ -154,7 +155,9 @@ async fn authenticate(State(server): Shared, mut request: Request, next: Next) -
     let session = session
         .ok_or_else(|| Failure(StatusCode::UNAUTHORIZED, "the token is missing, invalid or expired; log in".into()))?;
     // This is logged first, because a client that disconnects cancels the rest of this function but not its change.
-    let (user, method, path) = (session.user.clone(), request.method().clone(), request.uri().path().to_owned());
+    let user = session.user.clone();
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     tracing::info!(target: "audit", user, %method, path, "request");
     request.extensions_mut().insert(session);
     let response = next.run(request).await;
@@ -282,7 +285,8 @@ async fn stats(State(server): Shared, Extension(session): Extension<Session>, Pa
     let rates = stream::unfold(Ok(None), move |previous: std::result::Result<Option<top::Sample>, ()>| {
         let context = context.clone();
         async move {
-            let ((server, node, name), previous) = (&*context, previous.ok()?);
+            let (server, node, name) = &*context;
+            let previous = previous.ok()?;
             let measured = async {
                 let sample = || top::sample(node, server.metrics_ca.as_deref());
                 let old = if let Some(old) = previous { old } else { sample().await? };
@@ -309,7 +313,8 @@ async fn support_bundle(State(server): Shared, Extension(session): Extension<Ses
     let permit = server.bundles.clone().try_acquire_owned().map_err(busy)?;
     // Collecting blocks on files, and must not delay the embedded API server in the same process.
     let collect = move || {
-        let (_permit, directory) = (permit, tempfile::tempdir()?);
+        let _permit = permit;
+        let directory = tempfile::tempdir()?;
         let file = directory.path().join("bundle");
         let writing = crate::support_bundle::write(Ok(session.client), server.local.as_ref(), file.clone(), true);
         tokio::runtime::Handle::current().block_on(writing)?;

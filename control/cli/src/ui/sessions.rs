@@ -87,7 +87,8 @@ impl Sessions {
     pub fn log_in(&self, code: &str) -> Option<(String, String)> {
         let Login::Link { client, directory } = &self.login else { return None };
         let Grant { user, read_only } = codes::claim(directory, PURPOSE, code, Timestamp::now())?;
-        let (token, expires) = (codes::random(), Instant::now() + LINK_SESSION_LIFETIME);
+        let token = codes::random();
+        let expires = Instant::now() + LINK_SESSION_LIFETIME;
         self.insert(&token, Session { user: user.clone(), read_only, client: client.clone(), expires });
         Some((token, user))
     }

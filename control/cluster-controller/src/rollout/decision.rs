@@ -148,7 +148,8 @@ mod tests {
 
     fn agent(node: &str, revision: &str, desired_revision: &str) -> Agent {
         let (node, uid) = (node.to_owned(), format!("{node}-{revision}"));
-        let (revision, desired_revision) = (revision.to_owned(), desired_revision.to_owned());
+        let revision = revision.to_owned();
+        let desired_revision = desired_revision.to_owned();
         Agent { name: uid.clone(), uid, node, revision, desired_revision, ..Agent::default() }
     }
 

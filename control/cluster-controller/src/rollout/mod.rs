@@ -56,7 +56,8 @@ const ANNOTATION_INCARNATION: &str = "addax.io/incarnation";
 pub(super) async fn run(client: &Client) {
     let events = EventWriter::new(client.clone(), "addax.io/cluster-controller", "agent-rollout".to_owned());
     let mut rollout = Rollout::new(client.clone());
-    let (mut chosen, mut reported) = ((Step::Done, Instant::now()), (describe(&Step::Done), Instant::now()));
+    let mut chosen = (Step::Done, Instant::now());
+    let mut reported = (describe(&Step::Done), Instant::now());
     loop {
         let reconcile = async {
             let step = rollout.next_step().await?;
@@ -188,7 +189,8 @@ impl Rollout {
         }
         observed.agents.sort_by(|a, b| a.node.cmp(&b.node));
         for pod in &pulls {
-            let (node, old) = (node_of(pod), annotation(pod, ANNOTATION_INCARNATION));
+            let node = node_of(pod);
+            let old = annotation(pod, ANNOTATION_INCARNATION);
             observed.pulls.push(Pull {
                 name: pod.name_any(),
                 revision: annotation(pod, ANNOTATION_REVISION).to_owned(),

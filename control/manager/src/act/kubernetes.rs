@@ -30,7 +30,8 @@ impl Actor {
         let request = |operation, name| Request { operation, kind: Kind::Node.as_str(), name };
         match write {
             Write::Budget { node, uid, holds } => {
-                let (request, name) = (request("write the disruption budget of", node), budget_name(node));
+                let request = request("write the disruption budget of", node);
+                let name = budget_name(node);
                 let budgets = Untyped::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
                 let budget = json!({
                     "apiVersion": "policy/v1", "kind": budgets.kind, "metadata": metadata(&name, node, (Kind::Node, node, uid)),
@@ -75,7 +76,8 @@ impl Actor {
     }
 
     async fn taint(&self, request: Request<'_>, holds: bool) -> Result<(), ActError> {
-        let (nodes, (key, ours)) = (Untyped::of::<Node>(&self.client, None).api, OUT_OF_SERVICE);
+        let nodes = Untyped::of::<Node>(&self.client, None).api;
+        let (key, ours) = OUT_OF_SERVICE;
         let node = request.send(nodes.get(request.name)).await?;
         let mut taints = node.data["spec"]["taints"].as_array().cloned().unwrap_or_default();
         taints.retain(|taint| holds || taint["key"] != key || taint["value"] != ours);
@@ -90,8 +92,8 @@ impl Actor {
 
     pub(super) async fn collect(&self, bundle: &ObjectRef, node: &str) -> Result<(), ActError> {
         let request = Request { operation: "write a part of", kind: bundle.kind.as_str(), name: &bundle.name };
-        let (parts, name) =
-            (Untyped::of::<ConfigMap>(&self.client, Some(&self.namespace)), part_name(&bundle.name, node));
+        let parts = Untyped::of::<ConfigMap>(&self.client, Some(&self.namespace));
+        let name = part_name(&bundle.name, node);
         // All nodes record their parts in the same status, and a node that loses that race repeats this action.
         let found = request.send(parts.api.get_metadata_opt(&name)).await?;
         if found

@@ -114,7 +114,8 @@ async fn only_a_pass_that_changes_something_forgets_the_failures_before_it() {
     use futures::FutureExt;
     let world = world().await;
     world.volume("v").await;
-    let (queue, new) = (world.store.queue(Kind::Volume), world.touch("v").await);
+    let queue = world.store.queue(Kind::Volume);
+    let new = world.touch("v").await;
     let run = || {
         queue.add(key());
         assert_eq!(queue.next().now_or_never(), Some(key()));

@@ -136,7 +136,8 @@ async fn send(
             replica_count,
             own_process,
         } => {
-            let (isolated, image) = (own_process.is_some(), own_process.unwrap_or_default());
+            let isolated = own_process.is_some();
+            let image = own_process.unwrap_or_default();
             let replicas = replicas.into_iter().map(|(name, address)| member(name, address)).collect();
             let size_bytes = bytes(size_bytes);
             let message = pb::StartEngineRequest {
@@ -217,7 +218,8 @@ async fn send(
             None
         }
         AgentCall::VerifyVolume { volume, id, position, bytes_per_second } => {
-            let (position, bytes_per_second) = (bytes(position), bytes(bytes_per_second));
+            let position = bytes(position);
+            let bytes_per_second = bytes(bytes_per_second);
             engine(ask!(
                 EnginesClient.verify_volume,
                 pb::VerifyVolumeRequest { volume, id, position, bytes_per_second }

@@ -161,7 +161,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn node(object: &DynamicObject) -> Option<KubeNode> {
-    let (spec, (key, ours)) = (&object.data["spec"], OUT_OF_SERVICE);
+    let spec = &object.data["spec"];
+    let (key, ours) = OUT_OF_SERVICE;
     Some(KubeNode {
         ready: items(&object.data["status"]["conditions"])
             .any(|found| found["type"] == "Ready" && found["status"] == "True"),
@@ -172,7 +173,8 @@ fn node(object: &DynamicObject) -> Option<KubeNode> {
 }
 
 fn pod(object: &DynamicObject) -> Option<Pod> {
-    let (namespace, name) = (object.namespace()?, object.name_any());
+    let namespace = object.namespace()?;
+    let name = object.name_any();
     let claim = |volume: &Value| match volume.get("ephemeral") {
         Some(_) => Some(format!("{namespace}/{name}-{}", volume["name"].as_str()?)),
         None => Some(format!("{namespace}/{}", volume["persistentVolumeClaim"]["claimName"].as_str()?)),

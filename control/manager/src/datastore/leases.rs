@@ -112,8 +112,8 @@ impl Datastore {
                 (alive, ownership::next_expiry(observed, now), keys)
             });
             if alive != known {
-                let (gone, come): (Vec<_>, Vec<_>) =
-                    (known.difference(&alive).collect(), alive.difference(&known).collect());
+                let gone: Vec<_> = known.difference(&alive).collect();
+                let come: Vec<_> = alive.difference(&known).collect();
                 tracing::info!(?come, ?gone, "the set of live nodes changed");
                 self.wake(keys);
                 self.agents_changed.notify_one();

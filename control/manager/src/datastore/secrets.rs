@@ -83,7 +83,8 @@ pub(crate) async fn follow_needed(store: Arc<Datastore>, source: KeySource) {
 }
 
 async fn follow(store: Arc<Datastore>, source: KeySource, (name, volume): (String, String)) {
-    let (mut known, mut failures) = (None, 0);
+    let mut known = None;
+    let mut failures = 0;
     loop {
         let result = tokio::select! {
             result = source.get(&name, &volume, known.as_deref()) => result,

@@ -86,7 +86,8 @@ pub(super) fn samples(observed: &Observed) -> Samples {
 }
 
 fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
-    let (name, status) = (volume.name_any(), volume.status.clone().unwrap_or_default());
+    let name = volume.name_any();
+    let status = volume.status.clone().unwrap_or_default();
     let own = [("volume", name.as_str())];
     samples.add("volume_robustness", &[own[0], ("robustness", status.robustness.as_str())], 1.0);
     samples.add("volume_attached", &own, flag(status.state == VolumeState::Attached && !status.maintenance));
@@ -120,7 +121,8 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
 }
 
 fn node_samples(node: &Node, samples: &mut Samples) {
-    let (name, status) = (node.name_any(), node.status.clone().unwrap_or_default());
+    let name = node.name_any();
+    let status = node.status.clone().unwrap_or_default();
     let ready = |conditions: &[Condition]| flag(condition::is_true(conditions, CONDITION_READY));
     samples.add("node_ready", &[("node", &name)], ready(&status.conditions));
     for (disk, status) in &status.disk_status {

@@ -82,7 +82,8 @@ impl<'a> FoundVolume<'a> {
         let found = |orphan: &'a Orphan| {
             let label =
                 label(orphan).filter(|label| uuid.is_empty() || ["", uuid].contains(&label.volume_uuid.as_str()))?;
-            let (name, size) = (orphan.metadata.name.as_deref()?, orphan.status.as_ref()?.size);
+            let name = orphan.metadata.name.as_deref()?;
+            let size = orphan.status.as_ref()?.size;
             Some(FoundReplica { name, orphan, label, size, description: VolumeDescription::parse(&label.description) })
         };
         let own = orphans.into_iter().filter(|orphan| orphan.spec.volume_name == name);

@@ -31,7 +31,9 @@ fn run(seen: &mut Observed) -> Vec<AgentCall> {
 /// Three nodes with one replica each, activated at `epoch`, and the snapshot `s` on all of them.
 fn cluster(epoch: u64) -> Observed {
     let spec = |spec: &mut VolumeSpec| {
-        (spec.checksums, spec.write_through, spec.allowed_hosts) = (true, true, vec!["h".into()])
+        spec.checksums = true;
+        spec.write_through = true;
+        spec.allowed_hosts = vec!["h".into()];
     };
     let mut seen = observed().with(volume("v").in_sync(&ALL).change(spec)).with(snapshot("s", "v"));
     for (n, name) in ["n1", "n2", "n3"].into_iter().zip(ALL) {
@@ -44,7 +46,9 @@ fn cluster(epoch: u64) -> Observed {
     }
     seen.edit::<Snapshot>("s", |snapshot| {
         let status = snapshot.status.get_or_insert_default();
-        (status.uuid, status.tree_version, status.created_at) = (SNAPSHOT.to_owned(), 1, Some(Time(at(-5))));
+        status.uuid = SNAPSHOT.to_owned();
+        status.tree_version = 1;
+        status.created_at = Some(Time(at(-5)));
         status.replicas = ALL.map(|name| (name.to_owned(), Holder::default())).into();
     });
     assert_eq!(run(&mut seen), []);
@@ -55,7 +59,8 @@ fn cluster(epoch: u64) -> Observed {
 fn update_record(seen: &mut Observed, lineage: &str, in_sync: &[&str]) {
     seen.edit::<Volume>("v", |volume| {
         let config = volume.status.as_mut().unwrap().config.as_mut().unwrap();
-        (config.lineage, config.config_number) = (lineage.to_owned(), config.config_number + 1);
+        config.lineage = lineage.to_owned();
+        config.config_number += 1;
         config.in_sync = in_sync.iter().map(|name| (*name).to_owned()).collect();
     });
     run(seen);
@@ -63,7 +68,11 @@ fn update_record(seen: &mut Observed, lineage: &str, in_sync: &[&str]) {
 
 /// Deletes the objects of the volume, and the replicas that are `gone`.
 fn disaster(seen: &mut Observed, gone: &[&str]) {
-    (seen.volumes, seen.replicas, seen.snapshots, seen.attachments, seen.engines) = Default::default();
+    seen.volumes = Default::default();
+    seen.replicas = Default::default();
+    seen.snapshots = Default::default();
+    seen.attachments = Default::default();
+    seen.engines = Default::default();
     seen.agents.values_mut().for_each(|agent| agent.replicas.retain(|name, _| !gone.contains(&name.as_str())));
     assert_eq!(run(seen), []);
 }
@@ -224,7 +233,8 @@ fn a_foreign_lvol_becomes_the_only_replica_with_its_own_size() {
         [(SNAPSHOT.to_owned(), SnapshotDescription { name: "Not A Name".to_owned(), ..Default::default() })];
     let description = VolumeDescription { snapshots: snapshots.into(), ..Default::default() }.to_json();
     let replica = stored(&mut seen, name);
-    (replica.size_bytes, replica.snapshots) = (8 << 20, Some([(SNAPSHOT.to_owned(), 0)].into()));
+    replica.size_bytes = 8 << 20;
+    replica.snapshots = Some([(SNAPSHOT.to_owned(), 0)].into());
     replica.label = Some(ReplicaLabel { description, ..ReplicaLabel::default() });
     assert_eq!(run(&mut seen), []);
     assert_eq!(

@@ -64,7 +64,8 @@ fn missed<'a>(
     replica: &Replica,
     seen: &AgentReplica,
 ) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
-    let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
+    let name = replica.name_any();
+    let volume = replica.spec.volume_name.as_str();
     let config = serving(observed.volumes.get(volume)?)?;
     // The record of a detached volume may name a rebuild that was interrupted.
     let quiet = config.is_in_sync(&name) && (config.rebuilding.is_empty() || observed.engine_of(volume).is_none());

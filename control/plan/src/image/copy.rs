@@ -63,7 +63,8 @@ pub(super) fn obstacle(observed: &Observed, copy: &Replica, now: Timestamp) -> O
     }
     let progress = copy.status.as_ref().and_then(|status| status.copying.clone()).unwrap_or_default();
     let detail = if progress.message.is_empty() { format!("{} %", progress.percent) } else { progress.message };
-    let (node, disk) = (&copy.spec.node_id, &copy.spec.disk_id);
+    let node = &copy.spec.node_id;
+    let disk = &copy.spec.disk_id;
     (!copy.holds_image()).then(|| format!("the image is being copied to disk {node}/{disk}: {detail}"))
 }
 
@@ -77,7 +78,8 @@ pub(crate) fn awaited_by(observed: &Observed, replica: &Replica, now: Timestamp)
 
 /// Transfers the image to an incomplete copy, or updates the description on a complete one (rule 25).
 pub(crate) fn next(observed: &Observed, copy: &Replica, agent: &AgentView, now: Timestamp) -> Option<Action> {
-    let (contents, name) = (copy.spec.image_copy.as_ref()?, copy.name_any());
+    let contents = copy.spec.image_copy.as_ref()?;
+    let name = copy.name_any();
     let seen = agent.replicas.get(&name).filter(|seen| seen.state == InstanceState::Running)?;
     let image = image_of(observed, copy).filter(|_| seen.snapshots.is_some() && seen.copying.is_none())?;
     let call = if seen.copied.contains(&contents.snapshot) {
@@ -125,7 +127,8 @@ pub(crate) fn removal(
     agent: &AgentView,
     now: Timestamp,
 ) -> Result<Vec<Action>, (&'static str, String)> {
-    let (name, uuid) = (image.name_any(), uuid_of(copy));
+    let name = image.name_any();
+    let uuid = uuid_of(copy);
     // The agent reports the clones on an imported disk before they have objects.
     let clones = agent.replicas.iter().filter(|(_, seen)| seen.disk == copy.spec.disk_id && seen.source == uuid);
     let unknown = clones.filter(|(name, _)| observed.replicas.get(name).is_none());

@@ -108,7 +108,8 @@ impl Pass<'_> {
             && let Some((contents, reported)) = first.spec.image_copy.as_ref().zip(first.status.as_ref())
         {
             status.uuid.clone_from(&contents.snapshot);
-            (status.size, status.allocated_bytes) = (contents.size, reported.used_bytes());
+            status.size = contents.size;
+            status.allocated_bytes = reported.used_bytes();
         }
         let available = complete().filter(|copy| copy::is_available(self.observed, copy, &status.uuid, self.now));
         status.ready_copies = u32::try_from(available.count()).unwrap_or(u32::MAX);
@@ -125,7 +126,8 @@ impl Pass<'_> {
 
     /// Recreates the objects of the image's copies that were found on disks (rule 25). Returns whether there were any.
     fn adopt_copies(&mut self) -> bool {
-        let (observed, before) = (self.observed, self.actions.len());
+        let observed = self.observed;
+        let before = self.actions.len();
         for orphan in observed.orphans.of_volume(&copy_volume_name(self.name)) {
             let Some(found) = description_of(orphan).and_then(|description| description.image) else { continue };
             let is_own = [&self.status.uuid, &self.old.spec.source.adopted].contains(&&found.contents.snapshot);
@@ -143,12 +145,14 @@ impl Pass<'_> {
 
     /// Returns what the copies must hold, or why that is not known yet.
     fn contents(&mut self) -> Result<ImageCopy, String> {
-        let (observed, status) = (self.observed, &self.status);
+        let observed = self.observed;
+        let status = &self.status;
         if !status.uuid.is_empty() {
             if !copies(observed, self.name).any(Replica::holds_image) {
                 return Err("all copies were lost; import a disk that has one, or create the image again".to_owned());
             }
-            let (size, allocated_bytes) = (status.size, status.allocated_bytes);
+            let size = status.size;
+            let allocated_bytes = status.allocated_bytes;
             return Ok(ImageCopy { snapshot: status.uuid.clone(), size, allocated_bytes });
         }
         if !self.old.spec.source.adopted.is_empty() {
@@ -215,7 +219,8 @@ impl Pass<'_> {
 
     /// Creates the missing copies that replicas name. Returns whether there were any.
     fn create_requested(&mut self, contents: &ImageCopy) -> bool {
-        let (observed, mut missing) = (self.observed, BTreeMap::new());
+        let observed = self.observed;
+        let mut missing = BTreeMap::new();
         for replica in observed.replicas.notable().filter(|replica| !replica.is_deleting()) {
             if let Some(source) = copy::source_of(replica)
                 && image_of_copy(&source.replica) == Some(self.name)
@@ -232,7 +237,8 @@ impl Pass<'_> {
 
     /// Creates one more copy if there are too few. Returns whether a copy that counts toward the minimum is incomplete.
     fn replenish(&mut self, contents: &ImageCopy, current: &[&Replica]) -> bool {
-        let (observed, settings) = (self.observed, self.observed.settings_in_force());
+        let observed = self.observed;
+        let settings = self.observed.settings_in_force();
         let mut counted = Vec::new();
         for copy in current.iter().copied().filter(|copy| !is_leaving(observed, copy)) {
             match health::fault(observed, copy, self.now).map(|fault| (fault.cause, fault.since(observed))) {
@@ -285,7 +291,8 @@ impl Pass<'_> {
 
     /// Deletes at most one copy, so that the next decision sees this one.
     fn remove_unused(&mut self, current: &[&Replica], is_replenishing: bool) {
-        let (observed, dependents) = (self.observed, copy::dependents(self.observed));
+        let observed = self.observed;
+        let dependents = copy::dependents(self.observed);
         let is_safe = |copy: &&Replica| {
             !is_leaving(observed, copy) && copy::is_available(observed, copy, &self.status.uuid, self.now)
         };

@@ -31,10 +31,13 @@ pub fn suffix(parts: &[&str], length: usize) -> String {
 /// Derives a deterministic version 8 UUID from the parts.
 pub fn uuid(parts: &[&str]) -> String {
     let half = |which: &str| hash(&[&[which], parts].concat());
-    let (high, low) = (half("high"), half("low"));
+    let high = half("high");
+    let low = half("low");
     let version = (high & 0x0fff) | 0x8000;
     let variant = ((low >> 48) & 0x3fff) | 0x8000;
-    let (first, second, last) = (high >> 32, (high >> 16) & 0xffff, low & 0xffff_ffff_ffff);
+    let first = high >> 32;
+    let second = (high >> 16) & 0xffff;
+    let last = low & 0xffff_ffff_ffff;
     format!("{first:08x}-{second:04x}-{version:04x}-{variant:04x}-{last:012x}")
 }
 

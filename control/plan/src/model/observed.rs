@@ -434,7 +434,10 @@ impl Observed {
             }
             table
         }
-        let (nodes, replicas, snapshots, settings) = (table(nodes), table(replicas), table(snapshots), table(settings));
+        let nodes = table(nodes);
+        let replicas = table(replicas);
+        let snapshots = table(snapshots);
+        let settings = table(settings);
         // For an estimate, a node's Ready condition is a sufficient liveness signal.
         let lease = NodeLease { renewed_at: now, duration: SignedDuration::from_mins(1) };
         let leases = nodes.names().map(|name| (name.to_owned(), lease.clone())).collect();
@@ -653,7 +656,8 @@ impl<T: Tabled> Table<T> {
 
     fn promise(&mut self, object: &T, more: i64) {
         let Some((node, (disk, size))) = object.node().zip(object.promised()) else { return };
-        let (counts, key) = (self.promised.entry(node.to_owned()).or_default(), (disk.to_owned(), size));
+        let counts = self.promised.entry(node.to_owned()).or_default();
+        let key = (disk.to_owned(), size);
         let count = counts.remove(&key).unwrap_or(0) + more;
         counts.extend((count > 0).then_some((key, count)));
     }

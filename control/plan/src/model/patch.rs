@@ -18,7 +18,8 @@ pub(crate) fn patches<T: Tabled + Serialize + PartialEq>(old: &T, new: &T) -> Ve
         return Vec::new();
     }
     let object = old.reference();
-    let (before, after) = (parts(old), parts(new));
+    let before = parts(old);
+    let after = parts(new);
     let mut actions = Vec::new();
     let main = merge_patch(&before.main, &after.main);
     if !main.is_empty() {

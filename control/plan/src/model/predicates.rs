@@ -38,7 +38,8 @@ pub fn restore_obstacle(volume: &Volume) -> Option<String> {
     if !volume.is_restoring() {
         return None;
     }
-    let (name, status) = (volume.name_any(), volume.status.as_ref().and_then(|status| status.restore.as_ref()));
+    let name = volume.name_any();
+    let status = volume.status.as_ref().and_then(|status| status.restore.as_ref());
     let error = status.filter(|status| !status.error.is_empty()).map(|status| format!(" ({})", status.error));
     let error = error.unwrap_or_default();
     let is_standby = volume.is_standby() && volume.spec.standby == Some(Standby::Follow);

@@ -23,13 +23,16 @@ const TIMED_OUT: &str = "TimedOut";
 const PODS_RUNNING: &str = "PodsRunning";
 
 pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: Timestamp) -> Vec<Action> {
-    let (name, settings, is_cordoned) = (node.name_any(), observed.settings_in_force(), node.is_cordoned());
+    let name = node.name_any();
+    let settings = observed.settings_in_force();
+    let is_cordoned = node.is_cordoned();
     let conditions = &mut node.status.get_or_insert_default().conditions;
     // The node also counts as up if only Kubernetes reports it ready, because the data plane keeps serving while the
     // node's agent or manager restarts.
     let is_up = condition::is_true(conditions, CONDITION_READY) || view.node.iter().flatten().any(|seen| seen.ready);
     let protects = settings.node_drain_policy != DrainPolicy::AlwaysAllow && is_up;
-    let (mut holds, mut warning) = (protects, None);
+    let mut holds = protects;
+    let mut warning = None;
     if is_cordoned {
         let evicted = view.pods.iter().flat_map(|pods| pods.values()).filter(|pod| pod.controller != "DaemonSet");
         let pods = some(

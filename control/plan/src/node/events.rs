@@ -66,7 +66,8 @@ mod tests {
             (97, 500, Some("enlarge the disk")),
         ] {
             let disk = seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-            (disk.used_bytes, disk.available_bytes) = (used * GIB, (100 - used).min(around) * GIB);
+            disk.used_bytes = used * GIB;
+            disk.available_bytes = (100 - used).min(around) * GIB;
             disk.file_system = Some(FileSystemSpace { size: 1000 * GIB, available: around * GIB });
             let actions = plan(&seen, "n1", at(1));
             let event = actions.iter().find_map(|action| match action {
@@ -92,7 +93,8 @@ mod tests {
         let seen = seen.apply(&plan(&seen, "n1", at(0)));
         let mut broken = seen.clone();
         let disk = broken.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-        (disk.reason, disk.message) = ("DeviceRemoved".to_owned(), "no such device".to_owned());
+        disk.reason = "DeviceRemoved".to_owned();
+        disk.message = "no such device".to_owned();
         let actions = plan(&broken, "n1", at(1));
         assert_eq!(reasons(&actions), ["DiskNotReady"]);
         let broken = broken.apply(&actions);

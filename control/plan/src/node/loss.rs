@@ -18,7 +18,8 @@ use crate::model::patch;
 
 pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Timestamp) -> Vec<Action> {
     let Some(Some(seen)) = &view.node else { return Vec::new() };
-    let (name, settings) = (node.name_any(), observed.settings_in_force());
+    let name = node.name_any();
+    let settings = observed.settings_in_force();
     let taint = |holds| Action::Kubernetes(Write::Taint { node: name.clone(), holds });
     // The taint keeps the node's own manager from running, so its removal cannot wait for that manager.
     if seen.out_of_service == Some(true) && (seen.ready || !settings.node_down_out_of_service_taint) {

@@ -269,7 +269,8 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
             Some((seen.reason.as_str(), moves::with_remedy(observed, (node, disk), spec, seen) + &rejected))
         }
         (Some(seen), _) if !status.disk_uuid.is_empty() && status.disk_uuid != seen.uuid => {
-            let (place, known) = (spec.place(), &status.disk_uuid);
+            let place = spec.place();
+            let known = &status.disk_uuid;
             Some((
                 DiskReason::DiskChanged.as_str(),
                 format!("another disk is at {place}: {} instead of {known}", seen.uuid),
@@ -460,7 +461,8 @@ mod tests {
         let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("d", GIB));
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
         let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-        (seen.reason, seen.message) = ("NotEmpty".to_owned(), "it holds a swap area".to_owned());
+        seen.reason = "NotEmpty".to_owned();
+        seen.message = "it holds a swap area".to_owned();
         seen.fingerprint = "abc".to_owned();
         let after = observed.apply(&plan(&observed, "n1", at(1)));
         let status = after.nodes.get("n1").unwrap().status.clone().unwrap().disk_status["d"].clone();
@@ -489,7 +491,8 @@ mod tests {
         // Another node finds the lvstore and waits for its UUID to be passed.
         let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
         let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
-        (seen.reason, seen.desired.uuid) = (DiskReason::LvstoreFound.to_string(), String::new());
+        seen.reason = DiskReason::LvstoreFound.to_string();
+        seen.desired.uuid = String::new();
         let actions = plan(&both, "n2", at(0));
         assert!(calls(&actions).is_empty());
         let after = both.apply(&actions);
@@ -574,7 +577,8 @@ mod tests {
         let old = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
         let old = old.apply(&plan(&old, "n1", at(0)));
         let respec = |observed: &Observed, disk: Option<DiskSpec>| {
-            let (mut after, mut node) = (observed.clone(), observed.nodes.get("n1").unwrap().clone());
+            let mut after = observed.clone();
+            let mut node = observed.nodes.get("n1").unwrap().clone();
             match disk {
                 Some(spec) => node.spec.disks.insert("d".to_owned(), spec),
                 None => node.spec.disks.remove("d"),
@@ -603,7 +607,8 @@ mod tests {
     #[test]
     fn only_the_fields_of_the_disk_type_are_sent() {
         let mut spec = far("nqn.a");
-        (spec.path, spec.size) = ("/x".to_owned(), 5);
+        spec.path = "/x".to_owned();
+        spec.size = 5;
         let asked = desired(&spec, String::new());
         assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("", 0, true));
         spec.type_ = DiskType::Block;
@@ -646,7 +651,8 @@ mod tests {
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
         for expansion_error in ["the device is too large", ""] {
             let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-            (seen.available_bytes, seen.expansion_error) = (50 * GIB + 5, expansion_error.to_owned());
+            seen.available_bytes = 50 * GIB + 5;
+            seen.expansion_error = expansion_error.to_owned();
             observed = observed.apply(&plan(&observed, "n1", at(0)));
             let status = &observed.nodes.get("n1").unwrap().status.as_ref().unwrap().disk_status["d"];
             let blocked = condition::get(&status.conditions, CONDITION_EXPANSION_BLOCKED);

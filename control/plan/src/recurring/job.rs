@@ -62,7 +62,8 @@ impl Pass<'_> {
                     Ok(_) => ("Suspended", "spec.suspend is true: scheduled runs are suspended".to_owned()),
                 };
                 status.active_schedule = String::new();
-                (status.processed_until, status.next_schedule_time) = (None, None);
+                status.processed_until = None;
+                status.next_schedule_time = None;
                 condition::set(&mut status.conditions, CONDITION_SCHEDULED, false, reason, &message, self.now);
                 return;
             }

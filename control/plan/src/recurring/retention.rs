@@ -71,7 +71,8 @@ fn beyond<'a>(
 
 /// Whether the job's retention policy deletes a snapshot or backup that has `newer` usable successors.
 pub fn exceeds(job: &RecurringJob, newer: usize, taken: Option<Timestamp>, now: Timestamp) -> bool {
-    let (count, age) = (job.spec.retain as usize, SignedDuration::from_secs(job.spec.retain_seconds));
+    let count = job.spec.retain as usize;
+    let age = SignedDuration::from_secs(job.spec.retain_seconds);
     let is_too_old = age.is_positive() && taken.is_some_and(|taken| now.duration_since(taken) > age);
     newer > 0 && ((count > 0 && newer >= count) || is_too_old)
 }

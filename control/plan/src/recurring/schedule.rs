@@ -162,7 +162,8 @@ mod tests {
             let mut at = time(from);
             let mut runs = 0;
             while let Some(next) = job.next_after(at).filter(|next| *next <= time(to)) {
-                (at, runs) = (next, runs + 1);
+                at = next;
+                runs += 1;
             }
             assert_eq!(runs, 2, "{from}");
         }
@@ -171,7 +172,8 @@ mod tests {
     #[test]
     fn of_missed_runs_the_latest_is_made_up_for_within_the_deadline() {
         let hourly: Schedule = "0 * * * *".parse().unwrap();
-        let (handled, deadline) = (time("2026-01-01T00:00:00Z"), SignedDuration::from_mins(10));
+        let handled = time("2026-01-01T00:00:00Z");
+        let deadline = SignedDuration::from_mins(10);
         let now = |text: &str| due(&hourly, handled, deadline, time(text));
         assert_eq!(now("2026-01-01T00:59:59Z"), Due::Nothing);
         assert_eq!(now("2026-01-01T01:00:00Z"), Due::Run(time("2026-01-01T01:00:00Z")));
@@ -212,7 +214,8 @@ mod tests {
             let deadline = SignedDuration::from_secs(400);
             let mut true_time = Timestamp::from_second(1_770_000_000 + start * 86_400 / 2).unwrap();
             let mut handled = true_time;
-            let (mut skew, mut begun) = (0_i64, BTreeSet::new());
+            let mut skew = 0_i64;
+            let mut begun = BTreeSet::new();
             for event in events {
                 let steps = match event {
                     Event::Pass(seconds) => seconds,
@@ -275,7 +278,8 @@ mod tests {
             while at <= later {
                 mark = clamp_to_clock(mark, at);
                 if let Due::Run(run) = due(&every_minute, mark, SignedDuration::from_mins(5), at) {
-                    (mark, runs) = (run, runs + 1);
+                    mark = run;
+                    runs += 1;
                 }
                 at += SignedDuration::from_secs(1);
             }

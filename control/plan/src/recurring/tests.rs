@@ -59,7 +59,8 @@ impl Managers {
 
     /// Delivers the pending events of one of the manager's watches. Each kind has its own watch.
     fn tell(&mut self, name: &str, kind: u8) {
-        let (truth, view) = (&self.truth, self.views.get_mut(name).unwrap());
+        let truth = &self.truth;
+        let view = self.views.get_mut(name).unwrap();
         match kind % 3 {
             0 => view.volumes = truth.volumes.clone(),
             1 => view.snapshots = truth.snapshots.clone(),
@@ -229,7 +230,8 @@ proptest! {
         retain in 1..4_u32,
     ) {
         let job = recurring_job("job", Task::Snapshot, "* * * * *");
-        let job = job.change(|spec| (spec.concurrency, spec.retain) = (concurrency, retain));
+        let job = job.change(|spec| { spec.concurrency = concurrency;
+        spec.retain = retain; });
         let mut managers = Managers::new(cluster(5).with(job));
         happenings.iter().for_each(|happening| managers.happen(*happening));
         NODES.iter().for_each(|name| managers.alive(name, true));
@@ -272,9 +274,10 @@ fn each_task_deletes_its_own_snapshots_and_never_the_newest() {
     let seen = observed()
         .with(volume("v").attached_to("n1"))
         .with(recurring_job("count", Task::Snapshot, "@daily"))
-        .with(
-            recurring_job("age", Task::Snapshot, "@daily").change(|spec| (spec.retain, spec.retain_seconds) = (0, 10)),
-        )
+        .with(recurring_job("age", Task::Snapshot, "@daily").change(|spec| {
+            spec.retain = 0;
+            spec.retain_seconds = 10;
+        }))
         .with(recurring_job("all", Task::SnapshotDelete, "@daily").change(|spec| spec.retain = 6))
         .with(recurring_job("clean", Task::SnapshotCleanup, "@daily"))
         .with(by("c1", 1, Some("count")))

@@ -99,7 +99,8 @@ fn candidate<'a>(
 
 /// The disk of an existing replica, and the size of its clusters in bytes. The disk need not be schedulable.
 fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidate<'a>, i64), Refusal> {
-    let (node, disk) = (replica.spec.node_id.as_str(), replica.spec.disk_id.as_str());
+    let node = replica.spec.node_id.as_str();
+    let disk = replica.spec.disk_id.as_str();
     let spec = scheduler.observed.nodes.get(node).and_then(|node| node.spec.disks.get(disk));
     let unknown = || Refusal::DiskNotReady("the node has not reported it".to_owned());
     let (spec, status) = spec.zip(scheduler.observed.disk_of(replica)).ok_or_else(unknown)?;

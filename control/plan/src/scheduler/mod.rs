@@ -210,7 +210,8 @@ impl<'a> Scheduler<'a> {
     /// # Errors
     /// Why its disk was rejected.
     pub fn grow(&mut self, copy: &Replica, size: i64) -> Result<(), InsufficientSpace> {
-        let (node, disk) = (copy.spec.node_id.clone(), copy.spec.disk_id.clone());
+        let node = copy.spec.node_id.clone();
+        let disk = copy.spec.disk_id.clone();
         match filter::growth(self, copy, size) {
             Ok(more) => {
                 self.placed.push((Place { node, disk }, more));
@@ -229,7 +230,8 @@ impl<'a> Scheduler<'a> {
     /// # Errors
     /// The first replica whose disk is too small.
     pub fn grow_volume(&mut self, volume: &str, size: i64) -> Result<(), InsufficientSpace> {
-        let (observed, now) = (self.observed, self.now);
+        let observed = self.observed;
+        let now = self.now;
         let is_used = |replica: &&Replica| {
             !replica.is_deleting()
                 && replica.spec.failed_at.is_none()

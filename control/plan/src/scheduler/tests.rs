@@ -144,7 +144,10 @@ fn unmanaged_space_is_not_schedulable_and_replicas_take_whole_clusters() {
 #[test]
 fn rule_27_snapshots_and_orphans_count_against_the_limit() {
     let disk = |change: fn(&mut DiskStatus)| observed().with(node("n1").disk("d", 100 * GIB).disk_status("d", change));
-    let used = disk(|status| (status.storage_snapshots, status.storage_orphaned) = (50 * GIB, 10 * GIB));
+    let used = disk(|status| {
+        status.storage_snapshots = 50 * GIB;
+        status.storage_orphaned = 10 * GIB;
+    });
     assert!(place(&used, &request(40 * GIB)).is_ok());
     assert!(place(&used, &request(40 * GIB + 1)).is_err());
     assert!(place(&used, &Request { snapshot_bytes: 1, ..request(40 * GIB) }).is_err());

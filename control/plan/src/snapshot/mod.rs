@@ -145,7 +145,8 @@ impl<'a> Pass<'a> {
         status.parent = parent;
         let taken_at = status.created_at.clone().map_or(self.now, |time| time.0);
         let due = patch::after(taken_at, REPORT_TIMEOUT_SECONDS);
-        let (uuid, now) = (status.uuid.clone(), self.now);
+        let uuid = status.uuid.clone();
+        let now = self.now;
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
             Some(replica) => !is_missing(replica, &uuid, holder.reported, due <= now),
             // Keep a holder whose Replica object is missing if the membership record names it, because the object will
@@ -277,7 +278,8 @@ impl<'a> Pass<'a> {
         } else if left.is_empty() {
             "waiting for the agents to report any data left by an attempt".to_owned()
         } else if children.len() > 1 {
-            let (children, volume) = (children.join(" and "), self.volume_name());
+            let children = children.join(" and ");
+            let volume = self.volume_name();
             format!(
                 "the snapshot has more than one child ({children}), and is deleted when only one remains; \
                  `addax snapshot tree {volume}` shows the branches"
@@ -299,7 +301,8 @@ impl<'a> Pass<'a> {
         }
         let listed = replica.status.as_ref()?.snapshots.as_ref()?;
         let mut errors = all_names(status).into_iter().filter_map(|uuid| Some(&listed.get(&uuid)?.deletion_error));
-        let (error, remedy) = (errors.find(|error| !error.is_empty())?, health::fix_on_node(&replica.spec.node_id));
+        let error = errors.find(|error| !error.is_empty())?;
+        let remedy = health::fix_on_node(&replica.spec.node_id);
         Some(format!(": {} reports: {error}; {remedy}", health::named(replica)))
     }
 
@@ -351,7 +354,8 @@ fn is_missing(replica: &Replica, uuid: &str, seen: bool, overdue: bool) -> bool 
 
 /// The events for a status transition.
 fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
-    let (before, after) = (old.status.clone().unwrap_or_default(), new.status.clone().unwrap_or_default());
+    let before = old.status.clone().unwrap_or_default();
+    let after = new.status.clone().unwrap_or_default();
     let mut events = Vec::new();
     if after.is_taken() && !before.is_taken() {
         let replicas: Vec<&str> = after.replicas.keys().map(String::as_str).collect();

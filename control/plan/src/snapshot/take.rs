@@ -178,7 +178,8 @@ impl<'a> Pass<'a> {
     }
 
     fn ask(&self, node: &str, uuid: String) -> Action {
-        let (volume, snapshot) = (self.volume_name().to_owned(), self.name.to_owned());
+        let volume = self.volume_name().to_owned();
+        let snapshot = self.name.to_owned();
         Action::Agent { node: node.to_owned(), call: AgentCall::CreateSnapshot { volume, snapshot, uuid } }
     }
 
@@ -238,7 +239,8 @@ impl<'a> Pass<'a> {
             return Err(wait(SnapshotReason::Waiting, message));
         }
         if self.agent(volume).is_none() {
-            let (node, remedy) = (&status.current_node_id, health::revive_node(&status.current_node_id));
+            let node = &status.current_node_id;
+            let remedy = health::revive_node(&status.current_node_id);
             let message = format!("the agent of node {node}, which serves the volume, does not respond; {remedy}");
             return Err(wait(SnapshotReason::NotAttached, message));
         }

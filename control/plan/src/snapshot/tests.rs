@@ -46,7 +46,8 @@ fn asked(calls: &[AgentCall]) -> String {
 fn record(mut observed: Observed, uuid: &str, version: u64, replicas: &[&str]) -> Observed {
     let mut object = observed.volumes.get("v").unwrap().clone();
     let tree = &mut object.status.as_mut().unwrap().config.as_mut().unwrap().snapshots;
-    (tree.version, tree.last) = (version, uuid.to_owned());
+    tree.version = version;
+    tree.last = uuid.to_owned();
     tree.replicas = replicas.iter().map(|name| (*name).to_owned()).collect();
     observed.volumes.put(std::sync::Arc::new(object));
     observed

@@ -58,7 +58,8 @@ pub(crate) fn step(
     // The status keeps this name, so that deleting the flattened source does not link the replica to older sources.
     let mut sources = backing(new).iter().map(|source| &source.replica);
     let flattened_source = sources.find(|name| observed.replicas.get(name).is_some_and(is_flattened)).cloned();
-    let (name, was_flattened) = (new.name_any(), is_flattened(new));
+    let name = new.name_any();
+    let was_flattened = is_flattened(new);
     let status = new.status.get_or_insert_default();
     if let Some(source) = flattened_source {
         status.flattened_source = source;
@@ -82,7 +83,8 @@ pub(crate) fn report(pass: &mut Pass<'_>) {
         condition::remove(&mut pass.status().conditions, CONDITION_FLATTENED);
         return;
     }
-    let (mut waiting, mut copying) = (Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut copying = Vec::new();
     for replica in pass.replicas.values().filter(|replica| !backing(replica).is_empty()) {
         let name = health::named(replica);
         match (pass.fault(replica), progress(replica)) {

@@ -96,7 +96,8 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
         return unready("SectorSizeMismatch", message);
     }
     if spec.size < status.size {
-        let (size, least) = (spec.size, status.size);
+        let size = spec.size;
+        let least = status.size;
         return unready(
             "TooSmall",
             format!(
@@ -170,7 +171,8 @@ pub fn places(
     let usable = |holder: &&Replica| !holder.is_deleting() && flatten::backing(holder).len() < SOURCES_MAX;
     let holders = status.replicas.keys().filter(|holder| !taken(holder)).filter_map(|name| observed.replicas.get(name));
     let mut holders: Vec<&Replica> = holders.filter(usable).collect();
-    let (mut begin, mut refusal) = (Vec::new(), None);
+    let mut begin = Vec::new();
+    let mut refusal = None;
     while begin.len() < wanted && !holders.is_empty() {
         let only: Vec<Place> = holders.iter().map(|holder| Place::of(holder)).collect();
         let place = match scheduler.place(&Request { only: Some(&only), ..request.clone() }) {

@@ -201,7 +201,10 @@ fn a_replica_is_deleted_when_it_backs_at_most_one_initialized_clone() {
 /// The clone `c` with the replica c-1, which is backed by the snapshot of a.
 fn linked(flatten: bool) -> Observed {
     let clone = volume("c").source("s").in_sync(&["c-1"]).state(VolumeState::Detached);
-    let clone = clone.change(|spec| (spec.flatten, spec.number_of_replicas) = (flatten, 1));
+    let clone = clone.change(|spec| {
+        spec.flatten = flatten;
+        spec.number_of_replicas = 1;
+    });
     seen().with(clone).with(grown("c-1", "c").made_as(UUID)).with(agent("n1").running_replica("c-1", false))
 }
 

@@ -78,7 +78,8 @@ impl Observed {
     /// Lets the managers of all live nodes reconcile until nothing changes. Returns the calls that they then make, by node.
     pub(crate) fn settle(&mut self) -> Vec<(String, AgentCall)> {
         for _ in 0..30 {
-            let (mut asked, mut has_changed) = (Vec::new(), false);
+            let mut asked = Vec::new();
+            let mut has_changed = false;
             for node in self.live_nodes(at(0)).map(str::to_owned).collect::<Vec<_>>() {
                 *self = self.clone().me(&node);
                 for key in crate::related::everything(self)
@@ -512,7 +513,8 @@ impl ReplicaBuilder {
     }
 
     pub(crate) fn state(mut self, state: InstanceState) -> Self {
-        let (address, size) = (address(&self.0.name_any()).data(), self.0.spec.size);
+        let address = address(&self.0.name_any()).data();
+        let size = self.0.spec.size;
         let status = self.0.status.get_or_insert_default();
         status.size = size;
         status.current_state = state;

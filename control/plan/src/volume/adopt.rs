@@ -42,7 +42,8 @@ const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
 /// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted volume to match
 /// its membership record.
 pub(super) fn reclaim(pass: &mut Pass<'_>) {
-    let (observed, volume) = (pass.observed, pass.old);
+    let observed = pass.observed;
+    let volume = pass.old;
     let status = volume.status.as_ref();
     let is_kept = |name: &str| status.is_some_and(|s| s.is_discarded(name) && !is_purging(s, name));
     let named = observed.orphans.of_volume(pass.name).filter(|orphan| {
@@ -66,7 +67,8 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
     }
     if let Some(config) = pass.config().filter(|_| volume.spec.adoption.is_some()) {
         let spec = &mut pass.new.spec;
-        (spec.size, spec.min_in_sync) = (spec.size.max(config.size), config.min_in_sync);
+        spec.size = spec.size.max(config.size);
+        spec.min_in_sync = config.min_in_sync;
         spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
     }
 }
@@ -213,7 +215,8 @@ fn take_over(pass: &mut Pass<'_>, replica: &str, lvol: &LvolReference) -> Result
 
 fn create_replica(pass: &mut Pass<'_>, found: &FoundReplica<'_>) {
     if pass.observed.replicas.get(found.name).is_none() {
-        let (node_id, disk_id) = (found.orphan.spec.node_id.clone(), found.orphan.spec.disk_id.clone());
+        let node_id = found.orphan.spec.node_id.clone();
+        let disk_id = found.orphan.spec.disk_id.clone();
         let sources = found.description.sources.clone();
         create(pass, found.name, ReplicaSpec { node_id, disk_id, size: found.size, sources, ..ReplicaSpec::default() });
     }
@@ -247,7 +250,8 @@ fn restore_snapshots(pass: &mut Pass<'_>, found: &FoundVolume<'_>) -> Result<(),
     let mut snapshots: Vec<_> = found.snapshots().into_iter().collect();
     // Of two snapshots that had the same name at different times, the newer one keeps it.
     snapshots.sort_by_key(|(_, (entry, _))| Reverse(entry.tree_version));
-    let (mut names, mut pending) = (BTreeSet::new(), 0);
+    let mut names = BTreeSet::new();
+    let mut pending = 0;
     for (uuid, (entry, holders)) in snapshots {
         let is_restored = match description::find_snapshot(pass.observed, pass.name, uuid) {
             Some(object) => object.is_deleting() || restore_status(pass, object, (uuid, entry), &holders),
@@ -367,7 +371,8 @@ fn write_record(
         ..VolumeConfig::default()
     };
     let message = format!("the volume was adopted with in-sync replica {}", config.in_sync.join(", "));
-    let (at, by) = (Time(pass.now), request.map_or("adoption", |request| &request.id));
+    let at = Time(pass.now);
+    let by = request.map_or("adoption", |request| &request.id);
     let quarantine = |name: &&str| QuarantinedReplica {
         replica: (*name).to_owned(),
         at: at.clone(),
@@ -376,7 +381,9 @@ fn write_record(
     };
     let generation = pass.settings.recovery_generation;
     let status = pass.status();
-    (status.config, status.recovery_generation, status.state) = (Some(config), generation, VolumeState::Detached);
+    status.config = Some(config);
+    status.recovery_generation = generation;
+    status.state = VolumeState::Detached;
     status.quarantined = excluded.iter().map(quarantine).collect();
     pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
     if let Some(request) = request {

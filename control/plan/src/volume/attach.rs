@@ -85,7 +85,9 @@ pub(super) fn has_failed_to_open(pass: &Pass<'_>) -> bool {
 
 /// Why the engine does not start or stop, and what to do.
 fn engine_error(engine: &Engine) -> String {
-    let (name, node, status) = (engine.name_any(), &engine.spec.node_id, engine.status.clone().unwrap_or_default());
+    let name = engine.name_any();
+    let node = &engine.spec.node_id;
+    let status = engine.status.clone().unwrap_or_default();
     let remedy = match status.current_state {
         InstanceState::Unknown => health::revive_node(node),
         _ => health::fix_on_node(node),
@@ -104,7 +106,8 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
         }
         InstanceState::Unknown => ("NodeDown", engine_error(engine)),
         _ if let Some(status) = engine.status.as_ref().filter(|status| status.unsupported) => {
-            let (node, remedy) = (&engine.spec.node_id, "detach the volume, then change it or use another node");
+            let node = &engine.spec.node_id;
+            let remedy = "detach the volume, then change it or use another node";
             (REASON_UNSUPPORTED, format!("node {node}: {}; {remedy}", status.message))
         }
         _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
@@ -229,7 +232,8 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
 
 /// Whether the engine can start: all in-sync replicas are running, or the others are not worth waiting for.
 fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
-    let (mut running, mut awaited) = (0, Vec::new());
+    let mut running = 0;
+    let mut awaited = Vec::new();
     for replica in &config.in_sync {
         let object = pass.replicas.get(replica);
         match object.map(|object| (state_of(object), pass.is_node_up(&object.spec.node_id))) {

@@ -70,7 +70,8 @@ impl<'p> Misplaced<'p> {
         if !balances && spec.data_locality == DataLocality::Disabled {
             return None;
         }
-        let (copies, wanted) = (pass.in_sync(config).collect::<Vec<_>>(), spec.number_of_replicas as usize);
+        let copies = pass.in_sync(config).collect::<Vec<_>>();
+        let wanted = spec.number_of_replicas as usize;
         let is_complete = copies.len() == wanted && evict::staying(pass, config).len() == wanted;
         let flaws = flaws(pass, &copies);
         (is_complete && (flaws.remote || (balances && flaws != Violations::default()))).then_some(Self {

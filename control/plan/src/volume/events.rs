@@ -41,7 +41,8 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         };
         let why = [CONDITION_REDUNDANT, CONDITION_ENGINE_READY].map(|type_| condition::get(&after.conditions, type_));
         let why = why.into_iter().flatten().map(|found| format!("; {}", found.message));
-        let (from, to) = (before.robustness.as_str(), after.robustness.as_str());
+        let from = before.robustness.as_str();
+        let to = after.robustness.as_str();
         let message = format!("changed from {from} to {to}{}", why.collect::<String>());
         emit(severity, reason, message);
     }

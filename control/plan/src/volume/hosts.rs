@@ -88,7 +88,8 @@ pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
 
 /// The endpoint at which hosts access the engine.
 pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
-    let (status, uuid) = (engine.status.as_ref()?, &engine.spec.uuid);
+    let status = engine.status.as_ref()?;
+    let uuid = &engine.spec.uuid;
     match engine.spec.frontend.is_local() {
         true => (!status.path.is_empty()).then(|| Endpoint::local(&status.path, uuid)),
         false => {

@@ -35,8 +35,8 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
             (Some(cause), _) => mark_failed(replica, cause, Time(now)),
             (None, Some(due)) if due > now => pass.actions.push(Action::RequeueAt(due)),
             (None, Some(_)) => {
-                let (message, out_of_space) =
-                    (health::agent_message(replica).to_owned(), create::has_no_space(replica));
+                let message = health::agent_message(replica).to_owned();
+                let out_of_space = create::has_no_space(replica);
                 mark_failed(replica, ReplicaFailure { message, out_of_space }, Time(now));
                 replica.spec.rebuild_retry_count = replenish::RETRIES_MAX;
             }

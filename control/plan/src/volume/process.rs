@@ -33,7 +33,8 @@ fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
         pass.actions.push(Action::RequeueAt(patch::after(pass.now, 2)));
         return Some(("NoImage", format!("{why}; `addax engine-image ls` lists the images")));
     }
-    let (image, engine) = (&pass.old.spec.engine_image, pass.engine_new.as_mut()?);
+    let image = &pass.old.spec.engine_image;
+    let engine = pass.engine_new.as_mut()?;
     if engine.spec.isolated && engine.spec.node_id == pass.old.spec.node_id {
         engine.spec.image.clone_from(image);
     }

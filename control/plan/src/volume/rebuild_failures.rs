@@ -38,7 +38,9 @@ pub(crate) fn record(pass: &mut Pass<'_>, config: &VolumeConfig) {
             && (known.is_some() || entries.len() < REBUILD_FAILURES_MAX || second(&entries[0].at) < second(at))
         {
             let count = known.map_or(0, |index| entries.remove(index).count).saturating_add(1);
-            let (replica, node_id, disk_id) = (name.clone(), spec.node_id.clone(), spec.disk_id.clone());
+            let replica = name.clone();
+            let node_id = spec.node_id.clone();
+            let disk_id = spec.disk_id.clone();
             entries.push(RebuildFailure { replica, node_id, disk_id, at: at.clone(), cause: cause.clone(), count });
             entries.sort_by_key(|entry| second(&entry.at));
             entries.drain(..entries.len().saturating_sub(REBUILD_FAILURES_MAX));

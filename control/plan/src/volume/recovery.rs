@@ -229,7 +229,8 @@ pub(super) fn answer(
 
 /// Emits events for the history entries that have not been reported yet.
 pub(super) fn emit_events(pass: &mut Pass<'_>) {
-    let (volume, mut events) = (pass.old, Vec::new());
+    let volume = pass.old;
+    let mut events = Vec::new();
     for entry in pass.status().recoveries.iter_mut().filter(|entry| !entry.event_emitted) {
         entry.event_emitted = true;
         let (severity, reason) = match (entry.outcome, entry.action) {
@@ -381,7 +382,8 @@ fn keep_closed(pass: &mut Pass<'_>) {
     if let Some(engine) = pass.engine {
         return attach::detach(pass, engine);
     }
-    let (recorded, wanted) = (pass.config().is_some(), !pass.new.spec.node_id.is_empty());
+    let recorded = pass.config().is_some();
+    let wanted = !pass.new.spec.node_id.is_empty();
     let status = pass.status();
     status.endpoint = None;
     // A recovery may change the volume's data, and may fix what kept its engine from opening it.

@@ -109,7 +109,8 @@ pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
 /// Returns the time until which the volume waits for a failed or unavailable replica before replacing it, or `None` if
 /// the volume does not wait for this replica.
 pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Timestamp> {
-    let (name, fault) = (replica.name_any(), pass.fault(replica));
+    let name = replica.name_any();
+    let fault = pass.fault(replica);
     let is_missing = match config.is_in_sync(&name) {
         true => !pass.is_readable(replica),
         false => replica.spec.failed_at.is_some() || (fault.is_some() && !is_new(replica)),
@@ -164,7 +165,8 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     // replicas together.
     let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
     let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
-    let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
+    let local = balance::local_node(pass);
+    let only_local = spec.data_locality == DataLocality::StrictLocal;
     let snapshots = pass.observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
     // The reservation of a standby volume includes its snapshots.
     let standby = pass.old.is_standby();
@@ -395,8 +397,8 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
         found.extend(members.iter().copied().min_by_key(|replica| {
             let rest = Violations::of(pass.observed, &balance::without(pass, &members, replica));
-            let (is_linked, is_local) =
-                (source::is_linked(pass.observed, replica), replica.spec.node_id == engine_node);
+            let is_linked = source::is_linked(pass.observed, replica);
+            let is_local = replica.spec.node_id == engine_node;
             (pass.fault(replica).is_none(), is_sound(replica), rest, is_linked, is_local, Reverse(replica.name_any()))
         }));
     }

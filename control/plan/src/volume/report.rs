@@ -23,7 +23,8 @@ use crate::scheduler::bytes;
 
 /// Sets robustness, the condition `Redundant` and the used space.
 pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    let (wanted, healthy) = (pass.new.spec.number_of_replicas as usize, pass.healthy(config));
+    let wanted = pass.new.spec.number_of_replicas as usize;
+    let healthy = pass.healthy(config);
     let engine = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.current_state);
     let is_starting = |replica| pass.fault(replica).is_some_and(|fault| fault.cause == Cause::Starting);
     let robustness = if engine == Some(InstanceState::Unknown) {
@@ -83,7 +84,10 @@ pub(super) fn progress(pass: &mut Pass<'_>, config: &VolumeConfig) {
     } else {
         let (reason, mut message) = next_rebuild(pass, config);
         if let Some(last) = pass.status().rebuild_failures.last() {
-            let (replica, node, disk, at) = (&last.replica, &last.node_id, &last.disk_id, last.at.0);
+            let replica = &last.replica;
+            let node = &last.node_id;
+            let disk = &last.disk_id;
+            let at = last.at.0;
             let cause = if last.cause.out_of_space { "ran out of space" } else { "failed to rebuild" };
             let detail = Some(&last.cause.message).filter(|text| !text.is_empty());
             message += &format!("; last failure: replica {replica} on {node}/{disk} {cause} at {at:.0}");

@@ -10,7 +10,8 @@ use crate::model::patch;
 
 /// Handles the request in `spec.trim`.
 pub(super) fn step(pass: &mut Pass<'_>) {
-    let (id, node) = (&pass.old.spec.trim, pass.old.spec.node_id.as_str());
+    let id = &pass.old.spec.trim;
+    let node = pass.old.spec.node_id.as_str();
     if id.is_empty() || pass.status().trim.as_ref().is_some_and(|done| done.id == *id) {
         return;
     }
@@ -26,7 +27,10 @@ pub(super) fn step(pass: &mut Pass<'_>) {
             Some(trim) if trim.id == *id && trim.file_systems == 0 && trim.error.is_empty() => {
                 done.skipped = format!("no file system of the volume is mounted on node {node}");
             }
-            Some(trim) if trim.id == *id => (done.bytes, done.error) = (trim.bytes, trim.error.clone()),
+            Some(trim) if trim.id == *id => {
+                done.bytes = trim.bytes;
+                done.error = trim.error.clone();
+            }
             _ => {
                 let call = AgentCall::TrimVolume { volume: pass.name.to_owned(), id: id.clone() };
                 return pass.actions.push(agent.ask(node, call, pass.now));

@@ -92,7 +92,9 @@ impl Fabrics {
 
     pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
         let TransportId { transport, traddr, trsvcid, nqn } = to;
-        let (transport, host, id) = (transport.as_str(), &self.host, self.host_id()?);
+        let transport = transport.as_str();
+        let host = &self.host;
+        let id = self.host_id()?;
         let mut options = Zeroizing::new(String::with_capacity(4096));
         options.push_str(&format!(
             "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
@@ -116,7 +118,8 @@ impl Fabrics {
             // then blocks on its own commands. It fails when the deletion interrupts it.
             let name = controller.to_owned();
             std::thread::Builder::new().spawn(move || write_attribute(&name, "reset_controller", "1"))?;
-            let (state, began) = (Path::new(CONTROLLERS).join(controller).join("state"), Instant::now());
+            let state = Path::new(CONTROLLERS).join(controller).join("state");
+            let began = Instant::now();
             while attribute(&state).is_some_and(|state| state == "live") && began.elapsed() < RESET_TIMEOUT {
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -143,7 +146,8 @@ impl Fabrics {
             let directory = Path::new(CONTROLLERS).join(&name);
             let read = |file: &str| attribute(directory.join(file));
             read("hostnqn").filter(|host| *host == self.host)?;
-            let (address, state) = (read("address")?, read("state").filter(|state| !state.starts_with("delet"))?);
+            let address = read("address")?;
+            let state = read("state").filter(|state| !state.starts_with("delet"))?;
             let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
             let key = |file: &str| {
                 read(file).map(Zeroizing::new).filter(|text| text.as_str() != "none").map(|text| Key::new(&text))

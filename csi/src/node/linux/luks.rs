@@ -12,7 +12,8 @@ pub(crate) fn check_status(status: &str) -> Result<(), String> {
     let values = |name: &str| -> Vec<&str> {
         status.lines().filter_map(|line| line.trim_start().strip_prefix(name)).map(str::trim).collect()
     };
-    let (ciphers, sizes) = (values("cipher:"), values("keysize:"));
+    let ciphers = values("cipher:");
+    let sizes = values("keysize:");
     let is_strong =
         |size: &str| size.split(' ').next().and_then(|n| n.parse().ok()).is_some_and(|n| KEY_BITS.contains(&n));
     if !values("reencryption:").is_empty() {

@@ -36,12 +36,15 @@ pub fn top(path: &Path) -> io::Result<Option<Mount>> {
 fn find(table: &str, path: &Path) -> Option<Mount> {
     table.lines().rev().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' ').skip(2), file_system.split(' '));
+        let mut mount = mount.split(' ').skip(2);
+        let mut file_system = file_system.split(' ');
         let (major, minor) = mount.next()?.split_once(':')?;
         mount.nth(1).filter(|point| unescape(point) == path)?;
         let number = makedev(major.parse().ok()?, minor.parse().ok()?);
-        let (flags, kind, source, options) =
-            (mount.next()?, file_system.next()?, file_system.next()?, file_system.next()?);
+        let flags = mount.next()?;
+        let kind = file_system.next()?;
+        let source = file_system.next()?;
+        let options = file_system.next()?;
         let read_only = flags.split(',').chain(options.split(',')).any(|flag| ["ro", "emergency_ro"].contains(&flag));
         Some(Mount { kind: kind.to_owned(), source: unescape(source), number, flags: flags.to_owned(), read_only })
     })

@@ -72,7 +72,8 @@ impl Ganesha {
     pub fn spawn(directory: &Path, export: &Export<'_>) -> io::Result<Self> {
         let file = directory.join("ganesha.conf");
         FileChange::Write(&file, &export.configuration()).apply()?;
-        let ((log, output), (sender, loaded)) = (io::pipe()?, sync_channel(1));
+        let (log, output) = io::pipe()?;
+        let (sender, loaded) = sync_channel(1);
         let volume = export.volume.to_owned();
         std::thread::Builder::new().name("share-log".into()).spawn(move || {
             let mut last = String::new();

@@ -77,7 +77,9 @@ impl Tracked {
         let Some(share) = share else { return };
         let heartbeat = share.status.as_ref().map_or(0, |status| status.heartbeat);
         if heartbeat != self.heartbeat || share.uid() != self.uid {
-            (self.uid, self.heartbeat, self.heartbeat_at) = (share.uid(), heartbeat, Instant::now());
+            self.uid = share.uid();
+            self.heartbeat = heartbeat;
+            self.heartbeat_at = Instant::now();
         }
         if !plan::is_wanted(share) {
             self.wanted_at = Instant::now();
@@ -214,7 +216,8 @@ impl Context {
         }
         // An optimistic decision from the cache keeps idle nodes from sending requests.
         node.has_passphrase = self.check_passphrase(name, cached);
-        (node.is_ready, node.is_cordoned) = (true, status.draining && status.node_id == self.node);
+        node.is_ready = true;
+        node.is_cordoned = status.draining && status.node_id == self.node;
         if plan::decide(cached, &tracked.view(&node)) == Step::Wait {
             return;
         }

@@ -73,7 +73,8 @@ impl State {
     fn stop(&mut self) {
         self.process.upgrade().inspect(|process| process.kill());
         if self.is_active() {
-            (self.phase, self.deadline) = (Phase::Stopping, Instant::now() + STOP_TIMEOUT);
+            self.phase = Phase::Stopping;
+            self.deadline = Instant::now() + STOP_TIMEOUT;
         }
     }
 }
@@ -173,13 +174,15 @@ impl Worker {
         if !state.is_active() {
             return Err(Status::cancelled("the share server was stopped"));
         }
-        (state.phase, state.deadline) = (phase, Instant::now() + limit);
+        state.phase = phase;
+        state.deadline = Instant::now() + limit;
         Ok(())
     }
 
     fn serve(&self, spec: &ShareManagerSpec) -> Result<()> {
         let invalid = |_| Status::invalid_argument(format!("spec.address {:?} is not an IP address", spec.address));
-        let (address, stage) = (spec.address.parse::<IpAddr>().map_err(invalid)?, self.stage_request(spec)?);
+        let address = spec.address.parse::<IpAddr>().map_err(invalid)?;
+        let stage = self.stage_request(spec)?;
         self.clean_up()?;
         self.runtime.block_on(self.attach())?;
         let mut size = self.context.steps.access(&self.volume)?.size.cast_signed();
@@ -245,7 +248,8 @@ impl Worker {
         saver: &ScopedJoinHandle<'_, io::Result<()>>,
     ) -> Result<io::Error> {
         let listen = export.listen;
-        let (mut upkeep_at, mut message) = (Instant::now(), String::new());
+        let mut upkeep_at = Instant::now();
+        let mut message = String::new();
         loop {
             check_volume(&self.root())?;
             if saver.is_finished() {
@@ -310,7 +314,8 @@ impl Worker {
 
     /// Moves the volume to this node, which raises its epoch and fences the previous server.
     async fn attach(&self) -> Result<()> {
-        let (Context { objects, node, steps, .. }, name) = (&*self.context, self.volume.as_str());
+        let Context { objects, node, steps, .. } = &*self.context;
+        let name = self.volume.as_str();
         let volume = objects.get::<Volume>(name).await?;
         if volume.is_being_erased() || volume.is_deletion_confirmed() {
             return Err(Status::failed_precondition(format!("volume {name} is being deleted")));
@@ -343,7 +348,8 @@ impl Worker {
 
     /// Adds this node's ticket for the volume, or removes it if `wanted` is `None`. The elected node also removes its predecessor's.
     async fn update_tickets(&self, wanted: Option<&Volume>) -> Result<()> {
-        let (Context { objects, node, .. }, name) = (&*self.context, self.volume.as_str());
+        let Context { objects, node, .. } = &*self.context;
+        let name = self.volume.as_str();
         let timeout = Backoff::new();
         loop {
             // The attachment is read first. If another node is elected after the check below, either its ticket makes

@@ -139,7 +139,8 @@ pub fn bench(args: &VolumeArgs) -> Result<(String, bool), Failure> {
         idle: Vec::new(),
         failures: Vec::new(),
     };
-    let (printer, stop) = (ProgressPrinter::new(args.quiet), ab_test::stop_on_signals()?);
+    let printer = ProgressPrinter::new(args.quiet);
+    let stop = ab_test::stop_on_signals()?;
     let mut benchmark = Benchmark { args, addax, planes, generator, printer, stop, started: Instant::now(), results };
     if args.idle != RestChoice::Only {
         for layout in select(&args.layout) {
@@ -237,9 +238,13 @@ impl Benchmark<'_> {
             let running = self.generator.start(cell, stack.address, Length::Timed(time), self.args.load_cpu)?;
             self.sleep(CONNECT_TIME)?;
             pin();
-            let (faults, background, cpu, start) = (stack.page_faults(), others(), stack.cpu_time()?, Instant::now());
+            let faults = stack.page_faults();
+            let background = others();
+            let cpu = stack.cpu_time()?;
+            let start = Instant::now();
             self.sleep(time.saturating_sub(CONNECT_TIME))?;
-            let (cpu, elapsed) = (stack.cpu_time()?.saturating_sub(cpu), start.elapsed());
+            let cpu = stack.cpu_time()?.saturating_sub(cpu);
+            let elapsed = start.elapsed();
             let background_cpu_percent = 100.0 * others().saturating_sub(background).div_duration_f64(elapsed);
             let page_faults = stack.page_faults().saturating_sub(faults);
             let run = running.stop()?;
@@ -267,7 +272,8 @@ impl Benchmark<'_> {
     }
 
     fn measure_cells(&mut self, layout: Layout, disk: Disk) -> Result<(), Failure> {
-        let (args, label) = (self.args, format!("{} {}", name(layout), name(disk)));
+        let args = self.args;
+        let label = format!("{} {}", name(layout), name(disk));
         let mut stacks = Vec::new();
         for plane in self.planes.clone() {
             self.printer.passing(&format!("{label}: starting {}", plane.title()));
@@ -282,7 +288,8 @@ impl Benchmark<'_> {
         let first_write = workloads.iter().find(|workload| workload.cell.pattern == Pattern::Write);
         for workload in &workloads {
             let mut result = CellResult { layout, disk, cell: workload.name, runs: BTreeMap::new() };
-            let (label, progress) = (result.label(), ab_test::progress(self.results.cells.len(), total, self.started));
+            let label = result.label();
+            let progress = ab_test::progress(self.results.cells.len(), total, self.started);
             if Some(workload) == first_write {
                 // Setting the write-intent bits after a pause is a one-time cost that a short run would overstate.
                 let writes = load(Pattern::Write, 4, 32);
@@ -332,7 +339,9 @@ impl Benchmark<'_> {
                 let result = self.start(plane, layout, select(&self.args.disk)[0], None).and_then(|stack| {
                     let _host = target::fill(stack.address, 1 << 20, BLOCK_BYTES)?;
                     self.sleep(IDLE_SETTLE_TIME)?;
-                    let (before, cluster, after) = (stack.cpu_time()?, self.machine_load()?, stack.cpu_time()?);
+                    let before = stack.cpu_time()?;
+                    let cluster = self.machine_load()?;
+                    let after = stack.cpu_time()?;
                     let process_cpu_percent =
                         100.0 * after.saturating_sub(before).div_duration_f64(self.args.idle_time);
                     Ok(IdleResult { plane, nodes, baseline, cluster, process_cpu_percent })

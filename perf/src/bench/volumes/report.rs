@@ -197,7 +197,9 @@ impl Results {
     }
 
     fn layout_section(&self, out: &mut String, layout: Layout) {
-        let (title, description, goal) = (layout.title(), layout.description(), layout.goal());
+        let title = layout.title();
+        let description = layout.description();
+        let goal = layout.goal();
         let _ = writeln!(out, "\n## {title}\n\n{description} The goal is a ratio of at least {goal:.1}.\n");
         out.push_str(
             "| Cell | Files | Data plane | IOPS | Ratio to SPDK | Goal | CPU per I/O (µs) | p50 / p99 / p99.9 (µs) |\n",
@@ -234,7 +236,8 @@ impl Results {
         );
         for IdleResult { plane, nodes, baseline, cluster, process_cpu_percent } in &self.idle {
             let MachineLoad { cpu_percent, iowait_percent } = baseline;
-            let (cpu, iowait) = (cluster.cpu_percent - cpu_percent, cluster.iowait_percent - iowait_percent);
+            let cpu = cluster.cpu_percent - cpu_percent;
+            let iowait = cluster.iowait_percent - iowait_percent;
             // Other load varies by more than the goal, and a busy CPU accumulates no iowait.
             let is_quiet = cpu_percent + iowait_percent < 5.0 * IDLE_GOAL_PERCENT;
             let goal = if is_quiet { outcome(cpu.max(iowait) < IDLE_GOAL_PERCENT) } else { "unknown: busy machine" };

@@ -112,7 +112,8 @@ impl Stack {
         cpu: Option<u32>,
     ) -> Result<Self, String> {
         let cluster = Cluster { addax: addax.to_owned(), directory: directory.0.clone(), cpu };
-        let (nodes, replicas) = (layout.nodes(), layout.replicas());
+        let nodes = layout.nodes();
+        let replicas = layout.replicas();
         let cores = cpu.map(|cpu| format!("--cores [{cpu}]")).unwrap_or_default();
         cluster
             .run(&format!("up --nodes {nodes} --disk-size {DISK_BYTES} --data-plane {} {cores}", name(plane)), None)?;

@@ -176,7 +176,8 @@ impl Checker {
 
     fn flags(&mut self, id: BlobId, blob: &Metadata) {
         let mut add = |kind, message: String| self.add(Severity::Warning, kind, Place::Blob, Some(id), message);
-        let (flags, unfinished) = (blob.flags, !matches!(Mark::of(blob), Ok(None)));
+        let flags = blob.flags;
+        let unfinished = !matches!(Mark::of(blob), Ok(None));
         if flags.unknown_data_ro() != 0 {
             let message = format!("data_ro_flags is {:#x}; 0x1 is known: it is opened read-only", flags.data_ro);
             add(Kind::UnknownFlags, message);
@@ -251,7 +252,8 @@ impl Checker {
             let message = format!("also used by blob {}", conflict.owners.0);
             self.add(Severity::Error, Kind::PageShared, Place::Page(conflict.first), Some(conflict.owners.1), message);
         }
-        let (clusters, pages) = (Claims::clusters(blobs.values(), g), Claims::pages(blobs.values(), g));
+        let clusters = Claims::clusters(blobs.values(), g);
+        let pages = Claims::pages(blobs.values(), g);
         if let Some(mask) = &masks.clusters {
             if let Some(clear) = mask.first_clear(0).filter(|clear| *clear < md_clusters) {
                 let message = format!("does not mark cluster {clear}, which holds the store's metadata");
@@ -329,7 +331,8 @@ impl Checker {
         {
             self.add(Severity::Error, Kind::SuperBlob, Place::Blob, Some(id), error);
         }
-        let (mut names, mut uuids) = (HashMap::new(), HashMap::new());
+        let mut names = HashMap::new();
+        let mut uuids = HashMap::new();
         for blob in blobs.values().filter(|blob| blob.id != id && !removed.contains(&blob.id)) {
             let Some(metadata) = &blob.metadata else { continue };
             self.uuid(blob.id, metadata);

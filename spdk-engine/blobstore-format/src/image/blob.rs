@@ -83,7 +83,8 @@ impl Blob {
             self.problem(error.into());
             return Vec::new();
         };
-        let (mut pages, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut pages = Vec::new();
+        let mut seen = BTreeSet::new();
         loop {
             let page = match scan.page(index) {
                 Ok(page) => page.clone(),
@@ -138,7 +139,8 @@ impl Blob {
                 } else {
                     // Use the shorter length: a shrink counts as done, and an expansion as not done.
                     len = len.min(start + found as u64);
-                    let (table, listed) = (table.num_clusters, start + found as u64);
+                    let table = table.num_clusters;
+                    let listed = start + found as u64;
                     self.problem(Problem::Resized { table, listed });
                 }
             }
@@ -172,10 +174,12 @@ impl Blob {
     }
 
     fn check_clusters(&mut self, g: &Geometry) {
-        let (total, metadata) = (g.total_clusters, g.md_clusters());
+        let total = g.total_clusters;
+        let metadata = g.md_clusters();
         let mut found = Vec::new();
         for (at, run) in self.map.claimed() {
-            let (first, end) = (u64::from(run.cluster), u64::from(run.cluster) + u64::from(run.length));
+            let first = u64::from(run.cluster);
+            let end = u64::from(run.cluster) + u64::from(run.length);
             if end > u64::from(total) {
                 let cluster = first.max(u64::from(total));
                 found.push(Problem::ClusterBeyond { at: at + (cluster - first), cluster, total });

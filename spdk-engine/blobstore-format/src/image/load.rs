@@ -131,7 +131,9 @@ fn super_blob(scan: &Scan, blobs: &Blobs) -> Result<StoreNames, ImageError> {
 /// Sorts unfinished snapshots into those to remove and those to keep. A snapshot that cannot be resolved is given a
 /// problem instead.
 pub(crate) fn decide_marks(blobs: &mut Blobs) -> (Vec<BlobId>, BTreeSet<BlobId>) {
-    let (mut removed, mut kept, mut wrong) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut removed = Vec::new();
+    let mut kept = BTreeSet::new();
+    let mut wrong = Vec::new();
     for blob in blobs.values().filter(|blob| blob.opens()) {
         let Some(metadata) = &blob.metadata else { continue };
         let decision = Mark::of(metadata).and_then(|mark| {
@@ -187,7 +189,9 @@ pub(crate) fn check_parents(blobs: &mut Blobs) {
     let ids: Vec<BlobId> = blobs.keys().copied().collect();
     let mut done = BTreeSet::new();
     for start in ids {
-        let (mut path, mut on_path, mut next) = (Vec::new(), HashMap::new(), Some(start));
+        let mut path = Vec::new();
+        let mut on_path = HashMap::new();
+        let mut next = Some(start);
         let mut found = Vec::new();
         while let Some(id) = next.filter(|id| !done.contains(id) && blobs.contains_key(id)) {
             if let Some(at) = on_path.get(&id) {
@@ -225,7 +229,9 @@ pub(crate) fn check_parents(blobs: &mut Blobs) {
 
 /// Checks that lvols have unique names and UUIDs. Of duplicates, the first is kept.
 fn check_names(blobs: &mut Blobs, super_id: BlobId) -> Result<(), LvsError> {
-    let (mut names, mut uuids, mut found) = (HashMap::new(), HashMap::new(), Vec::new());
+    let mut names = HashMap::new();
+    let mut uuids = HashMap::new();
+    let mut found = Vec::new();
     for blob in blobs.values().filter(|blob| blob.opens() && blob.id != super_id) {
         let Some(metadata) = &blob.metadata else { continue };
         let lvol = LvolNames::of(metadata)?;
@@ -248,7 +254,8 @@ fn check_names(blobs: &mut Blobs, super_id: BlobId) -> Result<(), LvsError> {
 type Sorted = (BTreeMap<BlobId, Lvol>, Vec<Lost>);
 
 fn sort_out(blobs: Blobs, kept: &BTreeSet<BlobId>, super_id: BlobId) -> Result<Sorted, LvsError> {
-    let (mut lvols, mut lost) = (BTreeMap::new(), Vec::new());
+    let mut lvols = BTreeMap::new();
+    let mut lost = Vec::new();
     for (id, blob) in blobs.into_iter().filter(|(id, _)| *id != super_id) {
         let problem = blob.first_problem().cloned();
         match (problem, blob.metadata) {
@@ -258,7 +265,8 @@ fn sort_out(blobs: Blobs, kept: &BTreeSet<BlobId>, super_id: BlobId) -> Result<S
             }
             (None, Some(metadata)) => {
                 // Both were parsed successfully earlier.
-                let (names, parent) = (LvolNames::of(&metadata)?, metadata.parent().unwrap_or(Parent::None));
+                let names = LvolNames::of(&metadata)?;
+                let parent = metadata.parent().unwrap_or(Parent::None);
                 let read_only = metadata.flags.metadata_is_read_only() || kept.contains(&id);
                 let lvol = Lvol { id, names, read_only, parent, clones: Vec::new(), metadata, map: blob.map };
                 lvols.insert(id, lvol);

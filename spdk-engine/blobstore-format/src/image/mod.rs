@@ -234,12 +234,14 @@ impl<S: ReadAt> Image<S> {
     /// Reads an lvol's contents from byte `offset` on.
     pub fn read(&self, id: BlobId, offset: u64, buf: &mut [u8], ext: &dyn Externals) -> Result<(), ReadError> {
         let lvol = self.lvol(id).ok_or(ReadError::NoLvol(id))?;
-        let (size, len) = (self.size(lvol), buf.len());
+        let size = self.size(lvol);
+        let len = buf.len();
         if offset.checked_add(len as u64).is_none_or(|end| end > size) {
             return Err(ReadError::Range { offset, len, size });
         }
         let cluster_size = u64::from(self.geometry.cluster_size);
-        let (mut at, mut rest) = (offset, buf);
+        let mut at = offset;
+        let mut rest = buf;
         while !rest.is_empty() {
             let within = at % cluster_size;
             let n = (cluster_size - within).min(rest.len() as u64) as usize;

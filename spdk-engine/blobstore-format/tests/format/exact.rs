@@ -47,7 +47,8 @@ fn geometry_of_a_new_store() {
     for case in whole() {
         let image = case.image();
         let scan = Scan::read(&image, None).unwrap();
-        let (sb, g) = (&scan.super_block, scan.geometry);
+        let sb = &scan.super_block;
+        let g = scan.geometry;
         // Made on a smaller device, or by an older version.
         if case.name.ends_with("grown") && !case.name.starts_with("esnap") || case.name.starts_with("crafted-old") {
             continue;
@@ -63,7 +64,8 @@ fn geometry_of_a_new_store() {
         let new = Geometry::plan(&plan).unwrap();
         assert_eq!(new, g, "{}", case.name);
         let mut made = new.super_block(sb.bstype);
-        (made.clean, made.super_blob) = (sb.clean, sb.super_blob);
+        made.clean = sb.clean;
+        made.super_blob = sb.super_blob;
         assert_eq!(made.emit(), bytes(&image, 0, 4096), "{}", case.name);
         planned += 1;
     }
@@ -89,7 +91,9 @@ fn a_grown_store() {
 
 #[test]
 fn blobs_and_extent_pages() {
-    let (mut blobs, mut chains, mut extent_pages) = (0, 0, 0);
+    let mut blobs = 0;
+    let mut chains = 0;
+    let mut extent_pages = 0;
     for case in whole() {
         let image = case.image();
         let scan = Scan::read(&image, None).unwrap();

@@ -33,11 +33,14 @@ fn hex(bytes: &[u8]) -> String {
 
 /// The chunks that are not all zero; unreadable ones are listed apart.
 fn chunks(image: &Image<&Sparse>, lvol: &Lvol, externals: &ExternalDevice) -> (BTreeMap<u64, String>, Vec<u64>) {
-    let (size, cluster) = (image.size(lvol), u64::from(image.geometry.cluster_size));
+    let size = image.size(lvol);
+    let cluster = u64::from(image.geometry.cluster_size);
     let zeroes = vec![0; CHUNK as usize];
-    let (mut found, mut unreadable) = (BTreeMap::new(), Vec::new());
+    let mut found = BTreeMap::new();
+    let mut unreadable = Vec::new();
     for chunk in 0..size.div_ceil(CHUNK) {
-        let (start, end) = (chunk * CHUNK, (chunk * CHUNK + CHUNK).min(size));
+        let start = chunk * CHUNK;
+        let end = (chunk * CHUNK + CHUNK).min(size);
         if (start / cluster..end.div_ceil(cluster)).all(|at| !image.may_hold_data(lvol, at)) {
             continue;
         }
@@ -106,7 +109,8 @@ fn check_lvol(image: &Image<&Sparse>, lvol: &blobstore_golden::Lvol, externals: 
 fn whole_images_show_what_spdk_finds() {
     for case in cases().iter().filter(|case| !case.is_damaged()) {
         println!("{}: {}", case.name, case.about);
-        let (sparse, externals) = (case.image(), ExternalDevice::of(case));
+        let sparse = case.image();
+        let externals = ExternalDevice::of(case);
         let image = Image::open(&sparse, Mode::AsMarked).unwrap();
         let (store, lvols) = case.expected().unwrap();
         assert_eq!(image.lost.iter().map(|lost| lost.problem.to_string()).collect::<Vec<_>>(), [""; 0]);
@@ -201,7 +205,8 @@ fn beyond_the_end_of_a_shorter_parent_there_are_zeroes() {
     // Now the parent ends before it.
     let mut short = parent.metadata.clone();
     let Extents::Table(table) = &mut short.extents else { panic!("it has no extent table") };
-    let (page, geometry) = (table.allocated().next().unwrap().1, image.geometry);
+    let page = table.allocated().next().unwrap().1;
+    let geometry = image.geometry;
     table.num_clusters = at;
     let clusters = (0..at).map(|at| parent.map.get(at).unwrap_or(0)).collect();
     let extents = ExtentPage { start_cluster: 0, clusters }.emit(parent.id);

@@ -113,7 +113,10 @@ impl Channel for DelayChannel {
             (_, true) => &self.latencies.p99_write,
         };
         let delay_ns = us.load(Ordering::Relaxed) * 1000;
-        let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
+        let bufs = io.bufs.clone();
         let sink = Rc::new(DelayedIo { io: RefCell::new(Some(io)), delay_ns, delayed: Rc::clone(&self.delayed) });
         self.base.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));
     }

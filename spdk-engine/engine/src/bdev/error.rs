@@ -187,7 +187,10 @@ impl ErrorChannel {
     }
 
     fn forward(&self, core: &Core, io: Io, corrupt: Option<(u64, u8)>) {
-        let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
+        let bufs = io.bufs.clone();
         let bufs = match (corrupt, op) {
             (Some(change), IoOp::Write { .. }) => corrupted(&bufs, change),
             _ => bufs,

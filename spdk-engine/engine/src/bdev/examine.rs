@@ -81,7 +81,9 @@ fn examine(app: &App, state: &Rc<Examination>, entry: &Arc<Entry>) {
         return;
     }
     let busy = busy(app);
-    let (app, state, entry) = (app.clone(), Rc::clone(state), Arc::clone(entry));
+    let app = app.clone();
+    let state = Rc::clone(state);
+    let entry = Arc::clone(entry);
     app.core().clone().spawn(async move {
         run_examiners(&app, &state, &entry).await;
         drop(busy);

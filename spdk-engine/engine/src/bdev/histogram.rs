@@ -101,7 +101,8 @@ impl Histogram {
     }
 
     fn index_of(&self, ns: Nanos) -> usize {
-        let (range, per_range) = (self.options.range_of(ns), 1 << self.options.granularity);
+        let range = self.options.range_of(ns);
+        let per_range = 1 << self.options.granularity;
         let Some(row) = range.checked_sub(*self.ranges.start()) else { return 0 };
         let column = (ns >> range.saturating_sub(1)) as usize % per_range;
         (row as usize * per_range + column).min(self.buckets.len() - 1)

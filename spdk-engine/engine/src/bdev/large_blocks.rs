@@ -25,7 +25,8 @@ impl Chan {
         if block_size == self.block_size {
             return self;
         }
-        let (base_block_size, factor) = (self.block_size, block_size / self.block_size);
+        let base_block_size = self.block_size;
+        let factor = block_size / self.block_size;
         Self {
             channel: Rc::new(LargeBlocks { base: self.channel, base_block_size, factor }),
             bdev: Arc::new(LargeBlocks { base: self.bdev, base_block_size, factor }),

@@ -198,13 +198,15 @@ impl Io {
     /// Replaces the sink and the tag, and returns the original ones. A device uses this to pass the same `Io` to
     /// another device and still observe its completion.
     pub(crate) fn divert(&mut self, sink: Rc<dyn IoSink>, tag: u64) -> Origin {
-        let (sink, tag) = (std::mem::replace(&mut self.sink, sink), std::mem::replace(&mut self.tag, tag));
+        let sink = std::mem::replace(&mut self.sink, sink);
+        let tag = std::mem::replace(&mut self.tag, tag);
         Origin { sink, tag, op: self.op, blocks: self.blocks, accounting: self.accounting.take() }
     }
 
     /// Expresses the same byte range in blocks of `block_size` bytes, so that the statistics stay correct.
     fn readdress(&mut self, lba: u64, blocks: u64, block_size: u32) {
-        (self.lba, self.blocks) = (lba, blocks);
+        self.lba = lba;
+        self.blocks = blocks;
         if let Some(accounting) = &mut self.accounting {
             accounting.block_size = block_size;
         }

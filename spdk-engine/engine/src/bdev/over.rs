@@ -94,7 +94,8 @@ fn instantiate(
     over: &Rc<VirtualBdevSpec>,
     base: &Arc<Entry>,
 ) -> Result<(), BdevError> {
-    let (on_app, name) = (app.clone(), over.name.clone());
+    let on_app = app.clone();
+    let name = over.name.clone();
     let listener = move |event| match event {
         BdevEvent::Removing => on_app.core().spawn(on_base_removed(on_app.clone(), name.clone())),
         BdevEvent::Resized => on_app.registry().resized(&name),
@@ -123,7 +124,8 @@ fn watch(app: &App, overs: &Rc<VirtualBdevs>) {
     if overs.watching.replace(true) {
         return;
     }
-    let (on_app, overs) = (app.clone(), Rc::clone(overs));
+    let on_app = app.clone();
+    let overs = Rc::clone(overs);
     app.registry().watch(move |entry| {
         let waits = |o: &&Rc<VirtualBdevSpec>| entry.is_called(&o.base) && !overs.claims.borrow().contains_key(&o.name);
         let found = overs.list.borrow().iter().find(waits).cloned();

@@ -44,7 +44,8 @@ struct Create {
 
 fn create(app: &App, params: Option<Value>) -> RpcResult {
     let request: Create = decode(params, decode_failed)?;
-    let (name, uuid) = (request.name.clone(), request.uuid.filter(|uuid| !uuid.is_nil()));
+    let name = request.name.clone();
+    let uuid = request.uuid.filter(|uuid| !uuid.is_nil());
     let make = move |base: &Arc<Entry>| {
         let derived = || Uuid::new_v5(&NAMESPACE, base.bdev.info().uuid.as_bytes());
         let device = Passthru { name: name.clone(), uuid: uuid.unwrap_or_else(derived), base: Arc::clone(base) };
@@ -112,7 +113,10 @@ struct Inner {
 
 impl Channel for PassthruChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
+        let bufs = io.bufs.clone();
         let tag = self.0.running.borrow_mut().insert(io) as u64;
         self.0.base.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(&self.0) as Rc<dyn IoSink>, tag));
     }

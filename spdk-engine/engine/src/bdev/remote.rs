@@ -60,9 +60,13 @@ impl RemoteChannel {
 
 impl Channel for RemoteChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
+        let bufs = io.bufs.clone();
         let slot = self.pending.borrow_mut().insert(io) as u64;
-        let (id, back) = (self.id, core.id());
+        let id = self.id;
+        let back = core.id();
         core.post(self.home, move |core| {
             let opened = core.local(Table::default).remote.borrow().get(&id).cloned();
             let reply = Rc::new(Reply { id, back });

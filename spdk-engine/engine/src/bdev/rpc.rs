@@ -90,10 +90,12 @@ async fn remove(app: &App, name: &str) -> Result<(), RpcError> {
 struct Bases(RefCell<HashMap<String, Desc>>);
 
 fn claim_base(app: &App, base: &str, name: &str, module: &'static str) -> Result<(), RpcError> {
-    let (on_app, on_name) = (app.clone(), name.to_owned());
+    let on_app = app.clone();
+    let on_name = name.to_owned();
     let desc = app.registry().open(base, Access::Exclusive(module), move |event| match event {
         BdevEvent::Removing => {
-            let (app, name) = (on_app.clone(), on_name.clone());
+            let app = on_app.clone();
+            let name = on_name.clone();
             on_app.core().spawn(async move {
                 if let Err(error) = remove(&app, &name).await {
                     tracing::warn!(bdev = name, ?error, "cannot remove the bdev after its base bdev was removed");
@@ -468,7 +470,8 @@ fn watch_for_bases(app: &App, delays: &Rc<Delays>) {
     if delays.watching.replace(true) {
         return;
     }
-    let (app_in_watch, delays) = (app.clone(), Rc::clone(delays));
+    let app_in_watch = app.clone();
+    let delays = Rc::clone(delays);
     app.registry().watch(move |entry| {
         let is_base = |d: &&DelayCreate| entry.is_called(&d.base_bdev_name);
         let found = delays.waiting.borrow().values().find(is_base).cloned();

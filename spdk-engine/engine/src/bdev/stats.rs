@@ -272,7 +272,8 @@ impl IoStats {
 
     /// Enables or disables the histogram. The counts are kept if the options are unchanged.
     pub fn set_histogram(&self, empty: Option<Histogram>) {
-        let (shards, mut current) = (self.shards(), lock(&self.empty_histogram));
+        let shards = self.shards();
+        let mut current = lock(&self.empty_histogram);
         if current.as_ref().map(Histogram::options) != empty.as_ref().map(Histogram::options) {
             shards.iter().for_each(|shard| shard.counters.set_histogram(empty.as_ref()));
             *current = empty;
@@ -300,13 +301,15 @@ impl IoStats {
     }
 
     fn schedule_sample(self: &Arc<Self>, core: &Core, results: QueueDepth) {
-        let (stats, since) = (Arc::downgrade(self), core.now());
+        let stats = Arc::downgrade(self);
+        let since = core.now();
         let sample = move |core: &Core| {
             let Some(stats) = stats.upgrade() else { return };
             let depth: u64 = stats.shards().iter().map(|shard| shard.counters.in_flight.load(Ordering::Relaxed)).sum();
             // A timer can fire late, so adding the nominal period would understate the utilization.
             let elapsed_us = if depth == 0 { 0 } else { core.now() / 1000 - since / 1000 };
-            let (busy_us, weighted_us) = (results.busy_us + elapsed_us, results.weighted_us + elapsed_us * depth);
+            let busy_us = results.busy_us + elapsed_us;
+            let weighted_us = results.weighted_us + elapsed_us * depth;
             stats.schedule_sample(core, QueueDepth { depth, busy_us, weighted_us, ..results });
         };
         let timer = core.after(results.period_us.clamp(SAMPLING_US_MIN, SAMPLING_US_MAX) * 1000, Rc::new(sample));
@@ -394,7 +397,8 @@ mod tests {
     #[test]
     fn counters_are_summed_over_cores_and_can_be_reset() {
         let stats = IoStats::default();
-        let (one, two) = (stats.of_core(CoreId(1)), stats.of_core(CoreId(2)));
+        let one = stats.of_core(CoreId(1));
+        let two = stats.of_core(CoreId(2));
         one.record_io(IoOp::Read, 4096, 10, Status::SUCCESS);
         two.record_io(IoOp::Read, 512, 30, Status::SUCCESS);
         two.record_io(IoOp::Write { fua: false }, 512, 5, Status::WRITE_FAULT);

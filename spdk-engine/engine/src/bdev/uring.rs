@@ -156,7 +156,8 @@ impl Bdev for FileBdev {
         self.num_blocks.load(Ordering::Relaxed)
     }
     fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        let (file, block_size) = (Arc::clone(&self.file), u64::from(self.info.block_size));
+        let file = Arc::clone(&self.file);
+        let block_size = u64::from(self.info.block_size);
         Ok(Rc::new(FileChannel(Rc::new(Inner { file, block_size, running: std::cell::RefCell::default() }))))
     }
     /// On both files and block devices, punching a hole either zeroes the range or fails.
@@ -203,7 +204,8 @@ struct Inner {
 
 impl Channel for FileChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let (offset, len) = (io.lba * self.0.block_size, io.blocks * self.0.block_size);
+        let offset = io.lba * self.0.block_size;
+        let len = io.blocks * self.0.block_size;
         let file = || Arc::clone(&self.0.file);
         let op = match io.op {
             IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, share(&io.bufs)),

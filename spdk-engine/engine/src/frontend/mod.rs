@@ -94,7 +94,8 @@ impl DeviceHandle {
         let tethers = app.module(DeviceHandles::default);
         let number = tethers.made.replace(tethers.made.get() + 1);
         let core = bdev.home().filter(|home| cores.contains(home)).unwrap_or(cores[number as usize % cores.len()]);
-        let (shape, port) = (Shape::of(&bdev.info(), read_only), PortId(number));
+        let shape = Shape::of(&bdev.info(), read_only);
+        let port = PortId(number);
         let device_handle = Rc::new(Self {
             shape,
             core,
@@ -135,7 +136,8 @@ impl DeviceHandle {
     /// Resumes I/O on a bdev. Does nothing if that bdev is already being served.
     pub async fn resume(self: &Rc<Self>, bdev_name: &str) -> Result<(), RpcError> {
         let entry = self.app.registry().find(bdev_name).ok_or_else(|| missing(bdev_name))?;
-        let (info, Shape { uuid, block_size, .. }) = (entry.bdev.info(), self.shape);
+        let info = entry.bdev.info();
+        let Shape { uuid, block_size, .. } = self.shape;
         let has = self.sectors() * SECTOR_BYTES / u64::from(block_size);
         if (info.uuid, info.block_size) != (uuid, block_size) || info.num_blocks < has {
             let allowed = format!("UUID {uuid} with at least {has} blocks of {block_size} bytes is allowed");
@@ -175,7 +177,8 @@ impl DeviceHandle {
 
     /// Stops submitting I/O. The future releases the bdev once in-flight I/O has completed.
     fn pause(&self) -> impl Future<Output = ()> + use<> {
-        let (desc, port) = (self.desc.take(), self.port);
+        let desc = self.desc.take();
+        let port = self.port;
         let drained = self.app.core().call_async(self.core, move |core| port.on(core).pause(core)).boxed_local();
         async move {
             drained.await;
@@ -186,7 +189,8 @@ impl DeviceHandle {
     /// Releases the bdev. The port's clients must have called [`Port::withdraw`] first. If I/O does not drain in time,
     /// this fails and the claim is kept until it has drained.
     pub async fn close(&self) -> Result<(), RpcError> {
-        let (paused, (done, ended)) = (self.pause(), futures::channel::oneshot::channel());
+        let paused = self.pause();
+        let (done, ended) = futures::channel::oneshot::channel();
         self.app.core().spawn(async move {
             paused.await;
             let _ = done.send(());
@@ -213,7 +217,8 @@ pub async fn pause_all(app: &App) {
 
 /// Returns the data cores that `cpumask` selects, or all of them if it is `None`.
 pub fn cores(app: &App, cpumask: Option<&str>) -> Result<Vec<CoreId>, RpcError> {
-    let (all, cpus) = (app.core().data_cores(), &app.options().cpus);
+    let all = app.core().data_cores();
+    let cpus = &app.options().cpus;
     let Some(text) = cpumask else { return Ok(all) };
     let wanted = parse_cpus(text).map_err(|error| refusal(libc::EINVAL, format!("cpumask {error}")))?;
     let core_of = |cpu: &u32| all.get(cpus.iter().position(|ours| ours == cpu)?).copied();

@@ -66,7 +66,11 @@ struct Ports(RefCell<HashMap<PortId, Rc<Port>>>);
 
 impl PortId {
     pub(super) fn create(self, core: &Core, shape: Shape) {
-        let (chan, state, draining, retry_is_due, drained) = Default::default();
+        let chan = Default::default();
+        let state = Default::default();
+        let draining = Default::default();
+        let retry_is_due = Default::default();
+        let drained = Default::default();
         let port = Port { shape, chan, state, draining, retry_is_due, drained };
         core.local(Ports::default).0.borrow_mut().insert(self, Rc::new(port));
     }
@@ -213,7 +217,9 @@ impl Port {
             IoOp::Write { .. } => (IoOp::Write { fua: request.durable }, false),
             op => (op, request.durable && matches!(op, IoOp::Unmap | IoOp::WriteZeroes)),
         };
-        let (client, next, status) = (Some(client), Some(start), Status::SUCCESS);
+        let client = Some(client);
+        let next = Some(start);
+        let status = Status::SUCCESS;
         self.state.borrow_mut().add(Job { client, tag, op, flush_after, start, end, next, pieces: 0, status });
         self.pump(core);
     }
@@ -247,7 +253,8 @@ impl Port {
 
     /// Stops starting I/O. The future closes the channel once in-flight I/O has completed.
     pub(super) fn pause(self: Rc<Self>, core: &Core) -> impl Future<Output = ()> + use<> {
-        let (chan, core) = (self.chan.take(), core.clone());
+        let chan = self.chan.take();
+        let core = core.clone();
         if self.state.borrow().issued > 0 {
             self.state.borrow_mut().is_stale = true;
             self.draining.set(true);
@@ -300,7 +307,8 @@ impl Port {
             // Use a new buffer for each attempt, because data for an abandoned attempt may still arrive in the old one.
             IoOp::Read => piece.data = Some(buffer()),
             IoOp::Write { .. } if piece.data.is_none() => {
-                let (mut data, at) = (buffer(), (piece.lba - job.start) * block);
+                let mut data = buffer();
+                let at = (piece.lba - job.start) * block;
                 let both = job.client.as_ref().zip(data.get_mut());
                 if !both.is_some_and(|(client, into)| client.capture(job.tag, at, into)) {
                     return Err(Status::DATA_TRANSFER_ERROR);

@@ -45,7 +45,8 @@ struct Rig {
 
 impl Rig {
     fn new(read_only: bool) -> Self {
-        let (mut world, medium) = (World::new(1, crate::bdev::qos::register), Medium::new(uuid(1), 4096, 8192));
+        let mut world = World::new(1, crate::bdev::qos::register);
+        let medium = Medium::new(uuid(1), 4096, 8192);
         world.add_disk("D", &medium);
         let app = world.app.clone();
         let device_handle =

@@ -294,7 +294,8 @@ impl Conn {
 
     /// Processes buffered input or, if there is none, receives once and processes that.
     fn pump(self: &Rc<Self>, core: &Core) -> Polled {
-        let (mut completions, mut received) = (0, false);
+        let mut completions = 0;
+        let mut received = false;
         while completions < PUMP_COMPLETIONS {
             match self.step() {
                 Step::Ended(completion) => {

@@ -337,7 +337,8 @@ impl Controller {
         if self.probe_pending.replace(true) {
             return;
         }
-        let (controller, core) = (Rc::clone(self), core.clone());
+        let controller = Rc::clone(self);
+        let core = core.clone();
         core.clone().spawn(async move {
             let command = Command::plain(AdminCommand::KeepAlive.to_sqe(0, 0, Sgl::NONE));
             if let Err(error) = controller.conn.call(&core, "liveness probe", command, Some(limit_ns)).await {
@@ -515,7 +516,8 @@ async fn fabrics_connect(
         return Err(HostError::Refused { status: cqe.status(), dw0: cqe.dw0.get() });
     }
     let response = ConnectResponse::from_dw0(cqe.dw0.get());
-    let (dhchap, generates) = (params.keys.terms(), params.keys.needs_generated_psk());
+    let dhchap = params.keys.terms();
+    let generates = params.keys.needs_generated_psk();
     if (response.auth_required && dhchap.is_none()) || (response.secure_channel_required && !generates) {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
     }

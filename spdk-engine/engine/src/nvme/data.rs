@@ -81,7 +81,8 @@ impl Data {
 
 /// The parts of `bufs` that make up `len` bytes from `offset`.
 pub fn each_part(bufs: &[BufSlice], offset: usize, len: usize, mut visit: impl FnMut(BufSlice)) {
-    let (mut skip, mut left) = (offset, len);
+    let mut skip = offset;
+    let mut left = len;
     for buf in bufs {
         if left == 0 {
             return;

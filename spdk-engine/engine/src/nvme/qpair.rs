@@ -198,7 +198,8 @@ impl Qpair {
     /// Appends a command's data and its digest to the output, after a PDU header.
     fn push_data(&mut self, cid: u16, offset: u32, len: u32) {
         let Some(busy) = self.slots.get(cid) else { return };
-        let (offset, len) = (offset as usize, len as usize);
+        let offset = offset as usize;
+        let len = len as usize;
         busy.data.each_part(offset, len, |part| self.output.push_payload(part));
         if self.link.data_digest() {
             self.output.push_bytes(&busy.data.digest(offset, len).to_bytes());

@@ -128,7 +128,8 @@ impl Peer {
             if self.input.len() < layout.plen as usize {
                 return;
             }
-            let (from, to) = (layout.data_offset as usize, (layout.data_offset + layout.data_len) as usize);
+            let from = layout.data_offset as usize;
+            let to = (layout.data_offset + layout.data_len) as usize;
             let data = self.input[from..to].to_vec();
             if layout.data_digest {
                 let mut digest = DataDigest::new();

@@ -106,7 +106,8 @@ fn fabrics(controller: &Rc<Controller>, core: &Core, sqe: &Sqe) -> Result<Answer
     match FabricsCommand::parse(sqe)? {
         FabricsCommand::PropertyGet { size, offset } => {
             let value = controller.property(offset, size == PropertySize::Eight)?;
-            let (dw0, dw1) = (value as u32, (value >> 32) as u32);
+            let dw0 = value as u32;
+            let dw1 = (value >> 32) as u32;
             Ok(Answer::Done(Completion { status: Status::SUCCESS, dw0, dw1 }))
         }
         FabricsCommand::PropertySet { size, offset, value } => {
@@ -131,7 +132,8 @@ fn abort(controller: &Rc<Controller>, core: &Core, slot: u16, sqid: u16, cid: u1
     }
     let queue = controller.queues().into_iter().find(|(qid, _)| *qid == sqid);
     let Some((_, queue)) = queue else { return Ok(Answer::Done(Completion::dw0(NOT_ABORTED))) };
-    let (controller, core) = (Rc::clone(controller), core.clone());
+    let controller = Rc::clone(controller);
+    let core = core.clone();
     core.clone().spawn(async move {
         let limit = Nanos::from(controller.options.abort_timeout_sec.max(1)) * NANOS_PER_S;
         let abort = move |core: &Core| poll_group::abort(core.clone(), queue.key, cid, limit);

@@ -90,7 +90,9 @@ pub struct Gate {
 impl Gate {
     /// The gate of an established queue.
     pub fn open(conn: &Rc<Conn>, keys: HostKeys, channel_mode: ChannelMode) -> Rc<Self> {
-        let (transaction, busy, class) = Default::default();
+        let transaction = Default::default();
+        let busy = Default::default();
+        let class = Default::default();
         Rc::new(Self {
             conn: Rc::clone(conn),
             keys,
@@ -132,7 +134,8 @@ impl Gate {
     #[cold]
     pub fn answer(self: &Rc<Self>, core: &Core, slot: u16) {
         let Some(step) = self.step(core, slot) else { return };
-        let (conn, task_core) = (Rc::clone(&self.conn), core.clone());
+        let conn = Rc::clone(&self.conn);
+        let task_core = core.clone();
         core.spawn(async move {
             if step.await {
                 conn.complete(&task_core, slot, Status::SUCCESS);
@@ -145,7 +148,8 @@ impl Gate {
     pub fn step(self: &Rc<Self>, core: &Core, slot: u16) -> Option<impl Future<Output = bool> + use<>> {
         let (transaction, is_send, data) =
             self.admit(slot).map_err(|status| self.conn.complete(core, slot, status)).ok()?;
-        let (gate, core) = (Rc::clone(self), core.clone());
+        let gate = Rc::clone(self);
+        let core = core.clone();
         Some(async move {
             let stepped = if is_send {
                 gate.take(&core, transaction, data.to_vec()).await.ok_or(Status::INTERNAL_ERROR)
@@ -180,7 +184,8 @@ impl Gate {
 
     /// Passes a message to the transaction. If the message requires a key exchange, this runs on a worker thread.
     async fn take(&self, core: &Core, mut transaction: Box<Transaction>, message: Vec<u8>) -> Option<Box<Transaction>> {
-        let (cost, is_continuation) = (cost(transaction.group_for(&message)), transaction.is_challenged());
+        let cost = cost(transaction.group_for(&message));
+        let is_continuation = transaction.is_challenged();
         let job = move || {
             transaction.take(&message);
             transaction

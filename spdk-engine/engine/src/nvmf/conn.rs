@@ -82,7 +82,8 @@ enum Step {
 impl Conn {
     /// Takes ownership of a socket and its session. Processing begins with [`Self::start`].
     pub fn new(stream: Box<dyn Stream>, session: Session) -> Rc<Self> {
-        let (local, peer) = (stream.local_addr().ok(), stream.peer_addr().ok());
+        let local = stream.local_addr().ok();
+        let peer = stream.peer_addr().ok();
         Rc::new(Self {
             stream: RefCell::new(Some(stream)),
             session: RefCell::new(session),
@@ -217,7 +218,8 @@ impl Conn {
 
     /// Processes buffered input. If there is none, receives once and processes that.
     fn pump(self: &Rc<Self>, core: &Core) -> Polled {
-        let (mut commands, mut bytes) = (0, 0);
+        let mut commands = 0;
+        let mut bytes = 0;
         let mut received = false;
         loop {
             match self.step() {

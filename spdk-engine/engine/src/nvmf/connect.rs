@@ -92,7 +92,8 @@ struct Trigger<'a> {
 impl Trigger<'_> {
     /// Queues the successful completion in the session.
     fn complete(self, response: ConnectResponse) {
-        let (mut session, command) = (self.conn.session(), &self.request.command);
+        let mut session = self.conn.session();
+        let command = &self.request.command;
         if self.authentication.is_some() {
             session.set_unauthenticated(false);
             return session.complete(self.slot, Status::SUCCESS.into());
@@ -106,8 +107,14 @@ impl PendingConn {
     /// Takes an accepted connection.
     pub fn start(core: &Core, target: &Rc<Target>, listen: Address, stream: Box<dyn Stream>) {
         let Some(options) = target.transport() else { return };
-        let (ticket, task, conn, channel, authentication, busy) = Default::default();
-        let (weak, source) = (Rc::downgrade(target), stream.source());
+        let ticket = Default::default();
+        let task = Default::default();
+        let conn = Default::default();
+        let channel = Default::default();
+        let authentication = Default::default();
+        let busy = Default::default();
+        let weak = Rc::downgrade(target);
+        let source = stream.source();
         let greeter = Rc::new(Self { target: weak, listen, source, ticket, task, conn, channel, authentication, busy });
         greeter.enter(core, &target.pools.connecting, HANDSHAKE_NS);
         greeter.spawn(core, Rc::clone(&greeter).open(core.clone(), stream, options));
@@ -168,7 +175,9 @@ impl PendingConn {
         self.busy.set(false);
         if let Err(refusal) = outcome {
             if let Some(left_out) = self.may_log(&core) {
-                let (host, subsystem, qid) = (&*request.host, request.subnqn.as_str(), request.command.qid);
+                let host = &*request.host;
+                let subsystem = request.subnqn.as_str();
+                let qid = request.command.qid;
                 let status = refusal.status;
                 tracing::warn!(host, subsystem, qid, %status, left_out, "Connect refused");
             }
@@ -178,7 +187,8 @@ impl PendingConn {
 
     /// Executes a Connect: establishes the queue, or requires authentication.
     async fn decide(self: &Rc<Self>, core: &Core, trigger: Trigger<'_>) -> Result<(), Completion> {
-        let (target, request) = (self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?, trigger.request);
+        let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
+        let request = trigger.request;
         let admitted = self.admit(&target, request)?;
         if !admitted.needs_auth {
             return self.establish(core, trigger, &admitted).await;
@@ -209,7 +219,9 @@ impl PendingConn {
     /// Executes a command of a connection that has yet to authenticate.
     fn authenticate(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16, pending: Rc<Authentication>) {
         let Some(step) = pending.gate.step(core, slot) else { return };
-        let (greeter, task_core, conn) = (Rc::clone(&self), core.clone(), Rc::clone(conn));
+        let greeter = Rc::clone(&self);
+        let task_core = core.clone();
+        let conn = Rc::clone(conn);
         self.spawn(core, async move {
             if !step.await {
                 return;
@@ -228,7 +240,8 @@ impl PendingConn {
 
     /// Makes an authorized connection a queue of a controller. `before` is the outcome of the check at the Connect.
     async fn establish(&self, core: &Core, trigger: Trigger<'_>, before: &Admitted) -> Result<(), Completion> {
-        let (target, request) = (self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?, trigger.request);
+        let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
+        let request = trigger.request;
         // The configuration can change during the authentication and during the wait.
         let admitted = || {
             let now = self.admit(&target, request)?;
@@ -285,7 +298,8 @@ impl PendingConn {
             channel_mode: *channel_mode,
             is_authenticated: keys.has_any(),
         };
-        let (of, with) = (Rc::clone(target), Rc::clone(subsystem));
+        let of = Rc::clone(target);
+        let with = Rc::clone(subsystem);
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
         controller.permit.replace(permit);
         subsystem.insert_controller(Rc::clone(&controller));
@@ -302,7 +316,8 @@ impl PendingConn {
         trigger.complete(ConnectResponse { cntlid, ..Default::default() });
         conn.queue_flush(core);
         if !is_anonymous || self.may_log(core).is_some() {
-            let (host, subsystem) = (&*request.host, request.subnqn.as_str());
+            let host = &*request.host;
+            let subsystem = request.subnqn.as_str();
             tracing::info!(host, subsystem, cntlid, peer = ?conn.peer, "controller connected");
         }
         Ok(())
@@ -316,7 +331,8 @@ impl PendingConn {
         trigger: Trigger<'_>,
     ) -> Result<(), Completion> {
         let Trigger { conn, request, authentication, .. } = trigger;
-        let (qid, controller) = (request.command.qid, admitted.controller_for_queue(self.listen, request)?);
+        let qid = request.command.qid;
+        let controller = admitted.controller_for_queue(self.listen, request)?;
         if authentication.is_some_and(|earlier| !earlier.controller.ptr_eq(&Rc::downgrade(&controller))) {
             return Err(invalid(ConnectError::CNTLID));
         }
@@ -350,7 +366,8 @@ impl PendingConn {
 
     /// Checks that the host may connect to the requested subsystem.
     fn admit(&self, target: &Target, request: &Request) -> Result<Admitted, Completion> {
-        let (subnqn, is_admin) = (request.subnqn.as_str(), request.command.qid == 0);
+        let subnqn = request.subnqn.as_str();
+        let is_admin = request.command.qid == 0;
         let missing =
             if hides_existence(subnqn) { Status::CONNECT_INVALID_HOST.into() } else { invalid(ConnectError::SUBNQN) };
         let subsystem = target.subsystem(subnqn).filter(|s| !s.is_deleting()).ok_or(missing)?;
@@ -394,7 +411,9 @@ impl Owner for PendingConn {
             }
             Err(refusal) => {
                 if let Some(left_out) = self.may_log(core) {
-                    let (peer, status, dw0) = (conn.peer, refusal.status, refusal.dw0);
+                    let peer = conn.peer;
+                    let status = refusal.status;
+                    let dw0 = refusal.dw0;
                     tracing::warn!(?peer, %status, dw0, left_out, "command refused before a Connect");
                 }
                 conn.complete(core, slot, refusal);
@@ -481,7 +500,8 @@ impl Admitted {
 
     /// The controller that the Connect of an I/O queue names, if it can take that queue now.
     fn controller_for_queue(&self, listen: Address, request: &Request) -> Result<Rc<Controller>, Completion> {
-        let (qid, controller) = (request.command.qid, self.own_controller(request)?);
+        let qid = request.command.qid;
+        let controller = self.own_controller(request)?;
         check_sqsize(request, controller.options.max_queue_depth)?;
         let other_listener = self.subsystem.config.ana_reporting && controller.listen() != listen;
         if !controller.accepts_queues() || other_listener {

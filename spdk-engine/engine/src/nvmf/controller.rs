@@ -411,7 +411,8 @@ impl Controller {
     }
 
     fn configure(self: &Rc<Self>, core: &Core, raw: u32) -> Result<(), Status> {
-        let (old, new) = (self.cc.get(), Configuration::from_raw(raw));
+        let old = self.cc.get();
+        let new = Configuration::from_raw(raw);
         if new.arbitration != old.arbitration || new.page_size != old.page_size {
             return Err(Status::CONNECT_INVALID_PARAMETERS);
         }
@@ -450,7 +451,8 @@ impl Controller {
             self.csts.set(then(self.csts.get()));
             return;
         }
-        let (controller, core) = (Rc::clone(self), core.clone());
+        let controller = Rc::clone(self);
+        let core = core.clone();
         core.clone().spawn(async move {
             let none = || controller.queues.borrow().is_empty();
             if core.timeout(RESET_NS, controller.queues_changed.until(none)).await.is_none() {

@@ -77,13 +77,17 @@ impl DirectQueue {
     /// Submits an I/O to a namespace, or returns it if it must be sent through the socket.
     #[inline]
     pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, io: Io) -> Option<Io> {
-        let (pool, bytes) = (core.pool(), io.bytes());
+        let pool = core.pool();
+        let bytes = io.bytes();
         let has_room = self.commands.borrow().len() < pool.free(bytes) as usize;
         let Some(namespace) = self.target.admit_direct(nsid).filter(|_| has_room) else { return Some(io) };
-        let (mut lba, mut blocks, mut read) = (io.lba, io.blocks, None);
+        let mut lba = io.lba;
+        let mut blocks = io.blocks;
+        let mut read = None;
         let bufs = match io.op {
             IoOp::Flush => {
-                (lba, blocks) = (0, namespace.chan.num_blocks());
+                lba = 0;
+                blocks = namespace.chan.num_blocks();
                 Bufs::new()
             }
             _ if blocks == 0 || bytes as u64 != blocks << namespace.block_shift => return Some(io),

@@ -92,7 +92,8 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         }
         fid::RESERVATION_PERSISTENCE => reservation_manager()?.state().persists.into(),
         fid::HOST_BEHAVIOR => {
-            let (acre, lbafee) = (controller.errors.delays_retries.load(Relaxed).into(), features.lbafee.get().into());
+            let acre = controller.errors.delays_retries.load(Relaxed).into();
+            let lbafee = features.lbafee.get().into();
             let behavior = HostBehavior { acre, lbafee, ..HostBehavior::default() };
             return Ok(Answer::Data(behavior.encode().to_vec(), Completion::dw0(0)));
         }
@@ -124,7 +125,8 @@ pub fn set(
         fid::RESERVATION_PERSISTENCE => return Err(Status::FEATURE_NOT_CHANGEABLE),
         _ => check_nsid(controller, sqe.nsid.get())?,
     }
-    let (features, value) = (&controller.features, set.cdw11);
+    let features = &controller.features;
+    let value = set.cdw11;
     match set.fid {
         fid::ARBITRATION => features.arbitration.set(value),
         fid::WRITE_ATOMICITY => features.write_atomicity.set(value),

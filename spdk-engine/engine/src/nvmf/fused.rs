@@ -32,7 +32,8 @@ pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16, namespace: &Rc<OpenN
     let pair = Pair::new(steps(slot), steps(second));
     queue.begin(slot, namespace);
     queue.begin(second, namespace);
-    let (queue, there) = (Rc::clone(queue), core.clone());
+    let queue = Rc::clone(queue);
+    let there = core.clone();
     core.spawn(async move {
         let (compared, written) = match async { pair?.run().await }.await {
             Ok(written) => (Status::SUCCESS, written),
@@ -69,7 +70,8 @@ impl Pair {
             transfer_bufs(queue, slot, &range, namespace.chan.num_blocks(), namespace.block_shift, false)
                 .map(|bufs| bufs[0].clone())
         };
-        let (old, new) = (data(compare.slot)?, data(write.slot)?);
+        let old = data(compare.slot)?;
+        let new = data(write.slot)?;
         Ok(Self { compare, write, nsid: first.nsid.get(), range, old, new })
     }
 
@@ -77,7 +79,8 @@ impl Pair {
     async fn run(self) -> Result<Status, Status> {
         let Steps { core, queue, slot, .. } = &self.compare;
         let blocks = self.range.slba..self.range.slba + u64::from(self.range.blocks);
-        let (holder, span) = ((queue.key, *slot), Span { subsystem: queue.table.subsystem, nsid: self.nsid, blocks });
+        let holder = (queue.key, *slot);
+        let span = Span { subsystem: queue.table.subsystem, nsid: self.nsid, blocks };
         let cores = core.data_cores();
         let holding = async {
             for to in &cores {
@@ -100,7 +103,8 @@ impl Pair {
         if namespace.reservations.borrow().as_deref().is_some_and(conflicts) {
             return Err(Status::RESERVATION_CONFLICT.with_dnr());
         }
-        let (op, range) = (IoOp::Write { fua: self.range.fua }, (self.range.slba, self.range.blocks.into()));
+        let op = IoOp::Write { fua: self.range.fua };
+        let range = (self.range.slba, self.range.blocks.into());
         Ok(self.write.io(op, range, smallvec![self.new.clone()]).await.err().unwrap_or(Status::SUCCESS))
     }
 }

@@ -77,7 +77,8 @@ pub fn optional_commands(controller: &Controller) -> u16 {
 }
 
 fn io_controller(controller: &Controller) -> Result<Answer, Status> {
-    let (config, options) = (&controller.subsystem.config, &controller.options);
+    let config = &controller.subsystem.config;
+    let options = &controller.options;
     let builder = IoController {
         serial: &config.serial_number,
         model: &config.model_number,
@@ -136,10 +137,13 @@ fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
         }
         .build();
         if supports_hash_blocks(namespace.bdev().as_ref()) {
-            (data.vendor_hash, data.vendor_hash_bytes) = (hash::ANNOUNCED, HASH_BYTES_MAX);
+            data.vendor_hash = hash::ANNOUNCED;
+            data.vendor_hash_bytes = HASH_BYTES_MAX;
         }
         data.rescap = rescap(namespace);
-        (data.mssrl, data.mcl, data.msrc) = (COPY_BLOCKS_MAX, COPY_BLOCKS_MAX.into(), COPY_RANGES_MAX - 1);
+        data.mssrl = COPY_BLOCKS_MAX;
+        data.mcl = COPY_BLOCKS_MAX.into();
+        data.msrc = COPY_RANGES_MAX - 1;
         data.encode()
     });
     Ok(Answer::data(built.unwrap_or([0; IDENTIFY_SIZE])))
@@ -185,7 +189,8 @@ fn command_set_controller(controller: &Controller) -> Answer {
 fn independent_namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
     let built = controller.with_namespace(nsid, |namespace| {
-        let (nmic, anagrpid) = (nvme_wire::namespace::NMIC_SHARED, ana_group(controller, namespace));
+        let nmic = nvme_wire::namespace::NMIC_SHARED;
+        let anagrpid = ana_group(controller, namespace);
         IndependentNamespaceData { nmic, anagrpid, rescap: rescap(namespace), nstat: NSTAT_READY, ..Default::default() }
             .encode()
     });

@@ -76,7 +76,8 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
             queue.begin(slot, namespace);
             let sink: Rc<dyn IoSink> = match sqe.cdw2.get().min(HOLE_BLOCKS_MAX) {
                 hint @ 1.. if op == IoOp::WriteZeroes => {
-                    let (queue, namespace) = (Rc::clone(queue), Rc::clone(namespace));
+                    let queue = Rc::clone(queue);
+                    let namespace = Rc::clone(namespace);
                     Rc::new(HoleReport { queue, namespace, lba: lba + blocks, blocks: hint.into() })
                 }
                 _ => queue.clone(),
@@ -154,7 +155,8 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
         IoCommand::WriteZeroes { deallocate: true, .. } => Err(Status::INVALID_FIELD),
         IoCommand::WriteZeroes { range, .. } => {
             check_range(&range, num_blocks)?;
-            let (lba, blocks) = (range.slba, u64::from(range.blocks));
+            let lba = range.slba;
+            let blocks = u64::from(range.blocks);
             Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks, bufs: Bufs::new() })
         }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
@@ -217,7 +219,10 @@ fn disjoint(mut ranges: Vec<DsmRange>) -> Vec<DsmRange> {
         let joined = last.blocks.checked_add(extra);
         match joined {
             Some(blocks) => last.blocks = blocks,
-            None => (next.slba, next.blocks) = (end(last), extra),
+            None => {
+                next.slba = end(last);
+                next.blocks = extra;
+            }
         }
         joined.is_some()
     });
@@ -263,7 +268,8 @@ fn unmap(queue: &Rc<IoQueue>, core: &Core, slot: u16, namespace: &OpenNamespace,
     });
     for range in ranges {
         let sink = Rc::clone(&run) as Rc<dyn IoSink>;
-        let (lba, blocks) = (range.slba, u64::from(range.blocks));
+        let lba = range.slba;
+        let blocks = u64::from(range.blocks);
         namespace.chan.submit(core, Io::new(IoOp::Unmap, lba, blocks, Bufs::new(), sink, 0));
     }
 }

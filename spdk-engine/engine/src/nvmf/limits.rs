@@ -84,8 +84,8 @@ impl SourceRateLimiter {
             sources.retain(|_, spent_until| *spent_until > now);
         }
         let spent_until = sources.entry(source).or_default();
-        let (interval, burst_end) =
-            (NANOS_PER_S.checked_div(per_second.into()).unwrap_or(0), now + BURST_S * NANOS_PER_S);
+        let interval = NANOS_PER_S.checked_div(per_second.into()).unwrap_or(0);
+        let burst_end = now + BURST_S * NANOS_PER_S;
         *spent_until = (now.max(*spent_until) + interval).min(burst_end + PAUSE_NS_MAX);
         spent_until.saturating_sub(burst_end)
     }
@@ -133,7 +133,9 @@ mod tests {
 
     #[test]
     fn each_source_is_rate_limited_separately() {
-        let (pace, mut now, mut count) = (SourceRateLimiter::default(), 0, 0);
+        let pace = SourceRateLimiter::default();
+        let mut now = 0;
+        let mut count = 0;
         while now < 10 * NANOS_PER_S {
             now += pace.spend(Some([127, 0, 0, 2].into()), now, 100).max(1_000_000);
             count += 1;

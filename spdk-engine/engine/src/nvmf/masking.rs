@@ -63,7 +63,8 @@ impl Controller {
 impl Subsystem {
     /// Adds a host to the list of a masked namespace, or removes it. Resolves when every core has applied the change.
     pub async fn set_visible(&self, core: &Core, nsid: u32, host: &Nqn, visible: bool) -> Result<(), SubsystemError> {
-        let (id, host) = (self.id, host.as_str());
+        let id = self.id;
+        let host = host.as_str();
         let (changed, visibility) = {
             let mut namespaces = self.namespaces.borrow_mut();
             let namespace = namespaces.get_mut(&nsid).ok_or(SubsystemError::NoNamespace(nsid))?;

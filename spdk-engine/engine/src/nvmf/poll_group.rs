@@ -404,7 +404,8 @@ impl IoQueue {
         work: impl Future<Output = Result<(), Status>> + 'static,
     ) {
         self.begin(slot, namespace);
-        let (queue, there) = (Rc::clone(self), core.clone());
+        let queue = Rc::clone(self);
+        let there = core.clone();
         core.spawn(async move { queue.finish(&there, slot, work.await.err().unwrap_or(Status::SUCCESS)) });
     }
 
@@ -487,7 +488,8 @@ impl IoQueue {
     /// Returns a receiver that resolves when the currently executing commands that match `which` have completed, or
     /// `None` if there are none. All direct I/O matches.
     pub fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
-        let (started, session) = (self.started.borrow(), self.conn.session());
+        let started = self.started.borrow();
+        let session = self.conn.session();
         let executing = started.iter().enumerate().filter(|(_, n)| n.is_some()).map(|(index, _)| index as u16);
         let mut slots = self.direct.get().and_then(Weak::upgrade).map(|direct| direct.slots()).unwrap_or_default();
         slots.extend(executing.filter(|slot| which(session.sqe(*slot))).map(u32::from));

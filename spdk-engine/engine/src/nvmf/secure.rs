@@ -52,7 +52,8 @@ pub struct Opened {
 /// Waits for the first byte, and performs the TLS handshake if that byte starts one. Returns `None` if the peer closes
 /// without sending anything.
 pub async fn open(socket: Socket, target: &Weak<Target>) -> io::Result<Option<Opened>> {
-    let (mut first, mut channel) = ([0], Channel::Plain);
+    let mut first = [0];
+    let mut channel = Channel::Plain;
     if socket.receive(&mut first).await.is_err() {
         return Ok(None);
     }
@@ -101,7 +102,8 @@ impl Channel {
         is_admin: bool,
     ) -> Option<ChannelMode> {
         let keys = subsystem.keys_of(host).unwrap_or_default();
-        let (is_configured, has_secret) = (keys.psk().is_some(), keys.terms().is_some());
+        let is_configured = keys.psk().is_some();
+        let has_secret = keys.terms().is_some();
         let is_demanded = subsystem.listener(listen).is_some_and(|listener| listener.is_secure);
         match self {
             Self::Secure { host: proven, subsystem: to, psk } => {

@@ -399,7 +399,8 @@ impl Subsystem {
         if ana_group == 0 || ana_group > max {
             return Err(SubsystemError::AnaGroup { group: ana_group, max });
         }
-        let (weak, core) = (Rc::downgrade(self), core.clone());
+        let weak = Rc::downgrade(self);
+        let core = core.clone();
         let listener = move |event| device_event(&weak, &core, nsid, event);
         let desc = registry.open(&params.bdev_name, Access::Exclusive(CLAIM), listener)?;
         let uuid = params.uuid.unwrap_or(desc.entry().bdev.info().uuid);
@@ -490,7 +491,8 @@ impl Subsystem {
     #[must_use]
     pub fn next_cntlid(&self) -> Option<u16> {
         let controllers = self.controllers.borrow();
-        let (min, max) = (self.config.min_cntlid, self.config.max_cntlid);
+        let min = self.config.min_cntlid;
+        let max = self.config.max_cntlid;
         let first = self.next_cntlid.get();
         let free = (first..=max).chain(min..first).find(|id| !controllers.contains_key(id))?;
         self.next_cntlid.set(if free >= max { min } else { free + 1 });

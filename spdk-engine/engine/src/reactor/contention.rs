@@ -53,7 +53,8 @@ impl Contention {
             self.until = now + WINDOW_NS;
             match self.window.replace((now, waited)) {
                 Some((start, before)) if waited.saturating_sub(before) > (now - start) / WAIT_DIVISOR => {
-                    (self.window, self.until) = (None, now + (WINDOW_NS << self.doublings));
+                    self.window = None;
+                    self.until = now + (WINDOW_NS << self.doublings);
                     self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
                 }
                 Some(_) => self.doublings = self.doublings.saturating_sub(1),
@@ -71,7 +72,8 @@ mod tests {
     /// Returns the milliseconds out of 10 s in which spinning is paused. `waits` gives the percentage spent waiting
     /// from the time in milliseconds and from whether spinning is paused.
     fn paused_ms(waits: impl Fn(u64, bool) -> u64) -> usize {
-        let (mut contention, mut waited) = (Contention::default(), 0);
+        let mut contention = Contention::default();
+        let mut waited = 0;
         let is_paused = |ms: &u64| {
             let is_paused = contention.check(ms * NANOS_PER_MS, || Some(waited));
             waited += waits(*ms, is_paused) * NANOS_PER_MS / 100;

@@ -47,7 +47,8 @@ mod tests {
     /// The fraction of 100 ms that the reactor runs, if each yield takes `away`.
     fn share(away: Nanos) -> f64 {
         let mut courtesy = YieldTimer::new(0);
-        let (mut now, mut worked) = (0, 0);
+        let mut now = 0;
+        let mut worked = 0;
         while now < 100_000_000 {
             now += 1_000;
             worked += 1_000;

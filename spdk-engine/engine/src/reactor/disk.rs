@@ -183,7 +183,8 @@ impl DiskOp {
     /// io_uring would hand it to a worker thread, which takes longer than copying.
     pub(super) fn transfer_in_memory(&self) -> Option<i32> {
         let part = self.iov.first().filter(|_| self.file.is_in_memory)?;
-        let (fd, offset) = (self.file.raw(), self.offset.cast_signed());
+        let fd = self.file.raw();
+        let offset = self.offset.cast_signed();
         // SAFETY: `part` lies inside a buffer that `bufs` keeps alive, and the call accesses only that range.
         let result = unsafe {
             match self.verb {

@@ -30,7 +30,8 @@ impl LocalTasks {
     }
 
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + 'static) {
-        let (mail, thread) = (self.mail.clone(), self.thread);
+        let mail = self.mail.clone();
+        let thread = self.thread;
         let schedule = move |runnable: Runnable| {
             if std::thread::current().id() == thread {
                 READY.with(|q| q.borrow_mut().push_back(runnable));

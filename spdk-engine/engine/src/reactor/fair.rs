@@ -99,7 +99,8 @@ impl<J> Schedule<J> {
 
     fn succeeded(&mut self, class: Class) {
         if let Some(queue) = self.queues.get_mut(&class) {
-            (queue.spent, queue.due) = (0, None);
+            queue.spent = 0;
+            queue.due = None;
         }
     }
 
@@ -113,7 +114,9 @@ impl<J> Schedule<J> {
             .map(|(class, queue)| (*queue.due.get_or_insert(clock + u64::from(class.cost)), class.cost, queue))
             .min_by_key(|(due, ..)| *due)?;
         self.clocks[lane] = due;
-        (queue.due, queue.spent, queue.last_run) = (None, queue.spent.saturating_add(cost), now);
+        queue.due = None;
+        queue.spent = queue.spent.saturating_add(cost);
+        queue.last_run = now;
         queue.pop()
     }
 }
@@ -130,7 +133,8 @@ impl Scheduler {
         for (lane, worker) in LANES.iter().enumerate().filter(|(lane, _)| !self.is_busy[*lane].get()) {
             let Some(job) = self.schedule.borrow_mut().pop(lane, core.now()) else { continue };
             self.is_busy[lane].set(true);
-            let (scheduler, task_core) = (Rc::clone(self), core.clone());
+            let scheduler = Rc::clone(self);
+            let task_core = core.clone();
             core.spawn(async move {
                 worker.run(job).await;
                 scheduler.is_busy[lane].set(false);
@@ -157,7 +161,8 @@ pub async fn run<T: Send + 'static>(
     is_continuation: bool,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let (scheduler, (sender, result)) = (core.local(Scheduler::default), oneshot::channel());
+    let scheduler = core.local(Scheduler::default);
+    let (sender, result) = oneshot::channel();
     let place =
         scheduler.schedule.borrow_mut().push(class, is_continuation, Box::new(move || drop(sender.send(job()))));
     scheduler.dispatch(core);
@@ -196,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_class_beyond_its_budget_has_low_priority_until_it_succeeds_or_is_idle() {
-        let (mut schedule, attacker) = (Schedule::default(), class(1, BUDGET / 4));
+        let mut schedule = Schedule::default();
+        let attacker = class(1, BUDGET / 4);
         let mut offer = |now, has_succeeded| {
             (0..10).for_each(|job| _ = schedule.push(attacker, false, job));
             if has_succeeded {

@@ -33,7 +33,8 @@ impl Spin {
 impl Reactor {
     /// Runs one poll iteration and updates the core's statistics. Returns true if it did any work.
     pub fn poll(&mut self) -> bool {
-        let (before, was_working) = (self.core.now(), self.stale_iterations == 0);
+        let before = self.core.now();
+        let was_working = self.stale_iterations == 0;
         let worked = self.turn();
         add(if was_working { &self.stats.busy_ns } else { &self.stats.spin_ns }, self.core.now() - before);
         worked

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_slow_disk_does_not_stop_the_spin_for_a_fast_host() {
-        let (mut idle, mut now) = (Idle::new(Policy::POLL, 0), 0);
+        let mut idle = Idle::new(Policy::POLL, 0);
+        let mut now = 0;
         for _ in 0..100 {
             assert!(!idle.should_sleep_for_disk(now + 300 * US) && idle.should_sleep_for_disk(now + 900 * US));
             idle.worked(now + 970 * US);

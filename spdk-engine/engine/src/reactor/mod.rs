@@ -520,7 +520,8 @@ impl Reactor {
         let mut mark = self.core.now();
         let mut courtesy = YieldTimer::new(mark);
         let mut was_working = true;
-        let (wait_time, mut contention) = (WaitTime::open(), Contention::default());
+        let wait_time = WaitTime::open();
+        let mut contention = Contention::default();
         while !self.core.0.stop.get() {
             let worked = self.turn();
             let now = self.core.now();
@@ -643,7 +644,8 @@ impl Reactor {
         drop(inner.deferred.take());
         drop(inner.done.take());
         drop(inner.flushes.take());
-        let (watches, disks) = (inner.watches.replace(Slab::new()), inner.disks.replace(Slab::new()));
+        let watches = inner.watches.replace(Slab::new());
+        let disks = inner.disks.replace(Slab::new());
         drop((watches, disks));
         while self.mail.take().is_some() {}
         drop(inner.locals.take());

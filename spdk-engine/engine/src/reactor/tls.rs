@@ -44,7 +44,8 @@ pub async fn accept(
     certificates: Option<Certificates>,
     keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
 ) -> io::Result<Box<dyn Stream>> {
-    let (core, class) = (socket.core().clone(), Class { source: socket.source(), cost: 1, is_known: false });
+    let core = socket.core().clone();
+    let class = Class { source: socket.source(), cost: 1, is_known: false };
     let compute = async |is_continuation, step: Computation| fair::run(&core, class, is_continuation, step).await;
     let stream =
         run_handshake(socket, Box::new(move || Handshake::server(&first)), certificates, keys, compute).await?;
@@ -65,7 +66,8 @@ async fn run_handshake(
     let compute = async |is_continuation, step: Computation| {
         compute(is_continuation, step).await.ok_or_else(|| io::Error::other("too many concurrent handshakes"))
     };
-    let (mut step, mut has_hello) = (compute(false, first).await?, false);
+    let mut step = compute(false, first).await?;
+    let mut has_hello = false;
     let send =
         async |pipes: &mut Pipes| socket.send(pipes.output(), None).await.map(|()| pipes.sent(pipes.output().len()));
     let session = loop {
@@ -132,7 +134,8 @@ impl Secured {
 
     /// Encrypts one batch into full-size records. Returns the number of plaintext bytes consumed.
     fn seal(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
-        let (mut sealed, mut filled) = (0, 0);
+        let mut sealed = 0;
+        let mut filled = 0;
         for piece in pieces {
             let mut at = 0;
             while at < piece.len() && sealed < BATCH_BYTES {
@@ -142,10 +145,12 @@ impl Secured {
                     Piece::Bytes(bytes) => place.copy_from_slice(&bytes[at..at + count]),
                     Piece::Memory(memory) => memory.copy_to(at, place),
                 }
-                (at, filled) = (at + count, filled + count);
+                at += count;
+                filled += count;
                 if filled == RECORD_BYTES {
                     self.session.seal(&self.record)?;
-                    (sealed, filled) = (sealed + filled, 0);
+                    sealed += filled;
+                    filled = 0;
                 }
             }
         }

@@ -122,15 +122,18 @@ impl UringDriver {
     }
 
     fn transfer_entry(&self, op: &DiskOp) -> squeue::Entry {
-        let (fd, is_read) = (Fd(op.file.raw()), op.verb == DiskOpKind::Read);
+        let fd = Fd(op.file.raw());
+        let is_read = op.verb == DiskOpKind::Read;
         let [part] = op.iov.as_slice() else {
-            let (parts, count) = (op.iov.as_ptr(), op.iov.len() as u32);
+            let parts = op.iov.as_ptr();
+            let count = op.iov.len() as u32;
             return match is_read {
                 true => opcode::Readv::new(fd, parts, count).offset(op.offset).build(),
                 false => opcode::Writev::new(fd, parts, count).offset(op.offset).build(),
             };
         };
-        let (at, len) = (part.iov_base.cast::<u8>(), u32::try_from(part.iov_len).unwrap_or(u32::MAX));
+        let at = part.iov_base.cast::<u8>();
+        let len = u32::try_from(part.iov_len).unwrap_or(u32::MAX);
         let is_registered = self.fixed && op.bufs().iter().all(|b| b.registered_offset().is_some());
         match (is_read, is_registered) {
             (true, true) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
@@ -200,7 +203,8 @@ impl UringDriver {
         let mut rearm_wake = false;
         let mut rearm = Vec::new();
         for cqe in self.ring.completion() {
-            let (kind, token) = (cqe.user_data() >> KIND_SHIFT, cqe.user_data() & TOKEN_MASK);
+            let kind = cqe.user_data() >> KIND_SHIFT;
+            let token = cqe.user_data() & TOKEN_MASK;
             let ended = !cqueue::more(cqe.flags());
             match kind {
                 KIND_DISK => {
@@ -335,8 +339,10 @@ mod tests {
 
     #[test]
     fn on_old_kernels_a_timeout_a_wake_up_and_a_socket_end_the_sleep() -> io::Result<()> {
-        let (mut driver, mut events) = (UringDriver { has_no_iowait: false, ..UringDriver::new()? }, Vec::new());
-        let ((socket, mut peer), waker) = (UnixStream::pair()?, driver.waker());
+        let mut driver = UringDriver { has_no_iowait: false, ..UringDriver::new()? };
+        let mut events = Vec::new();
+        let (socket, mut peer) = UnixStream::pair()?;
+        let waker = driver.waker();
         let delay = || std::thread::sleep(Duration::from_millis(20));
         driver.watch_once(socket.as_raw_fd(), 7);
         driver.park(Some(driver.now() + 1_000_000), &mut events);

@@ -30,7 +30,8 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_set_options", When::Startup, |app, params| async move {
         let options: BdevOptions = params::decode(params, params::invalid_parameters)?;
         if options.bdev_io_pool_size < options.bdev_io_cache_size {
-            let (pool, cache) = (options.bdev_io_pool_size, options.bdev_io_cache_size);
+            let pool = options.bdev_io_pool_size;
+            let cache = options.bdev_io_cache_size;
             return Err(RpcError::invalid_params(format!("Pool size {pool} too small for cache size {cache}")));
         }
         crate::bdev::examine::set_automatic(&app, options.bdev_auto_examine);

@@ -183,7 +183,8 @@ struct Connection {
 
 impl Connection {
     fn start(core: &Core, server: &Inner, stream: Box<dyn Stream>) {
-        let (fd, source) = (stream.raw(), stream.source());
+        let fd = stream.raw();
+        let source = stream.source();
         let connection = Rc::new(Self {
             app: server.app.clone(),
             methods: Rc::clone(&server.methods),
@@ -217,7 +218,8 @@ impl Connection {
         if self.ticket.borrow().is_none() {
             return true;
         }
-        let (core, limit) = (self.app.core(), CONNECTIONS_MAX);
+        let core = self.app.core();
+        let limit = CONNECTIONS_MAX;
         if self.open.get() >= limit {
             if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
                 tracing::warn!(limit, left_out, "RPC connection closed: too many are open");

@@ -151,9 +151,11 @@ fn a_replay_continues_after_a_failed_entry_only_on_request() {
     for (failing, ignore_errors) in ["unknown", "bdev_null_delete"].into_iter().flat_map(|m| [(m, false), (m, true)]) {
         let file = json!({ "subsystems": [{ "subsystem": "bdev", "config": [{ "method": failing }, create] }] });
         let config = super::config::Config::parse(&file.to_string()).unwrap();
-        let (mut world, mut methods) = (world(), super::Methods::default());
+        let mut world = world();
+        let mut methods = super::Methods::default();
         crate::bdev::rpc::register(&mut methods);
-        let (app, methods) = (world.app.clone(), std::rc::Rc::new(methods));
+        let app = world.app.clone();
+        let methods = std::rc::Rc::new(methods);
         let outcome = world.run(async move {
             app.set_phase(Phase::Startup);
             config.replay(&app, &methods, ignore_errors).await?;

@@ -216,7 +216,8 @@ impl Channel for TestChannel {
             return core.complete(io, status);
         }
         // The I/O takes effect either at submission or at completion, because a real disk may do either.
-        let (medium, delay) = (Arc::clone(&self.0), self.0.next_random() % late);
+        let medium = Arc::clone(&self.0);
+        let delay = self.0.next_random() % late;
         let early = medium.next_random().is_multiple_of(2).then(|| medium.run(&io));
         let io = RefCell::new(Some(io));
         core.after(

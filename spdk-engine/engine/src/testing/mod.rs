@@ -181,7 +181,8 @@ impl World {
 
     /// Removes a disk, as if it were unplugged.
     pub fn pull_disk(&mut self, name: &str) {
-        let (app, name) = (self.app.clone(), name.to_owned());
+        let app = self.app.clone();
+        let name = name.to_owned();
         self.run(async move { app.registry().unregister(app.core(), &name).await }).unwrap();
     }
 

@@ -25,7 +25,8 @@ impl Inner {
     /// Clears clusters with the blob's clear method and frees them. The removal of their references must be durable,
     /// and no I/O may still use them. An error only leaves their content unknown, which allocation handles.
     pub(crate) async fn retire_clusters(&self, mut clusters: Vec<u32>, method: ClearMethod) {
-        let (durable, failed) = (!self.device.write_cache(), RefCell::new(Vec::new()));
+        let durable = !self.device.write_cache();
+        let failed = RefCell::new(Vec::new());
         let runs = runs(&mut clusters);
         let jobs = runs.iter().map(|(first, count)| {
             let failed = &failed;
@@ -53,7 +54,8 @@ impl Inner {
 
     /// Clears a run. Returns whether it now reads as zeroes.
     async fn clear_run(&self, first: u32, count: u32, method: ClearMethod) -> Result<bool, Error> {
-        let (offset, len) = (self.geometry().cluster_offset(first), u64::from(count) * self.cluster_size());
+        let offset = self.geometry().cluster_offset(first);
+        let len = u64::from(count) * self.cluster_size();
         match method {
             ClearMethod::None => Ok(false),
             ClearMethod::Default | ClearMethod::Unmap => {

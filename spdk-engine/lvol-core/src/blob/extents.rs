@@ -93,7 +93,8 @@ impl Inner {
             let mut holes = Vec::new();
             let mut blocked = None;
             {
-                let (table, busy) = (blob.map.table(), blob.busy.borrow());
+                let table = blob.map.table();
+                let busy = blob.busy.borrow();
                 while let Some(n) = wanted.peek().copied().filter(|_| holes.len() < BATCH) {
                     if n >= table.clusters() {
                         return Err(Error::Invalid(format!("the volume has {} clusters", table.clusters())));

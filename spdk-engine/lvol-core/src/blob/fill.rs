@@ -34,7 +34,8 @@ impl Inner {
     }
 
     async fn fill_one(&self, blob: &Blob, n: u64, taken: Taken, fill: Fill, wrote: &Cell<bool>) -> Result<(), Error> {
-        let (size, to) = (self.cluster_size(), self.geometry().cluster_offset(taken.cluster));
+        let size = self.cluster_size();
+        let to = self.geometry().cluster_offset(taken.cluster);
         // The lookup must not precede the start of this job: in between, an ancestor could be flattened and the cluster
         // of its former parent freed.
         let place = if fill == Fill::Shown { blob.map.view().place(n) } else { Place::Zeroes };
@@ -77,7 +78,8 @@ impl Inner {
 
     /// Zeroes a run of clusters, unless the device reports that the run is a hole.
     pub(crate) async fn make_zero(&self, first: u32, count: u32) -> Result<(), Error> {
-        let (offset, len) = (self.geometry().cluster_offset(first), u64::from(count) * self.cluster_size());
+        let offset = self.geometry().cluster_offset(first);
+        let len = u64::from(count) * self.cluster_size();
         if self.device.next_data(offset, offset + len).await? >= offset + len {
             return Ok(());
         }

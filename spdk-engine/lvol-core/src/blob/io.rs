@@ -40,7 +40,8 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
         }
         #[cfg(test)]
         PIECES.set(PIECES.get() + 1);
-        let (cluster, at) = ((offset + from) / cluster_size, (offset + from) % cluster_size);
+        let cluster = (offset + from) / cluster_size;
+        let at = (offset + from) % cluster_size;
         let piece = Piece { cluster, at, len: (cluster_size - at).min(len - from), from };
         from += piece.len;
         Some(piece)
@@ -50,7 +51,8 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
 /// Reads a byte range that need not be aligned to the device's block size.
 async fn read_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<Vec<u8>, DeviceError> {
     let block = u64::from(device.block_size().max(1));
-    let (start, end) = (offset / block * block, (offset + len).next_multiple_of(block));
+    let start = offset / block * block;
+    let end = (offset + len).next_multiple_of(block);
     let mut bytes = device.read(start, (end - start) as usize).await?;
     bytes.drain(..(offset - start) as usize);
     bytes.truncate(len as usize);
@@ -60,7 +62,8 @@ async fn read_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<Vec<u8
 impl Inner {
     /// Checks that a request lies within the blob and is aligned to the I/O unit.
     pub(crate) fn check_range(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
-        let (unit, size) = (u64::from(self.geometry().io_unit_size), blob.num_clusters() * self.cluster_size());
+        let unit = u64::from(self.geometry().io_unit_size);
+        let size = blob.num_clusters() * self.cluster_size();
         let fits = offset.checked_add(len).is_some_and(|end| end <= size);
         if !fits || !offset.is_multiple_of(unit) || !len.is_multiple_of(unit) {
             return Err(Error::Invalid(format!(
@@ -80,7 +83,8 @@ impl Inner {
         self.check_range(blob, offset, len as u64)?;
         let jobs = pieces(offset, len as u64, self.cluster_size()).map(|piece| self.read_piece(blob, piece));
         let mut reads = futures::stream::iter(jobs).buffered(IN_FLIGHT);
-        let (mut out, mut result) = (Vec::with_capacity(len), Ok(()));
+        let mut out = Vec::with_capacity(len);
+        let mut result = Ok(());
         while let Some(read) = reads.next().await {
             match read {
                 Ok(bytes) => out.extend(bytes),
@@ -135,7 +139,9 @@ impl Inner {
     /// without data.
     pub(crate) async fn zero(&self, blob: &Blob, offset: u64, len: u64, unmap: bool) -> Result<(), Error> {
         self.check_range(blob, offset, len)?;
-        let (size, mut left, mut view) = (self.cluster_size(), self.clusters_of(offset, len), blob.map.view());
+        let size = self.cluster_size();
+        let mut left = self.clusters_of(offset, len);
+        let mut view = blob.map.view();
         loop {
             // A cluster that is being released is a hole in the map before it is one on the disk, so it has to be waited for.
             let busy = blob.busy.borrow().range(left.clone()).next().copied();
@@ -143,7 +149,8 @@ impl Inner {
                 return Ok(());
             };
             left.start = (first + 1).next_multiple_of(CHUNK).min(left.end);
-            let (from, to) = (offset.max(first * size), (offset + len).min(left.start * size));
+            let from = offset.max(first * size);
+            let to = (offset + len).min(left.start * size);
             let pieces = || pieces(from, to - from, size);
             self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?;
             let with_data = pieces().filter(|piece| view.place(piece.cluster) != Place::Zeroes);

@@ -23,7 +23,8 @@ impl Loader<'_> {
             damaged: self.damaged.values().cloned().collect(),
             repaired: self.repaired.clone(),
         };
-        let (progress, rebuilt) = (self.progress, !self.clean);
+        let progress = self.progress;
+        let rebuilt = !self.clean;
         let inner = self.build(hooks)?;
         if rebuilt {
             // The on-disk masks are stale, whatever triggered the recovery.
@@ -40,7 +41,8 @@ impl Loader<'_> {
 
     fn build(self, hooks: Rc<dyn Hooks>) -> Result<Inner, Error> {
         let Self { device, super_block, geometry, masks, blobs, damaged, .. } = self;
-        let (mut all, mut parents) = (BTreeMap::new(), Vec::new());
+        let mut all = BTreeMap::new();
+        let mut parents = Vec::new();
         for (id, loading) in blobs.into_iter().filter(|(id, _)| !damaged.contains_key(id)) {
             let Loading { md, table, table_mode, extent_pages, chain, parent, .. } = loading;
             all.insert(id, Rc::new(Blob::new(md, table, table_mode, extent_pages, chain, Parent::None)));

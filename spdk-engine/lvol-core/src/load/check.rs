@@ -26,7 +26,8 @@ impl Loader<'_> {
     }
 
     fn wrong_clusters(&self, blob: &Loading) -> Option<String> {
-        let (first, end) = (self.geometry.md_clusters(), self.geometry.total_clusters);
+        let first = self.geometry.md_clusters();
+        let end = self.geometry.total_clusters;
         for (n, at) in blob.table.allocated() {
             if at < first || at >= end {
                 return Some(format!("its cluster {n} is at {at}; data is at {first} to {}", end - 1));
@@ -41,7 +42,8 @@ impl Loader<'_> {
 
     /// Follows a blob's parents, and excludes every blob on the path if the chain is broken.
     fn check_chain(&mut self, id: BlobId, good: &mut HashSet<BlobId>) {
-        let (mut path, mut at) = (Vec::new(), id);
+        let mut path = Vec::new();
+        let mut at = id;
         let problem = loop {
             if good.contains(&at) {
                 break None;
@@ -67,8 +69,10 @@ impl Loader<'_> {
 
     /// Computes the allocation masks and excludes blobs that share a cluster or page.
     pub(super) fn check_claims(&mut self) {
-        let (mut pages, mut clusters) = (Bits::new(self.geometry.md_len), Bits::new(self.geometry.total_clusters));
-        let (mut twice_pages, mut twice_clusters) = (HashSet::new(), HashSet::new());
+        let mut pages = Bits::new(self.geometry.md_len);
+        let mut clusters = Bits::new(self.geometry.total_clusters);
+        let mut twice_pages = HashSet::new();
+        let mut twice_clusters = HashSet::new();
         let total = self.blobs.len() as u64;
         for (n, blob) in self.blobs.values().enumerate() {
             if n.is_multiple_of(1024) {
@@ -131,7 +135,9 @@ impl Loader<'_> {
             let why = self.damaged.get(&super_blob).map_or("it does not exist", |damage| &damage.reason);
             return Err(Error::Damaged(format!("the super blob {super_blob} is not usable: {why}")));
         };
-        let (mut names, mut uuids, mut doubles) = (HashSet::new(), HashSet::new(), HashMap::new());
+        let mut names = HashSet::new();
+        let mut uuids = HashSet::new();
+        let mut doubles = HashMap::new();
         StoreNames::of(&blob.md).map_err(|e| Error::Damaged(format!("super blob: {e}")))?;
         for blob in self.blobs.values().filter(|blob| blob.id != super_blob && !self.damaged.contains_key(&blob.id)) {
             let LvolNames { name, uuid } = LvolNames::of(&blob.md).map_err(|e| Error::Damaged(e.to_string()))?;

@@ -26,8 +26,10 @@ impl Loader<'_> {
             }
         }
         let places: Vec<u32> = users.keys().copied().collect();
-        let (done, total) = (Cell::new(0), places.len() as u64);
-        let (device, geometry) = (self.device.clone(), self.geometry);
+        let done = Cell::new(0);
+        let total = places.len() as u64;
+        let device = self.device.clone();
+        let geometry = self.geometry;
         let mut found = Vec::new();
         for batch in places.chunks(1024) {
             read_pages(&*device, &geometry, batch, |index, bytes| {

@@ -70,7 +70,8 @@ impl Loader<'_> {
     async fn scan(&mut self) -> Result<BTreeMap<BlobId, Chain>, Error> {
         let size = u64::from(self.geometry.md_page_size);
         let start = self.geometry.page_offset(0);
-        let (end, total) = (start + u64::from(self.geometry.md_len) * size, u64::from(self.geometry.md_len));
+        let end = start + u64::from(self.geometry.md_len) * size;
+        let total = u64::from(self.geometry.md_len);
         let mut open = BTreeMap::new();
         let mut at = start;
         let device = self.device.clone();
@@ -191,7 +192,8 @@ impl Loader<'_> {
     fn add(&mut self, mut md: Metadata, chain: Vec<u32>) {
         let id = md.id;
         let clusters = md.num_clusters();
-        let (mut problem, mut pages) = (None, Vec::new());
+        let mut problem = None;
+        let mut pages = Vec::new();
         if md.flags.unknown_invalid() != 0 {
             problem = Some(format!("it has unknown flags, {:#x}", md.flags.invalid));
         } else if clusters > MAX_CLUSTERS {

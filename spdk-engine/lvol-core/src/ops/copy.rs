@@ -21,8 +21,9 @@ impl Inner {
         if !blob.data_read_only() {
             return Err(Error::NotPermitted(format!("{:?} is not read-only", blob.name())));
         }
-        let (cluster, size, block) =
-            (self.cluster_size(), blob.num_clusters() * self.cluster_size(), target.block_size());
+        let cluster = self.cluster_size();
+        let size = blob.num_clusters() * self.cluster_size();
+        let block = target.block_size();
         if target.size_bytes() < size {
             return Err(Error::Invalid(format!("the target has {} bytes; {size} are needed", target.size_bytes())));
         }
@@ -36,7 +37,8 @@ impl Inner {
         let report = Cell::new(CopyProgress { copied_clusters: 0, total_clusters: table.allocated().count() as u64 });
         progress(report.get());
         let jobs = table.allocated().map(|(n, at)| {
-            let (report, source) = (&report, self.geometry().cluster_offset(at));
+            let report = &report;
+            let source = self.geometry().cluster_offset(at);
             async move {
                 let _access = self.accesses.enter();
                 target.copy_from(&*self.device, source, n * cluster, cluster).await?;

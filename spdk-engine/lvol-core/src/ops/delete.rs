@@ -90,9 +90,11 @@ impl Inner {
         let _md = clone.md.lock().await;
         let parent = snapshot.state.borrow().parent.clone();
         let backing = self.backing_of(&parent)?;
-        let (table, theirs) = (clone.map.table(), snapshot.map.table());
+        let table = clone.map.table();
+        let theirs = snapshot.map.table();
         let (mut md, merged) = {
-            let (state, snapshot) = (clone.state.borrow(), snapshot.state.borrow());
+            let state = clone.state.borrow();
+            let snapshot = snapshot.state.borrow();
             let mine = Side { table: &table, pages: &state.extent_pages };
             let theirs = Side { table: &theirs, pages: &snapshot.extent_pages };
             (state.md.clone(), merge(mine, theirs, backing, state.table_mode))

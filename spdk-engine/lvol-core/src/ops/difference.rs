@@ -35,8 +35,10 @@ impl Inner {
             }
         }
         let clusters = blob.num_clusters();
-        let (mut next, end) = (part.first, clusters.min(part.first.saturating_add(MAX_SCANNED_CLUSTERS)));
-        let (mut view, mut under) = (blob.map.view(), base.map(|base| base.map.view()));
+        let mut next = part.first;
+        let end = clusters.min(part.first.saturating_add(MAX_SCANNED_CLUSTERS));
+        let mut view = blob.map.view();
+        let mut under = base.map(|base| base.map.view());
         let mut differing = Vec::new();
         while next < end && (differing.len() as u64) < part.most.max(1) {
             if view.place(next).cluster() != under.as_mut().and_then(|under| under.place(next).cluster()) {
@@ -55,9 +57,11 @@ impl Inner {
         part: CopyPart,
     ) -> Result<CopiedPart, Error> {
         let Difference { differing: wanted, next, clusters } = self.difference(blob, base, part)?;
-        let (cluster, block) = (self.cluster_size(), target.block_size());
+        let cluster = self.cluster_size();
+        let block = target.block_size();
         if target.size_bytes() < clusters * cluster {
-            let (has, needs) = (target.size_bytes(), clusters * cluster);
+            let has = target.size_bytes();
+            let needs = clusters * cluster;
             return Err(Error::Invalid(format!("the target has {has} bytes; {needs} are needed")));
         }
         if !cluster.is_multiple_of(u64::from(block)) || !PIECE.is_multiple_of(u64::from(block)) {
@@ -75,7 +79,8 @@ impl Inner {
 
     /// Copies the visible content of one cluster.
     async fn copy_shown(&self, blob: &Blob, n: u64, target: &Rc<dyn Device>) -> Result<(), Error> {
-        let (size, start) = (self.cluster_size(), n * self.cluster_size());
+        let size = self.cluster_size();
+        let start = n * self.cluster_size();
         let mut done = 0;
         while done < size {
             let piece = (size - done).min(PIECE);

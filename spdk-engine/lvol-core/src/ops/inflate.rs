@@ -68,7 +68,8 @@ impl Inner {
             return Ok(None);
         }
         // The search wraps around, so a wrong starting point cannot cause a cluster to be skipped.
-        let (first, end) = (part.first.min(blob.num_clusters()), blob.num_clusters());
+        let first = part.first.min(blob.num_clusters());
+        let end = blob.num_clusters();
         let remaining = || self.shared(blob, first..end).chain(self.shared(blob, 0..first));
         let batch: Vec<u64> = remaining().take(usize::try_from(part.most).unwrap_or(usize::MAX)).collect();
         if batch.len() as u64 > u64::from(self.state.borrow().clusters.free()) {
@@ -85,7 +86,9 @@ impl Inner {
 
     /// Returns the clusters of a range that a blob reads from its ancestors. Chunks without data are skipped as a whole.
     pub(crate) fn shared(&self, blob: &Blob, range: Range<u64>) -> impl Iterator<Item = u64> + use<> {
-        let (mut chunks, mut clusters, end) = (blob.map.view(), blob.map.view(), range.end);
+        let mut chunks = blob.map.view();
+        let mut clusters = blob.map.view();
+        let end = range.end;
         let cluster_size = self.cluster_size();
         range
             .step_by(CHUNK as usize)

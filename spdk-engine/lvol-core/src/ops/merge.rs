@@ -33,7 +33,8 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table
         snapshot.table.allocated().filter(|(n, _)| *n < clone.table.clusters() && clone.table.get(*n) == 0).collect();
     let table = clone.table.with_backing(backing).patched(&inherited);
     let mut pages = clone.pages.to_vec();
-    let (mut rewrite, mut left_pages) = (Vec::new(), Vec::new());
+    let mut rewrite = Vec::new();
+    let mut left_pages = Vec::new();
     let mut moved = vec![false; snapshot.pages.len()];
     let mut chunks: Vec<usize> = inherited.iter().map(|(n, _)| (n / CHUNK) as usize).collect();
     chunks.dedup();

@@ -72,7 +72,9 @@ impl Inner {
 
 /// Returns the holes of a blob that would read differently with the snapshot as its parent.
 fn differing(blob: &Blob, snapshot: &Blob) -> Vec<u64> {
-    let (table, mut now, mut then) = (blob.map.table(), blob.map.view(), snapshot.map.view());
+    let table = blob.map.table();
+    let mut now = blob.map.view();
+    let mut then = snapshot.map.view();
     let holes = (0..table.clusters()).filter(|n| table.get(*n) == 0);
     holes.filter(|n| now.place(*n).cluster() != then.place(*n).cluster()).collect()
 }

@@ -58,7 +58,8 @@ pub(crate) async fn read_pages(
 ) -> Result<(), Error> {
     let size = u64::from(geometry.md_page_size);
     let reads = neighbours(pages, (READ_GAP / size).max(1), (READ_PIECE / size).max(1)).map(|group| async move {
-        let (first, last) = (group[0], group[group.len() - 1]);
+        let first = group[0];
+        let last = group[group.len() - 1];
         let len = (u64::from(last - first) + 1) * size;
         Ok::<_, Error>((group, device.read(geometry.page_offset(first), len as usize).await?))
     });

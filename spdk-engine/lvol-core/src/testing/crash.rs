@@ -232,7 +232,9 @@ impl Cut<'_> {
         let main = self.recover(&world, &disk, &adopted);
         let mut rng = Rng::new(self.seed);
         let second = if again && rng.percent(35) { 1 + rng.below(30) } else { 0 };
-        let (mut done, mut made, mut failed) = (0, 1, None);
+        let mut done = 0;
+        let mut made = 1;
+        let mut failed = None;
         let mut exec = Exec::new(self.seed, &disks(&disk, self.external));
         let end = exec.run_with(main, |which, op| {
             done += u64::from(counts(which, op));

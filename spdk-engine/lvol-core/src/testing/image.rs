@@ -113,7 +113,8 @@ impl Image {
     pub fn zero(&mut self, offset: u64, len: u64) {
         self.check(offset, len);
         let end = offset + len;
-        let (first, last) = (offset.div_ceil(PAGE_U64), end / PAGE_U64);
+        let first = offset.div_ceil(PAGE_U64);
+        let last = end / PAGE_U64;
         if first >= last {
             return self.write(offset, &vec![0; len_of(len)]);
         }

@@ -45,7 +45,8 @@ pub fn read(block: &[u8], number: u64) -> Found {
         return if block.chunks_exact(8).all(known) { Found::Mixed } else { Found::Junk };
     }
     let part = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let (tag, place) = (part(0), part(4));
+    let tag = part(0);
+    let place = part(4);
     match tag {
         0 if place == 0 => Found::Tag(0),
         0 => Found::Junk,

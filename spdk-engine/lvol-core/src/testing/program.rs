@@ -351,7 +351,9 @@ mod tests {
     #[test]
     fn programs_reach_deep_trees_and_refusals() {
         let shape = Shape::default();
-        let (mut deepest, mut refused, mut succeeded) = (0, 0, 0);
+        let mut deepest = 0;
+        let mut refused = 0;
+        let mut succeeded = 0;
         for seed in 0..20 {
             let mut model = Model::new(4, Some((6, 9)), Rules { clone_unmap: CloneUnmap::Zeroes });
             let mut numbers = Numbers::default();

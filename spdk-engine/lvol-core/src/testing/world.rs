@@ -420,10 +420,12 @@ impl World {
     /// Writes through the map, as a reactor does.
     async fn fast_write(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let cluster_size = u64::from(self.layout.cluster_size);
-        let (mut at, mut rest) = (offset, bytes);
+        let mut at = offset;
+        let mut rest = bytes;
         let mut view = lvol.map().view();
         while !rest.is_empty() {
-            let (cluster, within) = (at / cluster_size, at % cluster_size);
+            let cluster = at / cluster_size;
+            let within = at % cluster_size;
             let len = (cluster_size - within).min(rest.len() as u64);
             let guard = self.gates.look_up();
             let Some(own) = view.own(cluster) else {
@@ -435,7 +437,8 @@ impl World {
             let (head, tail) = rest.split_at(usize::try_from(len).unwrap_or(rest.len()));
             self.disk.write(u64::from(own) * cluster_size + within, head).await?;
             drop(guard);
-            (at, rest) = (at + len, tail);
+            at += len;
+            rest = tail;
         }
         Ok(())
     }
@@ -469,9 +472,11 @@ impl World {
         let cluster_size = u64::from(self.layout.cluster_size);
         let mut bytes = Vec::new();
         let mut view = lvol.map().view();
-        let (mut at, end) = (offset, offset + len);
+        let mut at = offset;
+        let end = offset + len;
         while at < end {
-            let (cluster, within) = (at / cluster_size, at % cluster_size);
+            let cluster = at / cluster_size;
+            let within = at % cluster_size;
             let piece = (cluster_size - within).min(end - at);
             let take = usize::try_from(piece).unwrap_or(usize::MAX);
             let _guard = self.gates.look_up();
@@ -579,8 +584,8 @@ fn conflicts_with_io(call: Option<&Call>, vol: VolId) -> bool {
 pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
     let found: Vec<(VolId, Lvol)> =
         store.lvols().into_iter().map(|lvol| (lvol.info().uuid.map_or(0, vol_of), lvol)).collect();
-    let (seen, expected): (BTreeSet<VolId>, BTreeSet<VolId>) =
-        (found.iter().map(|(vol, _)| *vol).collect(), model.volumes.keys().copied().collect());
+    let seen: BTreeSet<VolId> = found.iter().map(|(vol, _)| *vol).collect();
+    let expected: BTreeSet<VolId> = model.volumes.keys().copied().collect();
     if seen != expected || found.len() != expected.len() {
         return Err(format!("the lvols are {seen:?} in place of {expected:?}"));
     }

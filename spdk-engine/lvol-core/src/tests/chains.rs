@@ -154,7 +154,8 @@ fn external_devices_show_through_and_may_be_absent() {
 
         let store = load(&device).await;
         assert_eq!(store.missing_externals(), vec![id.clone()]);
-        let (a, s) = (store.lvol_by_name("a").unwrap(), store.lvol_by_name("s").unwrap());
+        let a = store.lvol_by_name("a").unwrap();
+        let s = store.lvol_by_name("s").unwrap();
         assert!(a.info().is_degraded && s.info().is_degraded);
         assert_eq!(a.read(2 * CLUSTER, 512).await.unwrap_err().errno(), 19);
         assert_eq!(store.attach_external(&id, external.clone()).await.len(), 2);

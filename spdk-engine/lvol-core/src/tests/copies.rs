@@ -9,17 +9,20 @@ async fn content(lvol: &Lvol) -> Vec<u8> {
 async fn copy(of: &Lvol, base: Option<&Lvol>, to: &Lvol) -> u64 {
     let target: Rc<dyn Device> = Rc::new(MemoryDevice::new(to.size_bytes()));
     target.write(0, &content(to).await).await.unwrap();
-    let (mut first, mut copied) = (0, 0);
+    let mut first = 0;
+    let mut copied = 0;
     loop {
         let part = of.copy_difference(base, &target, CopyPart { first, most: 3 }).await.unwrap();
         assert!(part.copied <= 3 && part.next > first);
-        (first, copied) = (part.next, copied + part.copied);
+        first = part.next;
+        copied += part.copied;
         if part.next == part.clusters {
             break;
         }
     }
     // Only what changed, as a host would write it.
-    let (bytes, old) = (target.read(0, to.size_bytes() as usize).await.unwrap(), content(to).await);
+    let bytes = target.read(0, to.size_bytes() as usize).await.unwrap();
+    let old = content(to).await;
     for (n, (new, old)) in bytes.chunks(CLUSTER as usize).zip(old.chunks(CLUSTER as usize)).enumerate() {
         if new != old {
             to.write(n as u64 * CLUSTER, new).await.unwrap();
@@ -31,9 +34,12 @@ async fn copy(of: &Lvol, base: Option<&Lvol>, to: &Lvol) -> u64 {
 #[test]
 fn a_snapshot_that_was_missed_takes_its_place_in_the_chain() {
     run(async {
-        let (here, there) = (Rc::new(MemoryDevice::new(SIZE)), Rc::new(MemoryDevice::new(SIZE)));
-        let (source, target) = (format(&here).await, format(&there).await);
-        let (a, b) = (create(&source, "a", 20, true).await, create(&target, "a", 20, true).await);
+        let here = Rc::new(MemoryDevice::new(SIZE));
+        let there = Rc::new(MemoryDevice::new(SIZE));
+        let source = format(&here).await;
+        let target = format(&there).await;
+        let a = create(&source, "a", 20, true).await;
+        let b = create(&target, "a", 20, true).await;
         let both = async |at: u64, byte: u8| {
             for lvol in [&a, &b] {
                 lvol.write(at * CLUSTER, &vec![byte; 2 * CLUSTER as usize]).await.unwrap();
@@ -120,7 +126,8 @@ fn chains_of_250_snapshots_are_read_cut_and_reverted_to() {
         let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
         let a = create(&store, "a", 600, true).await;
         // Expected content per snapshot: one block of each cluster identifies its last writer.
-        let (mut now, mut held) = (vec![0_u8; 600], Vec::new());
+        let mut now = vec![0_u8; 600];
+        let mut held = Vec::new();
         for n in 0..CHAIN {
             for cluster in [n * 7 % 600, n * 31 % 600, 599] {
                 a.write(cluster as u64 * CLUSTER, &[n as u8 + 1; 512]).await.unwrap();

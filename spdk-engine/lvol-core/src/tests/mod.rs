@@ -74,7 +74,8 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 pub(super) async fn assert_no_leak(device: &Rc<MemoryDevice>, store: &Store) {
     let copy = Rc::new(device.fork());
     let recovered = load(&copy).await;
-    let (a, b) = (store.info(), recovered.info());
+    let a = store.info();
+    let b = recovered.info();
     assert_eq!((a.free_clusters, a.free_md_pages), (b.free_clusters, b.free_md_pages));
     let infos = |store: &Store| store.lvols().iter().map(Lvol::info).collect::<Vec<_>>();
     let strip = |mut infos: Vec<LvolInfo>| {

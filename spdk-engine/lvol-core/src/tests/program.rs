@@ -199,7 +199,8 @@ impl Program {
     /// After a resize, the model adopts the actual content of the range that a clone reads from its parent.
     async fn resized(&mut self, name: &str, lvol: &Lvol, clusters: u64) {
         let model = self.lvols.get_mut(name).unwrap();
-        let (old, new) = (model.content.len(), (clusters * SMALL) as usize);
+        let old = model.content.len();
+        let new = (clusters * SMALL) as usize;
         model.content.resize(new, 0);
         if new > old && lvol.info().parent.is_some() {
             let tail = lvol.read(old as u64, new - old).await.unwrap();

@@ -73,7 +73,8 @@ async fn chunks(lvol: &Lvol, cluster_size: u64) -> Result<BTreeMap<u64, String>,
     let mut view = lvol.map().view();
     let size = lvol.size_bytes();
     for chunk in 0..size.div_ceil(CHUNK) {
-        let (from, to) = (chunk * CHUNK, ((chunk + 1) * CHUNK).min(size));
+        let from = chunk * CHUNK;
+        let to = ((chunk + 1) * CHUNK).min(size);
         let mut clusters = from / cluster_size..to.div_ceil(cluster_size);
         if clusters.all(|cluster| view.place(cluster) == Place::Zeroes) {
             continue;
@@ -208,7 +209,8 @@ fn without_their_external_device_only_its_clones_are_degraded() {
             let names: Vec<String> =
                 store.lvols().iter().map(Lvol::info).filter(|i| i.is_degraded).map(|i| i.name).collect();
             for lvol in store.lvols().iter().filter(|lvol| lvol.info().is_degraded) {
-                let (mut view, size) = (lvol.map().view(), u64::from(store.info().cluster_size));
+                let mut view = lvol.map().view();
+                let size = u64::from(store.info().cluster_size);
                 let behind = (0..view.clusters()).find(|cluster| view.place(*cluster) == Place::External).unwrap();
                 let block = case.block_size as usize;
                 lvol.read(behind * size, block).await.unwrap_err();
@@ -253,7 +255,8 @@ async fn only_sound_lvols(store: &Store, case: &Case) -> Result<(), String> {
 #[test]
 fn damaged_images_are_refused_unchanged_or_opened_without_what_is_damaged() {
     let mut failed = Vec::new();
-    let (mut refused, mut opened_without) = (0, 0);
+    let mut refused = 0;
+    let mut opened_without = 0;
     for case in blobstore_golden::cases().iter().filter(|case| case.is_damaged()) {
         let opened = Opened::of(case, true);
         let result = opened.run(async {

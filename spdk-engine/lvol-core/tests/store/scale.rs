@@ -97,7 +97,8 @@ fn load_reads_are_proportional_to_usage() {
     let (dirty, clean) = made(size, 100, 3);
     let (dirty_double, clean_double) = made(size, 200, 3);
     for (name, single, double) in [("clean", &clean, &clean_double), ("dirty", &dirty, &dirty_double)] {
-        let (single, double) = (load(single), load(double));
+        let single = load(single);
+        let double = load(double);
         assert_eq!((single.lvols, double.lvols), (113, 225), "{name}");
         assert_eq!(single.recovered, name == "dirty");
         let bounded = double.bytes <= single.bytes * 22 / 10 && double.reads <= single.reads * 22 / 10;
@@ -106,7 +107,8 @@ fn load_reads_are_proportional_to_usage() {
     // The same lvols on a disk sixteen times as large.
     let (dirty_large, clean_large) = made(size * 16, 100, 3);
     for (name, small, large) in [("clean", &clean, &clean_large), ("dirty", &dirty, &dirty_large)] {
-        let (small, large) = (load(small), load(large));
+        let small = load(small);
+        let large = load(large);
         // The masks alone grow with the disk.
         let masks = 3 * (size * 16 / CLUSTER / 8 + 8192);
         assert!(large.bytes <= small.bytes * 11 / 10 + masks, "{name}: {} and {} bytes", small.bytes, large.bytes);

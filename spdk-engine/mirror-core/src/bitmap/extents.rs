@@ -51,7 +51,8 @@ pub(super) struct Extents {
 impl Extents {
     pub(super) fn new(regions: u32, options: &Options) -> Self {
         let [recent, written, covering] = [regions; 3].map(RegionBits::empty);
-        let (size, idle_ns) = (options.extent_regions, options.clear_idle_ns);
+        let size = options.extent_regions;
+        let idle_ns = options.clear_idle_ns;
         let miss_ns =
             idle_ns.saturating_mul(DRAIN_PERIODS).checked_div(u64::from(options.misses_max)).unwrap_or(Nanos::MAX);
         Self { size, idle_ns, miss_ns, drained_at: 0, grow_until: 0, split_at: 0, recent, written, covering }
@@ -63,7 +64,9 @@ impl Extents {
         self.drained_at = self.drained_at.max(now).saturating_add(self.miss_ns);
         if self.drained_at > full {
             let until = now.saturating_add(self.idle_ns);
-            (self.drained_at, self.grow_until, self.split_at) = (full, until, until);
+            self.drained_at = full;
+            self.grow_until = until;
+            self.split_at = until;
         }
         now < self.grow_until
     }
@@ -217,8 +220,10 @@ mod tests {
             let options =
                 Options { live_regions_max: 24, extent_regions: 6, misses_max: 2, clear_idle_ns: 12, ..Options::default() };
             let mut w = Bitmap::new(Geometry::new(22, 1).unwrap(), RegionBits::empty(22), &options, Epoch(1));
-            let (mut writes, mut durable) = (Vec::new(), w.bits.clone());
-            let (mut written, mut round) = (BTreeSet::new(), None::<BTreeSet<u32>>);
+            let mut writes = Vec::new();
+            let mut durable = w.bits.clone();
+            let mut written = BTreeSet::new();
+            let mut round = None::<BTreeSet<u32>>;
             for (now, (step, region)) in (12u64..).zip(steps) {
                 match step {
                     0..=2 => {

@@ -81,7 +81,8 @@ struct ActiveRegion {
 impl ActiveRegion {
     /// Creates the entry of one region whose bit and generation are durable.
     fn ready(region: u32, last_write: Nanos) -> Self {
-        let (needs, needs_stamps) = (0, 0);
+        let needs = 0;
+        let needs_stamps = 0;
         Self { region, members: 1, is_extent: false, writes: 0, needs, needs_stamps, ready: true, flags: 0, last_write }
     }
 
@@ -156,8 +157,10 @@ impl Bitmap {
 
     /// Copies the injected-bug settings from another bitmap.
     pub(crate) fn copy_injected_bugs(&mut self, from: &Self) {
-        (self.keeps_cooling, self.skips_bitmap_wait) = (from.keeps_cooling, from.skips_bitmap_wait);
-        (self.stamps.keeps_dirty, self.stamps.by_number) = (from.stamps.keeps_dirty, from.stamps.by_number);
+        self.keeps_cooling = from.keeps_cooling;
+        self.skips_bitmap_wait = from.skips_bitmap_wait;
+        self.stamps.keeps_dirty = from.stamps.keeps_dirty;
+        self.stamps.by_number = from.stamps.by_number;
     }
 
     /// Assigns the current generation to all dirty regions.
@@ -293,7 +296,9 @@ impl Bitmap {
     fn insert_pending(&mut self, region: u32, now: Nanos) -> u32 {
         let version = &mut self.versions[(region / BITS_PER_BLOCK) as usize];
         *version += 1;
-        let (needs, needs_stamps, ready) = (*version, self.stamps.version_of(region), self.skips_bitmap_wait);
+        let needs = *version;
+        let needs_stamps = self.stamps.version_of(region);
+        let ready = self.skips_bitmap_wait;
         let place = self.insert(ActiveRegion { needs, needs_stamps, ready, ..ActiveRegion::ready(region, now) });
         self.active += 1;
         if !ready {
@@ -305,7 +310,8 @@ impl Bitmap {
     /// Frees an entry. Its flags are reset because `cooling` may still refer to it.
     fn release(&mut self, place: u32) {
         let live = &mut self.live[place as usize];
-        (live.members, live.flags) = (0, 0);
+        live.members = 0;
+        live.flags = 0;
         self.free.push(place);
     }
 
@@ -334,7 +340,8 @@ impl Bitmap {
     /// became ready.
     pub(crate) fn settle(&mut self, durable: impl Fn(u32) -> u64, stamped: impl Fn(u32) -> u64) -> bool {
         let before = self.pending.len();
-        let (live, mut extents) = (&mut self.live, Vec::new());
+        let live = &mut self.live;
+        let mut extents = Vec::new();
         self.pending.retain(|place| {
             let entry = &mut live[*place as usize];
             entry.ready = durable(entry.region / BITS_PER_BLOCK) >= entry.needs
@@ -378,7 +385,8 @@ impl Bitmap {
             // The region need not wait for its generation. The generation was assigned when the region became dirty,
             // and no bit is cleared until it is durable.
             if let Some(live) = self.live_mut(region) {
-                (live.flags, live.last_write) = (0, now);
+                live.flags = 0;
+                live.last_write = now;
                 if live.is_extent {
                     self.extents.record_write(region);
                 }

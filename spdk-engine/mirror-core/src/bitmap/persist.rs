@@ -240,7 +240,9 @@ impl Mirror {
         self.settle_bits();
         if !self.meta.carried && self.is_record_stored() {
             self.meta.carried = true;
-            (self.meta.reverted, self.meta.outdated, self.meta.shrunk) = (false, false, false);
+            self.meta.reverted = false;
+            self.meta.outdated = false;
+            self.meta.shrunk = false;
             self.rescan = true;
         }
     }
@@ -366,7 +368,8 @@ impl Mirror {
     /// Marks a region as ready once its bit is durable on all expected legs.
     fn settle_bits(&mut self) {
         let Some(bitmap) = self.bitmap.as_mut().filter(|w| w.has_pending()) else { return };
-        let (legs, expected) = (&self.legs, self.expected);
+        let legs = &self.legs;
+        let expected = self.expected;
         // A checksum page is valid wherever the bit is clear. With checksums, the bit must therefore be durable even on
         // a last replica whose metadata area has failed.
         let all = bitmap.sums.is_some();
@@ -471,7 +474,8 @@ impl Mirror {
             Err(error) => return self.meta_failed(id, LegError::Other, Some(error), out),
         };
         if let Some(meta) = self.meta_of(id) {
-            (meta.superblock.sent, meta.checkpoint) = (version, superblock.checkpoint);
+            meta.superblock.sent = version;
+            meta.checkpoint = superblock.checkpoint;
         }
         if injected!(self.options, Rule24ConfirmedWhenSent) {
             self.confirm_checkpoint(id, superblock.checkpoint);
@@ -483,7 +487,9 @@ impl Mirror {
 
     /// Builds the current superblock of a leg.
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
-        let (leg, config, bitmap) = (self.legs.get(id)?, &self.gate.config, self.bitmap.as_ref()?);
+        let leg = self.legs.get(id)?;
+        let config = &self.gate.config;
+        let bitmap = self.bitmap.as_ref()?;
         let found = &leg.meta.as_deref()?.found;
         // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener
         // also detects the rollback.
@@ -523,7 +529,8 @@ impl Mirror {
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.inflight += 1;
         self.meta.writes += u64::from(matches!(op, MetaOp::Write { .. }));
-        let (legs, owner) = (LegMask::of(id), Owner::Meta(part));
+        let legs = LegMask::of(id);
+        let owner = Owner::Meta(part);
         let ids = self.io.insert(IoEntry { legs, owner, reads: false, changes: false, covers: None, sent: self.now });
         out.push(Action::MetaIo { leg: id, io: ids.on(id), op });
     }
@@ -569,7 +576,8 @@ impl Mirror {
             (MetaPart::Superblock, _) => {
                 let sent = std::mem::take(&mut meta.superblock.sent);
                 if result.is_ok() {
-                    let (first, checkpoint) = (meta.superblock.durable == 0, meta.checkpoint);
+                    let first = meta.superblock.durable == 0;
+                    let checkpoint = meta.checkpoint;
                     meta.superblock.durable = sent;
                     // Advances only on success, so that a retry overwrites the same slot and not the last good
                     // superblock.
@@ -585,7 +593,8 @@ impl Mirror {
             (MetaPart::ReadStamps { first, count }, _) => self.stamps_read(id, (first, count), result.clone()),
             (MetaPart::Stamps { first, count }, _) => self.stamps_written(id, (first, count), result.is_ok()),
             (MetaPart::Bits { first, count }, _) => {
-                let (from, to) = (first as usize, (first + count) as usize);
+                let from = first as usize;
+                let to = (first + count) as usize;
                 for copy in meta.blocks.get_mut(from..to).into_iter().flatten() {
                     let sent = std::mem::take(&mut copy.sent);
                     if result.is_ok() {
@@ -618,7 +627,8 @@ impl Mirror {
         let bits = decode_bits(&geometry, data.get(slots..).unwrap_or_default()).0;
         self.classify_generations(id, own.as_ref(), bits);
         if let Some(meta) = self.meta_of(id) {
-            (meta.sequence, meta.found) = (newest_superblock(data).map_or(0, |s| s.sequence), found);
+            meta.sequence = newest_superblock(data).map_or(0, |s| s.sequence);
+            meta.found = found;
         }
         true
     }

@@ -107,7 +107,8 @@ pub(crate) struct Regions {
 
 impl Regions {
     pub(crate) fn new(depth: u32, regions: u32) -> Self {
-        let (urgent, queued) = (VecDeque::new(), RegionBits::empty(regions));
+        let urgent = VecDeque::new();
+        let queued = RegionBits::empty(regions);
         Self {
             slots: vec![FREE; depth as usize],
             hashes: vec![None; depth as usize],
@@ -218,7 +219,8 @@ impl Mirror {
     }
 
     fn next_region(&mut self) -> Option<u32> {
-        let (regions, bitmap) = (&mut self.regions, self.bitmap.as_ref()?);
+        let regions = &mut self.regions;
+        let bitmap = self.bitmap.as_ref()?;
         regions.stalled = bitmap.is_full(regions.active());
         if regions.stalled {
             return None;
@@ -275,14 +277,16 @@ impl Mirror {
             return self.read_region(slot, None, out);
         }
         let window = &mut self.regions.slots[slot as usize];
-        (window.stage, window.sent) = (Stage::Hashing, legs);
+        window.stage = Stage::Hashing;
+        window.sent = legs;
         let Slot { lba, blocks, .. } = *window;
         let ids = self.record_sent(legs, Owner::Region { slot }, Op::Read, None);
         out.extend(legs.iter().map(|leg| Action::HashIo { leg, io: ids.on(leg), lba, blocks }));
     }
 
     fn region_hashed(&mut self, slot: u32, id: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        let (window, first) = (&mut self.regions.slots[slot as usize], &mut self.regions.hashes[slot as usize]);
+        let window = &mut self.regions.slots[slot as usize];
+        let first = &mut self.regions.hashes[slot as usize];
         let bytes = window.blocks.div_ceil(self.copies.hash_blocks.max(1)) as usize * HASH_BYTES;
         match (result, self.copies.arrived.take().filter(|data| data.len() == bytes), self.legs.get_mut(id)) {
             (Ok(()), Some(data), Some(leg)) => {
@@ -299,7 +303,8 @@ impl Mirror {
             return;
         }
         *first = None;
-        let (matching, blocks) = (std::mem::take(&mut window.done), u64::from(window.blocks));
+        let matching = std::mem::take(&mut window.done);
+        let blocks = u64::from(window.blocks);
         let has_source = !self.legs.mask(Leg::is_source).is_empty();
         if self.expected.without(matching).is_empty() && has_source && self.may_resync() {
             self.copies.healed.equal += blocks;
@@ -384,7 +389,8 @@ impl Mirror {
             (Stage::Reading, Err(LegError::Gone)) => self.requeue_region(slot),
             (Stage::Reading, Err(error)) => {
                 window.tried.insert(leg);
-                let (lba, blocks) = (window.lba, window.blocks);
+                let lba = window.lba;
+                let blocks = window.blocks;
                 out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
                 self.read_region(slot, None, out);
             }
@@ -455,10 +461,14 @@ impl Mirror {
     }
     /// Allows replicas that may have lacked acknowledged writes to be sources again, because the resync is complete.
     fn trust_changed(&mut self) {
-        (self.regions.reconnected, self.regions.delays_close) = (LegMask::EMPTY, false);
-        (self.writes_wait, self.flushes_wait) = (false, false);
+        self.regions.reconnected = LegMask::EMPTY;
+        self.regions.delays_close = false;
+        self.writes_wait = false;
+        self.flushes_wait = false;
         for leg in self.legs.iter_mut().filter(|l| l.changed) {
-            (leg.changed, leg.unequal, leg.rolled_back) = (false, false, false);
+            leg.changed = false;
+            leg.unequal = false;
+            leg.rolled_back = false;
             self.checkpoints.wanted = true;
             self.meta.outdate();
         }

@@ -293,7 +293,8 @@ impl Mirror {
 
     /// Abandons the round. No bit is cleared, and the regions stay active.
     pub(crate) fn abandon_round(&mut self) {
-        (self.marks.round, self.marks.checkpoint) = (None, None);
+        self.marks.round = None;
+        self.marks.checkpoint = None;
         self.abandon_checkpoint();
         self.pages.outdate();
         if let Some(bitmap) = self.bitmap.as_mut() {

@@ -144,7 +144,8 @@ impl Superblock {
             return Err(MetaError::Field { field: "in_sync", value: names as u64, allowed });
         }
         if self.instance.len() > INSTANCE_BYTES_MAX {
-            let (value, allowed) = (self.instance.len() as u64, "127 bytes are allowed");
+            let value = self.instance.len() as u64;
+            let allowed = "127 bytes are allowed";
             return Err(MetaError::Field { field: "instance", value, allowed });
         }
         if record.checkpoints.len() > CHECKPOINTS_MAX {
@@ -279,7 +280,8 @@ fn sets(block: &[u8]) -> Result<(BTreeSet<ReplicaId>, BTreeSet<ReplicaId>), Meta
 }
 
 fn head(block: &[u8]) -> Result<Option<Head>, MetaError> {
-    let (id, of) = (text(block, AT_HEAD, "head")?, text(block, AT_HEAD_OF, "head")?);
+    let id = text(block, AT_HEAD, "head")?;
+    let of = text(block, AT_HEAD_OF, "head")?;
     if id.is_empty() {
         return Ok(None);
     }

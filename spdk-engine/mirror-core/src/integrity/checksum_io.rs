@@ -399,7 +399,8 @@ impl Mirror {
         while let Some(region) = self.pages.missing.next(0) {
             self.pages.missing.remove(region);
             if !bitmap.bits.contains(region) {
-                let (sent, done) = (LegMask::EMPTY, LegMask::EMPTY);
+                let sent = LegMask::EMPTY;
+                let done = LegMask::EMPTY;
                 return self.pages.saves.push(Save { region, page: None, sent, done, of_round: false });
             }
         }
@@ -449,7 +450,8 @@ impl Mirror {
                 busy.push(region); // An older page of this region is still in flight.
                 continue;
             }
-            let (sent, done) = (LegMask::EMPTY, LegMask::EMPTY);
+            let sent = LegMask::EMPTY;
+            let done = LegMask::EMPTY;
             self.step_save(Save { region, page: None, sent, done, of_round: true }, out);
         }
         if let Some(round) = &mut self.pages.round {
@@ -485,7 +487,8 @@ impl Mirror {
             // Marked before the write: a save that is abandoned for a new host write may have reached some disks, and a
             // later save must replace it.
             sums.paged(region);
-            (save.page, save.done) = (Some((stamp, page.into())), LegMask::EMPTY);
+            save.page = Some((stamp, page.into()));
+            save.done = LegMask::EMPTY;
         }
         let Some(block) = self.sums().map(|table| table.area.page(region)) else { return };
         let keeps = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room != PageSpace::No);

@@ -227,8 +227,11 @@ impl Mirror {
     pub(crate) fn begin_scrub(&mut self, from: u64, bytes_per_s: u64) {
         let status = &mut self.scrub.status;
         let next = from.min(self.num_blocks);
-        (status.running, status.next, status.pass) = (true, next, Found::default());
-        (self.scrub.bytes_per_s, self.scrub.not_before) = (bytes_per_s, 0);
+        status.running = true;
+        status.next = next;
+        status.pass = Found::default();
+        self.scrub.bytes_per_s = bytes_per_s;
+        self.scrub.not_before = 0;
         self.scrub.unrecoverable.clear();
         self.scrub.window.of_pass = false; // The current window belongs to an earlier pass.
     }
@@ -266,7 +269,8 @@ impl Mirror {
         let most = u64::from(self.copies.window()) / unit * unit;
         let (lba, end, of_pass) = match self.scrub.wanted.pop_front() {
             Some((lba, blocks)) => {
-                let (start, end) = (lba / unit * unit, (lba + u64::from(blocks)).next_multiple_of(unit));
+                let start = lba / unit * unit;
+                let end = (lba + u64::from(blocks)).next_multiple_of(unit);
                 if start + most < end {
                     let rest = u32::try_from(end - start - most).unwrap_or(u32::MAX);
                     self.scrub.wanted.push_front((start + most, rest));
@@ -557,7 +561,8 @@ mod tests {
         let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
         let emit_on_change = |legs: &[LegId], outcome| Finding::Report { legs: mask(legs), outcome };
         let held = |sums: [Option<u32>; 3]| [(a, sums[0]), (b, sums[1]), (c, sums[2])];
-        let (five, six) = (Some(5), Some(6));
+        let five = Some(5);
+        let six = Some(6);
         assert_eq!(evaluate_block(5, &held([five; 3])), Finding::Fine);
         assert_eq!(evaluate_block(5, &held([six, five, None])), Finding::Repair { from: b, to: mask(&[a, c]) });
         assert_eq!(

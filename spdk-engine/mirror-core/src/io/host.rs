@@ -291,7 +291,8 @@ impl Mirror {
         }
         live.sent = live.sent.or(todo);
         let op = *live;
-        let (owner, payload) = (Owner::Host { slot, generation: op.generation }, Payload::Host(op.id));
+        let owner = Owner::Host { slot, generation: op.generation };
+        let payload = Payload::Host(op.id);
         // Flushes are registered per leg, because each covers a different number of changes.
         if op.op == Op::Flush {
             for leg in todo.iter() {
@@ -363,7 +364,8 @@ impl Mirror {
         match result {
             Ok(()) => self.complete_read(slot, out),
             Err(error) => {
-                let (lba, blocks) = (op.lba, op.blocks);
+                let lba = op.lba;
+                let blocks = op.blocks;
                 if error != LegError::Gone {
                     out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
                 }

@@ -147,7 +147,8 @@ impl Mirror {
                 leg.failed_probes = 0
             }
             Err(error @ LegError::Other) => {
-                (leg.probe_after, leg.failed_probes) = (after, leg.failed_probes + 1);
+                leg.probe_after = after;
+                leg.failed_probes += 1;
                 if leg.failed_probes >= FAILED_PROBES_MAX {
                     leg.failed_probes = 0;
                     self.eject_or_drop(id, DropReason::Unusable(error));

@@ -56,7 +56,8 @@ impl ReadPolicy {
     pub(crate) fn record(&mut self, now: Nanos, local: bool, latency: Nanos) {
         if local == self.avoids_local {
             // The other side still carries part of the load, which makes the measured side look faster than it is.
-            (self.reads, self.total_ns) = (0, 0);
+            self.reads = 0;
+            self.total_ns = 0;
             return;
         }
         self.reads += 1;
@@ -67,10 +68,14 @@ impl ReadPolicy {
             return;
         }
         let mean = self.total_ns / MEASURED_READS;
-        (self.reads, self.total_ns) = (0, 0);
+        self.reads = 0;
+        self.total_ns = 0;
         match self.trial.take() {
             None if local && mean < FAST_NS => self.reset(now),
-            None => (self.trial, self.avoids_local) = (Some(Trial { began: now, baseline: mean }), local),
+            None => {
+                self.trial = Some(Trial { began: now, baseline: mean });
+                self.avoids_local = local;
+            }
             Some(trial) => self.decide(now, trial, mean),
         }
     }

@@ -143,7 +143,8 @@ impl Mirror {
         let Some(geometry) = self.bitmap.as_ref().map(|w| w.geometry) else { return };
         let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.meta.is_some() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
-        (leg.role, leg.meta) = (Role::Announced, Some(Box::new(LegMeta::new(&geometry))));
+        leg.role = Role::Announced;
+        leg.meta = Some(Box::new(LegMeta::new(&geometry)));
         self.end_copy(id);
         // The target misses writes until its rebuild restarts, so those writes need a new generation (rule 9).
         self.advance_stamps();
@@ -491,7 +492,8 @@ impl Mirror {
         if self.life != Lifecycle::Running || self.expansion.is_some() {
             return;
         }
-        let (recorded, abandoned) = (&self.gate.config.rebuilding, &self.abandoned);
+        let recorded = &self.gate.config.rebuilding;
+        let abandoned = &self.abandoned;
         let may = |r: &ReplicaId| recorded.contains(r) && !abandoned.contains(r);
         let begin = self.legs.mask(|l| l.role == Role::Announced && l.eject.is_none() && may(&l.replica));
         for id in begin.iter() {

@@ -124,7 +124,8 @@ impl Mirror {
 
     fn end_hung(&mut self, now: Nanos, id: LegId, out: &mut Vec<Action>) {
         let Some(leg) = self.legs.get(id) else { return };
-        let (is_member, is_leaving) = (leg.role == Role::Member, leg.eject.is_some());
+        let is_member = leg.role == Role::Member;
+        let is_leaving = leg.eject.is_some();
         if is_member && !is_leaving && self.may_still_leave() == 0 {
             return;
         }

@@ -267,7 +267,8 @@ impl Legs {
     /// Updates the counters for an I/O that is sent to all of `targets`.
     #[inline(always)]
     pub(crate) fn record_sent(&mut self, targets: LegMask, op: Op) {
-        let (reads, changes) = (u32::from(op == Op::Read), u32::from(op.changes_blocks()));
+        let reads = u32::from(op == Op::Read);
+        let changes = u32::from(op.changes_blocks());
         let volatile = u64::from(op.changes_blocks() && op != Op::Write { fua: true });
         for target in targets.iter() {
             let Some(leg) = self.get_mut(target) else { continue };
@@ -564,7 +565,8 @@ mod tests {
         let mut table = IoTable::default();
         let both = LegMask::of(LegId(1)).or(LegMask::of(LegId(15)));
         let ids = table.insert(entry(both));
-        let (first, second) = (ids.on(LegId(1)), ids.on(LegId(15)));
+        let first = ids.on(LegId(1));
+        let second = ids.on(LegId(15));
         assert!(
             first != second
                 && table.take(first, LegId(15)).is_none()

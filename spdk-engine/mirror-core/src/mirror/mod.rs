@@ -441,7 +441,8 @@ impl Mirror {
     #[inline(always)]
     pub(crate) fn record_sent(&mut self, legs: LegMask, owner: Owner, op: Op, covers: Option<u64>) -> IoIds {
         self.legs.record_sent(legs, op);
-        let (reads, changes) = (op == Op::Read, op.changes_blocks());
+        let reads = op == Op::Read;
+        let changes = op.changes_blocks();
         self.io.insert(IoEntry { legs, owner, reads, changes, covers, sent: self.now })
     }
 

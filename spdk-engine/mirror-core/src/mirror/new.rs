@@ -183,7 +183,9 @@ pub(crate) fn open_legs(params: &OpenParams, bitmap: Option<&Bitmap>) -> Result<
         fresh.instance = known_instance(instance);
         // The leg is not read until all regions are resynchronized.
         let changed = *changed || (*rolled_back && role == Role::Member);
-        (fresh.changed, fresh.unequal, fresh.rolled_back) = (changed, changed, *rolled_back);
+        fresh.changed = changed;
+        fresh.unequal = changed;
+        fresh.rolled_back = *rolled_back;
         // Writes of an earlier engine may not have been flushed yet.
         fresh.changes = u64::from(!params.flushed);
         fresh.meta = bitmap.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));

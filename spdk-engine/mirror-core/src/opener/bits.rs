@@ -142,7 +142,8 @@ impl Opener {
         let newer = self.is_own(&superblock, replica)
             && superblock.record.lineage == config.lineage
             && superblock.record.config_number > config.config_number;
-        let (found, recorded) = (superblock.record.config_number, config.config_number);
+        let found = superblock.record.config_number;
+        let recorded = config.config_number;
         newer.then(|| OpenError::StaleRecord { replica: replica.clone(), found, recorded })
     }
 

@@ -306,7 +306,8 @@ pub fn may_delete(record: Option<&Config>, replica: &ReplicaId, report: &Report)
             Err(KeepReason::Lineage { found: knows.record.lineage.clone(), recorded: record.lineage.clone() })
         }
         Report::Knows(knows) if knows.record.config_number >= record.config_number || knows.promoted > record.epoch => {
-            let (found, epoch) = (knows.record.config_number, knows.promoted);
+            let found = knows.record.config_number;
+            let epoch = knows.promoted;
             Err(KeepReason::AsNewAsRecord { found, epoch, recorded: record.config_number })
         }
         Report::Knows(_) => Ok(()),

@@ -70,7 +70,8 @@ impl Opener {
             Ok(facts) => {
                 // The new facts replace the old ones before the read, because the replica may have rebooted in between
                 // (rule 1).
-                (leg.meta, leg.instance) = (facts.meta, facts.instance.clone());
+                leg.meta = facts.meta;
+                leg.instance = facts.instance.clone();
                 out.push(OpenAction::Connect { leg: leg.leg, replica: replica.clone() });
                 if let Some(candidate) = self.candidates.get_mut(replica) {
                     candidate.facts = facts;

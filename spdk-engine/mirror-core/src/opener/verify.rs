@@ -42,7 +42,9 @@ impl Opener {
         for superblock in peers.filter(|s| s.record.lineage == next.lineage) {
             merge_checkpoints(&mut next.checkpoints, &superblock.record.checkpoints, |r| next.in_sync.contains(r));
         }
-        let (mut sources, mut unverified, mut rollbacks) = (promoted.clone(), BTreeSet::new(), Vec::new());
+        let mut sources = promoted.clone();
+        let mut unverified = BTreeSet::new();
+        let mut rollbacks = Vec::new();
         for replica in promoted {
             let Some(facts) = self.candidates.get(replica).map(|c| &c.facts).filter(|facts| facts.meta) else {
                 continue;

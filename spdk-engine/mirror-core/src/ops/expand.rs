@@ -98,7 +98,8 @@ impl Mirror {
         match self.check_expand(num_blocks, &grown) {
             Ok(geometry) => {
                 let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
-                let (stage, waiting) = (Stage::Draining, VecDeque::new());
+                let stage = Stage::Draining;
+                let waiting = VecDeque::new();
                 self.expansion = Some(Expansion { num_blocks, geometry, stage, until, waiting });
                 // The record must get a new checkpoint, so that a rollback to a disk image from before the expansion is
                 // detected (rule 24).

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn rule_19_a_member_serves_the_head_of_the_record_or_is_not_promoted() {
-        let (old, new) = (HeadId::new("old").unwrap(), HeadId::new("new").unwrap());
+        let old = HeadId::new("old").unwrap();
+        let new = HeadId::new("new").unwrap();
         for serves in [None, Some(&old)] {
             assert_eq!(change_over(serves, serves, false, true), Over::Stays);
             assert_eq!(change_over(serves, Some(&new), true, true), Over::Changes);
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn rule_22_head_is_deleted_only_when_no_record_can_name_it() {
-        let (prepared, left) = (Spare { epoch: Epoch(5), left: false }, Spare { epoch: Epoch(5), left: true });
+        let prepared = Spare { epoch: Epoch(5), left: false };
+        let left = Spare { epoch: Epoch(5), left: true };
         assert!(!may_go(prepared, Epoch(5), Some(true)) && may_go(prepared, Epoch(6), Some(false)));
         assert!(!may_go(left, Epoch(9), Some(false)) && may_go(left, Epoch(5), Some(true)));
         assert!(!may_go(left, Epoch(5), None) && may_go(left, Epoch(6), None));

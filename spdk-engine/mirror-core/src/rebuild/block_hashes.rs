@@ -41,7 +41,8 @@ pub(crate) struct HashComparison {
 impl HashComparison {
     /// Resets the state.
     pub(crate) fn begin(&mut self) {
-        (self.source, self.failed) = (None, LegMask::EMPTY);
+        self.source = None;
+        self.failed = LegMask::EMPTY;
         self.answers.clear();
         self.differs.clear();
     }
@@ -151,7 +152,9 @@ impl Mirror {
         if !window.sent.is_empty() {
             return; // Outstanding hash responses would be mistaken for write completions.
         }
-        (window.stage, window.part, window.need) = (Stage::Read, (0, window.blocks), window.targets);
+        window.stage = Stage::Read;
+        window.part = (0, window.blocks);
+        window.need = window.targets;
         self.copies.comparisons[slot as usize].begin();
         self.step_copy(slot, out);
     }

@@ -54,7 +54,8 @@ pub(crate) struct Stamps {
 impl Stamps {
     /// Creates the table for an engine of `epoch`. The generations are unknown until the replicas have been read.
     pub(crate) fn new(geometry: &Geometry, epoch: Epoch) -> Self {
-        let (regions, blocks) = (geometry.regions(), geometry.stamps_blocks());
+        let regions = geometry.regions();
+        let blocks = geometry.stamps_blocks();
         Self {
             values: vec![Stamp::default(); regions as usize],
             seen: RegionBits::empty(regions),
@@ -196,7 +197,8 @@ mod tests {
     fn rule_09_a_region_is_stamped_once_for_each_engine_and_change() {
         let mut s = stamps(3);
         s.stamp(5);
-        let (first, version) = (s.get(5), s.version_of(5));
+        let first = s.get(5);
+        let version = s.version_of(5);
         s.stamp(5);
         assert_eq!((s.get(5), s.version_of(5)), (first, version), "hot regions cost nothing");
         s.advance(8, &of(5));
@@ -212,7 +214,8 @@ mod tests {
         let mut s = stamps(3);
         s.stamp(0);
         let now = s.get(0);
-        let (old, older) = (Stamp::new(Epoch(2), 7), Stamp::new(Epoch(2), 1));
+        let old = Stamp::new(Epoch(2), 7);
+        let older = Stamp::new(Epoch(2), 1);
         s.merge(&[old, old, older, Stamp::UNKNOWN]);
         s.merge(&[old, older, old, Stamp::UNKNOWN]);
         assert!(!s.is_known());

@@ -105,7 +105,9 @@ impl LegStamps {
 
     /// Forgets what the leg is known to hold.
     pub(crate) fn forget(&mut self) {
-        (self.area, self.settled, self.complete) = (Area::Unread, false, false);
+        self.area = Area::Unread;
+        self.settled = false;
+        self.complete = false;
         self.held = Vec::new();
         self.blocks.fill(BlockCopy::default());
         while let Some(block) = self.todo.next(0) {
@@ -164,7 +166,8 @@ impl Mirror {
     /// Whether a rebuild target lacks no region and its durable generations reflect that (rule 9).
     pub(crate) fn has_taken_over(&self, meta: &LegMeta) -> bool {
         let Some(bitmap) = &self.bitmap else { return true };
-        let (stamps, floor) = (&bitmap.stamps, meta.stamps.floor);
+        let stamps = &bitmap.stamps;
+        let floor = meta.stamps.floor;
         let has = |block: u32| meta.stamps.durable(block) >= stamps.version(block).min(floor).max(1);
         meta.stamps.complete && meta.stamps.lacking.is_empty() && (0..stamps.blocks()).all(has)
     }
@@ -223,7 +226,8 @@ impl Mirror {
             None => Origin::Foreign,
         };
         if let Some(meta) = self.meta_of(id) {
-            (meta.stamps.origin, meta.stamps.bits) = (origin, bits);
+            meta.stamps.origin = origin;
+            meta.stamps.bits = bits;
         }
     }
 
@@ -231,7 +235,8 @@ impl Mirror {
     /// written yet.
     pub(crate) fn pump_leg_stamps(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let Some(bitmap) = &self.bitmap else { return true };
-        let (start, blocks) = (bitmap.geometry.stamps_start(), bitmap.stamps.blocks());
+        let start = bitmap.geometry.stamps_start();
+        let blocks = bitmap.stamps.blocks();
         let member = self.legs.get(id).is_some_and(|l| l.role == Role::Member);
         let Some(meta) = self.meta_of(id) else { return true };
         if meta.stamps.area == Area::Unread {
@@ -240,7 +245,8 @@ impl Mirror {
         }
         if let Area::Reading { next, asked: asked @ false } = &mut meta.stamps.area {
             *asked = true;
-            let (first, count) = (*next, (blocks - *next).min(RUN_MAX));
+            let first = *next;
+            let count = (blocks - *next).min(RUN_MAX);
             let op = MetaOp::Read { block: start + u64::from(first), blocks: count };
             self.send_meta(id, MetaPart::ReadStamps { first, count }, op, out);
         } else if meta.stamps.settled {
@@ -400,7 +406,8 @@ impl Mirror {
         let (Some(bitmap), Some(meta)) = (&self.bitmap, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
             return RegionBits::default();
         };
-        let (regions, mine) = (bitmap.geometry.regions(), &meta.stamps);
+        let regions = bitmap.geometry.regions();
+        let mine = &meta.stamps;
         if !trusted || mine.origin == Origin::Foreign {
             return RegionBits::full(regions);
         }

@@ -175,7 +175,10 @@ impl Copies {
         let Options { copy_queue_depth: depth, copy_window_blocks: window_blocks, hash_blocks, .. } = *options;
         let windows = vec![FREE; depth as usize];
         let comparisons = vec![HashComparison::default(); depth as usize];
-        let (jobs, runs, healed, arrived) = (Vec::new(), Vec::new(), Healed::default(), None);
+        let jobs = Vec::new();
+        let runs = Vec::new();
+        let healed = Healed::default();
+        let arrived = None;
         Self {
             jobs,
             runs,
@@ -194,7 +197,8 @@ impl Copies {
     /// Updates the volume size. No job may exist.
     pub(crate) fn resize(&mut self, num_blocks: u64, unit: u64) {
         debug_assert!(self.has_no_jobs(), "no rebuild runs while the size changes");
-        (self.num_blocks, self.unit) = (num_blocks, unit);
+        self.num_blocks = num_blocks;
+        self.unit = unit;
     }
 
     pub(crate) fn depth(&self) -> u32 {
@@ -223,10 +227,16 @@ impl Copies {
     pub(crate) fn begin(&mut self, leg: LegId, everything: bool) {
         self.jobs.retain(|j| j.leg != leg);
         let todo = everything.then(|| RegionBits::full(self.units()));
-        let (unflushed, flushing) = (Vec::new(), Vec::new());
+        let unflushed = Vec::new();
+        let flushing = Vec::new();
         let total = if everything { self.num_blocks } else { 0 };
-        let (cursor, active, copied, equal) = (0, 0, 0, 0);
-        let (by_hash, flush_sent, last) = (false, false, false);
+        let cursor = 0;
+        let active = 0;
+        let copied = 0;
+        let equal = 0;
+        let by_hash = false;
+        let flush_sent = false;
+        let last = false;
         self.jobs.push(Job {
             leg,
             todo,
@@ -246,9 +256,11 @@ impl Copies {
     /// Sets the regions that a job must copy. `known` is true if the leg holds an earlier state of them.
     pub(crate) fn plan(&mut self, leg: LegId, regions: RegionBits, known: bool) {
         let total = self.blocks_of(regions.iter());
-        let (skipped, by_hash) = (self.num_blocks - total, known && self.hash_blocks > 0);
+        let skipped = self.num_blocks - total;
+        let by_hash = known && self.hash_blocks > 0;
         if let Some(job) = self.job_mut(leg).filter(|j| j.todo.is_none()) {
-            (job.total, job.by_hash) = (total, by_hash);
+            job.total = total;
+            job.by_hash = by_hash;
             job.todo = Some(regions);
             self.healed.skipped += skipped;
         }
@@ -362,7 +374,8 @@ impl Mirror {
     fn release_window(&mut self, slot: usize) {
         let window = &mut self.copies.windows[slot];
         let in_flight = window.stage == Stage::Reading || !window.sent.is_empty();
-        let (lock, run) = (window.lock.take(), window.run);
+        let lock = window.lock.take();
+        let run = window.run;
         window.targets = LegMask::EMPTY;
         // The buffer must not be reused while I/O on it is in flight.
         window.stage = if in_flight { Stage::Draining } else { Stage::Free };
@@ -448,7 +461,8 @@ impl Mirror {
         let live = &mut self.copies.runs[run];
         let blocks = window_blocks.min(live.end - live.next);
         self.pace.began(self.now, blocks * u64::from(self.block_size));
-        let (lba, targets) = (live.next, live.targets);
+        let lba = live.next;
+        let targets = live.targets;
         live.next += blocks;
         live.windows += 1;
         let owner = LockOwner::Copy(u32::try_from(slot).unwrap_or(u32::MAX));
@@ -456,7 +470,9 @@ impl Mirror {
         // write.
         let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Copy, owner);
         let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
-        let (need, part, lock) = (targets, (0, blocks), Some(key));
+        let need = targets;
+        let part = (0, blocks);
+        let lock = Some(key);
         self.copies.comparisons[slot].begin();
         self.copies.windows[slot] =
             Window { stage: Stage::Locking, run, targets, need, lba, blocks, part, lock, ..FREE };
@@ -490,7 +506,8 @@ impl Mirror {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
         let (offset, blocks) = window.part;
         let range = BlockRange { lba: window.lba + u64::from(offset), blocks };
-        let (payload, owner) = (Payload::Copy(CopySlot(slot)), Owner::Copy { slot: CopySlot(slot) });
+        let payload = Payload::Copy(CopySlot(slot));
+        let owner = Owner::Copy { slot: CopySlot(slot) };
         match window.stage {
             Stage::Read | Stage::Writing if window.need.is_empty() => self.next_part(slot, out),
             Stage::Hashing => self.step_hashes(slot, window, out),
@@ -599,7 +616,9 @@ impl Mirror {
         if !window.sent.is_empty() {
             return; // A write to a dropped leg is still using the buffer.
         }
-        (window.stage, window.part, window.need) = (Stage::Read, part, need);
+        window.stage = Stage::Read;
+        window.part = part;
+        window.need = need;
         self.step_copy(slot, out);
     }
 
@@ -648,7 +667,8 @@ impl Mirror {
         if last && leg.role == Role::Copying {
             leg.role = Role::Flushing;
         }
-        (job.flush_sent, job.last) = (true, last);
+        job.flush_sent = true;
+        job.last = last;
         // The flush covers only the regions copied so far. Later ones wait for the next flush.
         std::mem::swap(&mut job.unflushed, &mut job.flushing);
         let target = job.leg;

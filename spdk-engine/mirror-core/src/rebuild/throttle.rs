@@ -118,7 +118,10 @@ impl Throttle {
         self.waits = None;
         if copying && !self.copying {
             self.began.clear();
-            (self.live, self.measuring_since, self.measured_at, self.last_host_io) = (0, None, now, now);
+            self.live = 0;
+            self.measuring_since = None;
+            self.measured_at = now;
+            self.last_host_io = now;
         }
         self.copying = copying;
     }
@@ -153,7 +156,9 @@ impl Throttle {
             usual.note(took);
             self.samples += 1;
             if self.samples >= BASELINE_SAMPLES {
-                (self.samples, self.measured_at, self.measuring_since) = (0, now, None);
+                self.samples = 0;
+                self.measured_at = now;
+                self.measuring_since = None;
             }
         }
         let Some(usual) = usual.known() else { return };
@@ -198,7 +203,9 @@ impl Throttle {
                 return Err(until);
             }
             // Too few samples arrived. Try again in the next interval.
-            (self.measuring_since, self.measured_at, self.samples) = (None, now, 0);
+            self.measuring_since = None;
+            self.measured_at = now;
+            self.samples = 0;
         }
         Ok(())
     }
@@ -226,8 +233,11 @@ mod tests {
     /// the last 2 ms. Copies start whenever allowed. Returns the number of windows and the latencies during copying.
     fn run(pace: &mut Throttle, from: Nanos, span: Nanos, quick: Nanos, load: Nanos) -> (u64, Vec<Nanos>) {
         pace.set_copying(from, true);
-        let (mut now, mut windows, mut took) = (from, Vec::<Nanos>::new(), Vec::new());
-        let (mut ends, mut done) = (0, 0);
+        let mut now = from;
+        let mut windows = Vec::<Nanos>::new();
+        let mut took = Vec::new();
+        let mut ends = 0;
+        let mut done = 0;
         while now < from + span {
             let busy = windows.iter().filter(|at| now < **at + 2 * MS).count() as Nanos;
             if ends <= now {
@@ -312,10 +322,12 @@ mod tests {
         pace.set_copying(MS, true);
         pace.host_began(MS, 0, false);
         pace.began(MS, WINDOW);
-        let (mut now, mut refused) = (2 * MS, 0);
+        let mut now = 2 * MS;
+        let mut refused = 0;
         while let Err(at) = pace.may_begin(now) {
             assert!(at > now);
-            (now, refused) = (at, refused + 1);
+            now = at;
+            refused += 1;
         }
         assert_eq!((now, refused), (MS + GAP_MAX, 1));
         // A baseline measurement delays the window further, but the delay still ends.
@@ -331,7 +343,8 @@ mod tests {
     fn a_limit_holds_without_hosts_and_however_many_windows_begin_at_once() {
         let mut pace = Throttle::new(false);
         pace.set_limit(100 << 20);
-        let (mut now, mut bytes) = (MS, 0);
+        let mut now = MS;
+        let mut bytes = 0;
         while now < 2001 * MS {
             match pace.may_begin(now) {
                 Ok(()) => {

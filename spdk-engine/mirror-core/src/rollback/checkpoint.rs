@@ -61,7 +61,8 @@ pub(crate) struct Checkpointer {
 
 impl Checkpointer {
     pub(crate) fn new(config: &Config) -> Self {
-        let (current, confirmed) = (Checkpoint { epoch: config.epoch, sequence: 0 }, config.checkpoints.clone());
+        let current = Checkpoint { epoch: config.epoch, sequence: 0 };
+        let confirmed = config.checkpoints.clone();
         Self { current, confirmed, due: None, wanted: false, reports: false, unreported: false, required: 0 }
     }
 }
@@ -152,7 +153,8 @@ impl Mirror {
     pub(crate) fn cover_writes(&mut self) -> bool {
         let Some(bitmap) = self.bitmap.as_ref().filter(|_| self.broken().next().is_none()) else { return true };
         if self.marks.is_idle() && !self.checkpoints.wanted && bitmap.has_uncovered() {
-            (self.checkpoints.wanted, self.rescan) = (true, true);
+            self.checkpoints.wanted = true;
+            self.rescan = true;
         }
         self.marks.is_idle() && !self.checkpoints.wanted
     }
@@ -197,7 +199,8 @@ impl Mirror {
     }
 
     fn learn_checkpoints(&mut self, from: &Checkpoints, of_members: bool) {
-        let (confirmed, in_sync) = (&mut self.checkpoints.confirmed, &self.gate.config.in_sync);
+        let confirmed = &mut self.checkpoints.confirmed;
+        let in_sync = &self.gate.config.in_sync;
         merge_checkpoints(confirmed, from, |replica| of_members || !in_sync.contains(replica));
         // A superblock holds at most `CHECKPOINTS_MAX` entries. If a replica whose entry was dropped returns, its
         // rebuild compares every region.

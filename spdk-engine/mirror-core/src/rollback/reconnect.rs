@@ -177,7 +177,8 @@ impl Mirror {
     /// Whether the region generations of a rebuild target describe its data. Reports a rollback if it finds one.
     pub(crate) fn trusts_generations(&self, id: LegId, out: &mut Vec<Action>) -> bool {
         let Some((leg, meta)) = self.legs.get(id).and_then(|l| Some((l, l.meta.as_deref()?))) else { return false };
-        let (found, confirmed) = (&meta.found, &self.checkpoints.confirmed);
+        let found = &meta.found;
+        let confirmed = &self.checkpoints.confirmed;
         if injected!(self.options, Rule24GenerationsTrusted) {
             return true;
         }

@@ -190,7 +190,8 @@ impl Any {
 
     /// Completes one metadata I/O.
     fn finish_meta(&mut self, meta: &Meta, result: Result<(), LegError>) -> Input {
-        let (leg, io) = (meta.leg, meta.io);
+        let leg = meta.leg;
+        let io = meta.io;
         if result.is_ok() || io.0.is_multiple_of(2) {
             self.execute(meta);
         }
@@ -329,7 +330,8 @@ proptest! {
         inherited in proptest::option::of(proptest::collection::vec(0u32..16, 0..4)),
         steps in proptest::collection::vec(step(), 1..400),
     ) {
-        let (members, rebuild_targets) = (["a", "b", "c"], ["d"]);
+        let members = ["a", "b", "c"];
+        let rebuild_targets = ["d"];
         let mut p = match &inherited {
             Some(inherited) => with_bits(&members, &rebuild_targets, min, inherited),
             None => params(&members, &rebuild_targets, min),

@@ -126,8 +126,10 @@ proptest! {
         flips in proptest::collection::vec(0usize..META_BLOCK_BYTES * 8, 0..6),
     ) {
         let geometry = Geometry::new(20_000, 1).unwrap();
-        let (old, new) = (bits(&old, 20_000), bits(&new, 20_000));
-        let (before, mut bytes) = (encoded(&old, &geometry), encoded(&new, &geometry));
+        let old = bits(&old, 20_000);
+        let new = bits(&new, 20_000);
+        let before = encoded(&old, &geometry);
+        let mut bytes = encoded(&new, &geometry);
         for (i, sector) in bytes.chunks_mut(SECTOR).enumerate().filter(|(i, _)| kept >> i & 1 != 0) {
             sector.copy_from_slice(&before[i * SECTOR..][..SECTOR]);
         }
@@ -177,7 +179,8 @@ proptest! {
         let crc = crc_fast::crc32_iscsi(&block);
         block[8..12].copy_from_slice(&crc.to_le_bytes());
         if let Ok(read) = Superblock::decode(&block) {
-            let (s, r) = (&read.record.in_sync, &read.record.rebuilding);
+            let s = &read.record.in_sync;
+            let r = &read.record.rebuilding;
             prop_assert!(!s.is_empty() && s.is_disjoint(r));
             prop_assert_eq!(Superblock::decode(&read.encode().unwrap()), Ok(read));
         }

@@ -27,7 +27,8 @@ fn asked_for_bits(members: &[&str], min: u32) -> Bench {
 /// Like `asked_for_bits`, but the replicas in `without` have no metadata area.
 fn asked_but(members: &[&str], min: u32, without: &[&'static str]) -> Bench {
     let mut b = Bench::raised(&config(members, &[], min));
-    (b.meta, b.without_meta) = (true, without.to_vec());
+    b.meta = true;
+    b.without_meta = without.to_vec();
     members.iter().for_each(|name| b.promoted(name, Ok(())));
     assert!(b.connect_all().is_none() && b.asked().is_none());
     assert_eq!(b.bits_asked(), members.len() - without.len());
@@ -150,7 +151,8 @@ fn rule_21_newer_superblock_reveals_a_stale_record() {
     let mut b = asked_for_bits(&["a", "b"], 1);
     b.bits(0, Ok(carries("a", 10, "l")));
     b.bits(1, Ok(carries("b", 11, "l")));
-    let (found, recorded) = (ConfigNumber(11), ConfigNumber(10));
+    let found = ConfigNumber(11);
+    let recorded = ConfigNumber(10);
     assert_eq!(b.failed(), Some(OpenError::StaleRecord { replica: replica("b"), found, recorded }));
 }
 

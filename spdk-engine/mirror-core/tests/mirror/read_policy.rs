@@ -17,7 +17,9 @@ fn mirror() -> Bench {
 /// Returns the percentage of reads that the local leg serves. Each leg serves one read at a time, in `service`.
 fn local_percent(b: &mut Bench, depth: usize, service: [Nanos; 2]) -> u64 {
     const READS: u64 = 20_000;
-    let (mut due, mut free_at, mut local) = (BTreeMap::new(), [0; 2], 0);
+    let mut due = BTreeMap::new();
+    let mut free_at = [0; 2];
+    let mut local = 0;
     for number in 0..READS {
         b.read(number % BLOCKS, 1);
         let io = *b.ios.last().unwrap();

@@ -137,7 +137,8 @@ fn rule_18_a_flush_that_fails_clears_nothing_and_its_member_leaves() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 3);
     b.advance(5_000 * MS);
-    let (first, second) = (b.ios[0], b.ios[1]);
+    let first = b.ios[0];
+    let second = b.ios[1];
     b.finish(first, Err(LegError::Media));
     b.finish(second, Ok(()));
     assert!(b.bit_writes().is_empty() && b.core.status().live_regions == 1);
@@ -205,7 +206,8 @@ fn a_deallocation_of_any_size_waits_for_at_most_one_round() {
 #[test]
 fn rule_18_dirty_region_is_resynced_before_it_is_read() {
     let mut b = Bench::new(with_bits(&["a", "b", "c"], &[], 1, &[2]));
-    let (touches, apart) = (b.read(8, 1), b.read(0, 1));
+    let touches = b.read(8, 1);
+    let apart = b.read(0, 1);
     assert!(b.ios_of(touches).is_empty());
     assert_eq!(b.legs_of(apart).len(), 1, "other regions are served at once");
     assert!(b.copies().is_empty(), "not before the bits are durable everywhere");
@@ -395,7 +397,8 @@ fn rule_18_a_single_member_only_flushes_what_it_inherits() {
 #[test]
 fn a_stopped_core_answers_those_that_wait_for_bits() {
     let mut b = opened(&["a", "b"], &[1]);
-    let (parked, marking) = (b.read(4, 1), b.write(0, 1));
+    let parked = b.read(4, 1);
+    let marking = b.write(0, 1);
     b.input(Input::LegFenced { leg: LegId(0) });
     assert!([parked, marking].iter().all(|id| b.result_of(*id) == Some(Err(HostError::PathGone))));
 }

@@ -77,7 +77,8 @@ fn rule_09_a_region_is_stamped_in_the_step_that_sets_its_bit_and_once() {
     let before = stamps_of(&b.disks[&LegId(0)]);
     let w = b.write(3 * REGION, 1);
     assert_eq!(b.metas.len(), 2, "bits and stamps at the same time");
-    let (first, second) = (b.metas[0].clone(), b.metas[1].clone());
+    let first = b.metas[0].clone();
+    let second = b.metas[1].clone();
     b.finish_meta(&first, Ok(()));
     assert!(b.ios_of(w).is_empty(), "data waits for both");
     b.finish_meta(&second, Ok(()));
@@ -149,7 +150,8 @@ fn rule_08_an_interrupted_rebuild_goes_on_where_it_was_and_copies_again_what_was
     b.settle_io();
     b.settle_meta();
     assert_eq!(b.asked().reason, UpdateReason::Join);
-    let (a, rebuild_target) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
+    let a = b.disks[&LegId(0)].clone();
+    let rebuild_target = b.disks[&LegId(2)].clone();
     // The engine crashes. The next one cannot reach b at first, and a host overwrites a copied region.
     let mut b = next_engine(&["a"], &[], &[a], &[]);
     b.settle_meta();
@@ -172,7 +174,8 @@ fn rule_09_what_was_copied_and_not_flushed_is_copied_again() {
     while let Some(io) = b.ios.iter().find(|io| io.op != Op::Flush).copied() {
         b.finish(io, Ok(()));
     }
-    let (a, rebuild_target) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
+    let a = b.disks[&LegId(0)].clone();
+    let rebuild_target = b.disks[&LegId(2)].clone();
     let mut b = next_engine(&["a"], &["b"], &[a, rebuild_target], &[]);
     b.settle_meta();
     assert_eq!(rebuild(&mut b, 1), (0..8).collect::<Vec<_>>());
@@ -183,7 +186,8 @@ fn rule_09_inherited_regions_and_its_own_bits_count_as_changed() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 2);
     // The engine crashes while region 2 is active and b is absent.
-    let (a, other) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(1)].clone());
+    let a = b.disks[&LegId(0)].clone();
+    let other = b.disks[&LegId(1)].clone();
     let mut b = next_engine(&["a"], &[], &[a], &[2]);
     b.settle_meta();
     b.settle_io();

@@ -19,7 +19,8 @@ impl Volume {
         p.num_blocks = u64::from(REGIONS) * REGION;
         p.config.size_blocks = p.num_blocks;
         p.meta.as_mut().unwrap().inherited = RegionBits::empty(REGIONS);
-        (p.options.live_regions_max, p.options.misses_max) = (TABLE, TABLE);
+        p.options.live_regions_max = TABLE;
+        p.options.misses_max = TABLE;
         let mut b = Bench::with_disks(p, [0, 1].map(|leg| (LegId(leg), vec![0; 2 << 20])).into());
         b.settle();
         Self { b, random: 1 }
@@ -104,7 +105,8 @@ fn rule_18_a_resync_copies_unless_all_hashes_match() {
         p.options.hash_blocks = 1;
         let mut b = Bench::new(p);
         b.start();
-        let (write, asked) = (b.write(3 * REGION, 1), b.hashes.clone());
+        let write = b.write(3 * REGION, 1);
+        let asked = b.hashes.clone();
         asked[..2].iter().for_each(|request| b.finish_hashes(*request, |_| 1));
         assert!(b.ios.is_empty());
         match last {

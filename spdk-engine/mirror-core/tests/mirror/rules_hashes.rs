@@ -48,7 +48,8 @@ fn join(b: &mut Bench) {
 #[test]
 fn rule_10_only_blocks_that_differ_are_copied_and_hosts_wait_until_then() {
     let mut b = returned();
-    let (source, target) = (asked(&b, 0), asked(&b, 2));
+    let source = asked(&b, 0);
+    let target = asked(&b, 2);
     assert_eq!((source.lba, source.blocks), (4 * REGION, REGION as u32));
     assert_eq!((target.lba, target.blocks), (source.lba, source.blocks));
     assert!(b.copies().is_empty(), "nothing is read before");
@@ -74,7 +75,8 @@ fn rule_10_only_blocks_that_differ_are_copied_and_hosts_wait_until_then() {
 fn target_without_hashes_gets_whole_regions_and_is_queried_once() {
     for leg in [0, 2] {
         let mut b = returned();
-        let (mute, other) = (asked(&b, leg), asked(&b, 2 - leg));
+        let mute = asked(&b, leg);
+        let other = asked(&b, 2 - leg);
         b.input(Input::LegDone { leg: mute.leg, io: mute.io, result: Err(LegError::Other) });
         b.finish_hashes(other, |_| 1);
         let read = b.copies()[0];
@@ -108,7 +110,8 @@ fn a_new_replica_that_is_a_clone_is_compared_by_hash() {
     b.input(Input::LegCloned { leg: LegId(1) });
     b.commit();
     b.settle_meta();
-    let (source, target) = (asked(&b, 0), asked(&b, 1));
+    let source = asked(&b, 0);
+    let target = asked(&b, 1);
     b.finish_hashes(source, |_| 1);
     b.finish_hashes(target, |lba| if lba == 2 { 2 } else { 1 });
     assert_eq!(b.copies().iter().map(|io| (io.op, io.lba, io.blocks)).collect::<Vec<_>>(), [(Op::Read, 2, 1)]);
@@ -117,7 +120,8 @@ fn a_new_replica_that_is_a_clone_is_compared_by_hash() {
 #[test]
 fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
     let mut b = returned();
-    let (source, target) = (asked(&b, 0), asked(&b, 2));
+    let source = asked(&b, 0);
+    let target = asked(&b, 2);
     b.finish_hashes(target, |_| 1);
     b.lose(2);
     b.back(2);
@@ -136,7 +140,8 @@ fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
 fn rule_01_a_rebuild_target_whose_cache_is_lost_before_its_flush_leaves() {
     for (differs, leaves) in [(false, true), (true, false)] {
         let mut b = returned();
-        let (source, target) = (asked(&b, 0), asked(&b, 2));
+        let source = asked(&b, 0);
+        let target = asked(&b, 2);
         b.finish_hashes(source, |_| 1);
         b.finish_hashes(target, |_| if differs { 2 } else { 1 });
         assert_eq!(b.copies().len(), usize::from(differs));
@@ -174,7 +179,8 @@ impl Disks {
 
     /// Completes one outstanding request. Returns `false` if there is none.
     fn step(&mut self, pick: usize) -> bool {
-        let (ios, hashes) = (self.b.ios.len(), self.b.hashes.len());
+        let ios = self.b.ios.len();
+        let hashes = self.b.hashes.len();
         let all = ios + hashes + self.b.metas.len();
         if all == 0 {
             return false;
@@ -215,7 +221,8 @@ proptest! {
         p.options.hash_blocks = 1;
         p.options.copy_window_blocks = 3;
         let mut b = left_alone(p);
-        let (source, mut target) = (vec![1u8; BLOCKS as usize], vec![1u8; BLOCKS as usize]);
+        let source = vec![1u8; BLOCKS as usize];
+        let mut target = vec![1u8; BLOCKS as usize];
         for (lba, blocks) in &away {
             let w = b.write(*lba, *blocks);
             b.settle_meta();

@@ -532,7 +532,8 @@ fn rule_12_a_latecomer_is_not_taken_back_once_its_update_is_sent() {
 #[test]
 fn rule_13_fenced_stops_everything() {
     let mut b = Bench::of(&["a", "b"]);
-    let (w, r) = (b.write(0, 1), b.read(0, 1));
+    let w = b.write(0, 1);
+    let r = b.read(0, 1);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::Fenced));
     assert_eq!(b.stopped, Some(StopReason::Fenced { leg: LegId(1) }));
@@ -597,7 +598,8 @@ fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
     let mut p = params(&["a", "b"], &[], 2);
     p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
-    let (w, r) = (b.write(0, 1), b.read(5, 1));
+    let w = b.write(0, 1);
+    let r = b.read(5, 1);
     assert!(b.ios_of(w).is_empty() && b.ios_of(r).is_empty());
     while let Some(io) = b.ios.first().copied() {
         let served = b.has_event(|e| *e == Event::Resynced);
@@ -681,7 +683,8 @@ fn a_frozen_volume_is_healed_under_several_writes_that_failed() {
     let first = b.write(0, 1);
     b.reply(first, 0, Ok(()));
     b.reply(first, 1, Err(LegError::Media));
-    let (second, third) = (b.write(20, 1), b.write(40, 1));
+    let second = b.write(20, 1);
+    let third = b.write(40, 1);
     b.reply(second, 0, Err(LegError::NoSpace));
     b.reply(third, 0, Err(LegError::NoSpace));
     add(&mut b, 2, "c");

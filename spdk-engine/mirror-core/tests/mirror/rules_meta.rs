@@ -30,7 +30,8 @@ fn rule_09_a_rebuild_target_has_live_and_inherited_bits_before_the_update_that_a
     b.finish_meta(&bits, Ok(()));
     assert!(b.updates.is_empty());
     let mut mine = b.metas.iter().filter(|m| m.leg == LegId(2)).cloned();
-    let (stamps, superblock) = (mine.next().unwrap(), mine.next().unwrap());
+    let stamps = mine.next().unwrap();
+    let superblock = mine.next().unwrap();
     assert_eq!(superblock.superblock().unwrap().state, ReplicaState::Rebuilding);
     b.finish_meta(&superblock, Ok(()));
     assert!(b.updates.is_empty(), "and without stamps");
@@ -254,7 +255,9 @@ fn rule_06_a_frozen_volume_with_cold_writes_is_healed_by_a_new_replica() {
     b.settle_meta();
     warm(&mut b, 0);
     b.lose(1);
-    let (hot, cold, inherited) = (b.write(0, 1), b.write(20, 1), b.write(3 * REGION, 1));
+    let hot = b.write(0, 1);
+    let cold = b.write(20, 1);
+    let inherited = b.write(3 * REGION, 1);
     b.reply_all(hot);
     b.advance(20_000 * MS);
     assert!(b.core.status().frozen && b.done.len() == 1);

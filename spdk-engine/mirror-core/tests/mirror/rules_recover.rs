@@ -22,7 +22,8 @@ fn change(report: &Report, change: impl FnOnce(&mut ReplicaView)) -> Report {
 
 fn evidence(record: Option<Config>, replicas: &[(&str, Report)]) -> Evidence {
     let replicas: BTreeMap<_, _> = replicas.iter().map(|(name, report)| (replica(name), report.clone())).collect();
-    let (new_lineage, author) = (Lineage::new("l2").unwrap(), EngineIncarnation::new("operator").unwrap());
+    let new_lineage = Lineage::new("l2").unwrap();
+    let author = EngineIncarnation::new("operator").unwrap();
     Evidence { record, replicas, new_lineage, author }
 }
 
@@ -84,7 +85,10 @@ fn rule_21_a_record_that_is_kept_is_raised_above_the_fence_of_the_recovery() {
 
 #[test]
 fn rule_21_a_replica_of_a_newer_epoch_shows_that_the_record_is_old() {
-    let newer = change(&knows(10, &["a", "b"]), |k| (k.promoted, k.record.epoch) = (Epoch(8), Epoch(7)));
+    let newer = change(&knows(10, &["a", "b"]), |k| {
+        k.promoted = Epoch(8);
+        k.record.epoch = Epoch(7);
+    });
     let e = evidence(Some(config(&["a", "b"], &[], 1)), &[("a", newer), ("b", knows(10, &["a", "b"]))]);
     let record = rebuilt(&e);
     assert_eq!((record.epoch, record.config_number), (Epoch(8), ConfigNumber(11)));

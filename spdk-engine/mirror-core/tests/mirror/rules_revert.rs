@@ -262,7 +262,8 @@ fn rule_15_a_member_that_does_not_have_the_head_leaves() {
 
 #[test]
 fn rule_09_regions_get_new_generations_unless_every_replica_stores_the_head() {
-    let (old, new) = (None, Some(head("h")));
+    let old = None;
+    let new = Some(head("h"));
     let other = Some(head("g"));
     for (a, b_holds, afresh) in [
         (old.clone(), old.clone(), true),

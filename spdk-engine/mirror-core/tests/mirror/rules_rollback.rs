@@ -66,7 +66,9 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
         waits: OpenWaits::default(),
     });
     let image = |name: &str| images.iter().find(|(of, _)| *of == name).map(|(_, image)| *image);
-    let (mut inputs, mut legs, mut reported) = (VecDeque::from([OpenInput::Start]), BTreeMap::new(), Vec::new());
+    let mut inputs = VecDeque::from([OpenInput::Start]);
+    let mut legs = BTreeMap::new();
+    let mut reported = Vec::new();
     for now in (1..10_000).map(|step| step * 10 * MS) {
         let mut out = Vec::new();
         opener.apply(now, inputs.pop_front().unwrap_or(OpenInput::Tick), &mut out);
@@ -110,7 +112,8 @@ fn blank() -> Vec<u8> {
 #[test]
 fn rule_24_every_write_is_reported_within_the_interval_and_an_idle_volume_reports_nothing() {
     let mut b = opened(&NAMES, &[]);
-    let (mut reports, mut unreported) = (0, VecDeque::new());
+    let mut reports = 0;
+    let mut unreported = VecDeque::new();
     for second in 0..60 {
         if second < 31 {
             warm(&mut b, second % 3);
@@ -160,7 +163,8 @@ fn rule_24_an_image_from_just_before_a_clean_close_is_detected() {
 #[test]
 fn rule_24_a_peer_or_the_record_alone_is_evidence_after_a_crash() {
     let mut b = opened(&NAMES, &[]);
-    let (stale_record, old) = (b.core.record(), [image(&b, 0), image(&b, 1)]);
+    let stale_record = b.core.record();
+    let old = [image(&b, 0), image(&b, 1)];
     write_and_rest(&mut b);
     assert_eq!(open(&stale_record, &[("a", &old[0]), ("b", &image(&b, 1))], &facts()).reported, ["a"]);
     let images: [(&str, &[u8]); 2] = [("a", &old[0]), ("b", &old[1])];

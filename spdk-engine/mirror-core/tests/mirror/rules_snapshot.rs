@@ -44,7 +44,8 @@ fn changes_in_flight_are_finished_and_flushed_before_members_are_asked_and_later
     let mut b = two();
     let before = b.write(0, 1);
     begin(&mut b, "s");
-    let (after, flush) = (b.write(1, 1), b.host(Op::Flush, 0, 0));
+    let after = b.write(1, 1);
+    let flush = b.host(Op::Flush, 0, 0);
     let read = b.read(2, 1);
     assert_eq!(b.legs_of(before), [0, 1]);
     assert!(b.ios_of(after).is_empty() && b.ios_of(flush).is_empty() && b.held.is_empty());

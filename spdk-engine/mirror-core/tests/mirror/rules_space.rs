@@ -42,7 +42,8 @@ fn rule_27_a_full_replica_leaves_if_min_in_sync_and_half_of_the_requested_count_
 #[test]
 fn rule_27_two_writes_that_fail_on_different_replicas_do_not_eject_both() {
     let mut b = Bench::of(&["a", "b", "c"]);
-    let (first, second) = (b.write(0, 1), b.write(8, 1));
+    let first = b.write(0, 1);
+    let second = b.write(8, 1);
     for leg in 0..3 {
         b.reply(first, leg, if leg == 0 { FULL } else { Ok(()) });
         b.reply(second, leg, if leg == 1 { FULL } else { Ok(()) });
@@ -99,7 +100,8 @@ fn rule_27_full_metadata_areas_fail_writes_to_other_regions_until_there_is_space
         assert_eq!(b.result_of(cold), Some(Err(HostError::NoSpace)));
         assert!(b.ios.is_empty() && b.updates.is_empty(), "no data is sent, and no replica leaves");
 
-        let (read, unmap) = (b.read(0, 1), b.host(Op::Unmap, REGION, 1));
+        let read = b.read(0, 1);
+        let unmap = b.host(Op::Unmap, REGION, 1);
         b.settle_io();
         assert_eq!((b.result_of(read), b.result_of(unmap)), (Some(Ok(())), Some(Ok(()))));
 

@@ -33,7 +33,9 @@ fn params(members: &[&str], inherited: &[u32]) -> OpenParams {
 impl Volume {
     fn open(params: OpenParams, data: Vec<Vec<u32>>, disks: BTreeMap<LegId, Vec<u8>>) -> Self {
         let bench = Bench::with_disks(params, disks);
-        let (written, read, buffers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let written = BTreeMap::new();
+        let read = BTreeMap::new();
+        let buffers = BTreeMap::new();
         let mut volume = Self { bench, data, written, read, buffers };
         volume.settle();
         volume
@@ -55,7 +57,8 @@ impl Volume {
     }
 
     fn io(&mut self, Io { leg, io, op, lba, blocks, payload }: Io) {
-        let (at, end) = (lba as usize, lba as usize + blocks as usize);
+        let at = lba as usize;
+        let end = lba as usize + blocks as usize;
         let disk = &mut self.data[leg.0 as usize];
         match (op, payload) {
             (Op::Read, payload) => {
@@ -86,7 +89,8 @@ impl Volume {
                 self.io(io);
             } else if !self.bench.sums.is_empty() {
                 let asked = self.bench.sums.remove(0);
-                let (at, end) = (asked.lba as usize, asked.lba as usize + asked.blocks as usize);
+                let at = asked.lba as usize;
+                let end = asked.lba as usize + asked.blocks as usize;
                 let sums = sums(&self.data[asked.leg.0 as usize][at..end]);
                 self.bench.input(Input::Sums { leg: asked.leg, io: asked.io, sums });
             } else {
@@ -180,7 +184,8 @@ fn corruption_on_all_replicas_is_a_media_error_until_overwritten() {
     let mut volume = Volume::new(&["a", "b"]);
     volume.write(8, 4, 7);
     volume.cool();
-    (volume.data[0][9], volume.data[1][9]) = (666, 666);
+    volume.data[0][9] = 666;
+    volume.data[1][9] = 666;
     read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
     assert_eq!(volume.read(10, 2), Ok(vec![7; 2]), "only what rots");
     assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 9, 1, CorruptionOutcome::Lost)), "told once");
@@ -193,7 +198,8 @@ fn a_read_that_covers_a_once_lost_block_still_leads_to_reports_and_repairs() {
     let mut volume = Volume::new(&["a", "b"]);
     let count = |volume: &Volume, outcome| volume.rot().iter().filter(|found| found.3 == outcome).count();
     volume.write(8, 4, 7);
-    (volume.data[0][9], volume.data[1][9]) = (666, 666);
+    volume.data[0][9] = 666;
+    volume.data[1][9] = 666;
     read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
     volume.data[0][10] = 666;
     read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
@@ -202,7 +208,8 @@ fn a_read_that_covers_a_once_lost_block_still_leads_to_reports_and_repairs() {
     volume.data[1][9] = 666;
     read_all_ways(&mut volume, 8, 4, &Ok(vec![7, 8, 7, 7]));
     assert_eq!((count(&volume, CorruptionOutcome::Repaired), count(&volume, CorruptionOutcome::Lost)), (2, 2));
-    (volume.data[0][9], volume.data[1][9]) = (666, 666);
+    volume.data[0][9] = 666;
+    volume.data[1][9] = 666;
     read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
     assert_eq!(count(&volume, CorruptionOutcome::Lost), 4, "the loss of the new data is reported too");
 }

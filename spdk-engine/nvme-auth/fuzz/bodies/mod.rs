@@ -61,7 +61,8 @@ fn terms(first: u8) -> Terms {
     let secret = Secret::parse(SECRET).expect("a secret");
     let groups = if matches!(first, 0xDD | 0xDE) { vec![Group::Null, Group::Ffdhe2048] } else { vec![Group::Null] };
     let algorithms = Algorithms { groups, ..Algorithms::default() };
-    let (hostnqn, subnqn) = ("host".into(), "subsystem".into());
+    let hostnqn = "host".into();
+    let subnqn = "subsystem".into();
     let concatenation = if first == 0xDE { Concatenation::New } else { Concatenation::None };
     Terms { hostnqn, subnqn, host_secret: secret.clone(), controller_secret: Some(secret), algorithms, concatenation }
 }
@@ -76,7 +77,8 @@ pub fn chap(bytes: &[u8]) -> bool {
         messages.push(message);
         rest = tail;
     }
-    let (mut controller, mut challenged) = (Transaction::new(terms(first)), false);
+    let mut controller = Transaction::new(terms(first));
+    let mut challenged = false;
     for message in &messages {
         if message.is_empty() {
             let said = controller.give();
@@ -178,7 +180,8 @@ impl End {
 /// The input is one byte that selects the chunk size, then everything that one end receives from a peer.
 pub fn hello(bytes: &[u8]) -> bool {
     let Some((&first, bytes)) = bytes.split_first() else { return false };
-    let (mut server, mut client) = (End::server(), End::client(first));
+    let mut server = End::server();
+    let mut client = End::client(first);
     for end in [&mut server, &mut client] {
         end.hear(bytes, 1 << (first >> 4));
         assert!(end.session().is_none());
@@ -191,7 +194,8 @@ pub fn hello(bytes: &[u8]) -> bool {
 pub fn records(bytes: &[u8]) -> bool {
     let Some((&first, changes)) = bytes.split_first() else { return false };
     let data: Vec<u8> = (0..20_000_u32).map(|at| (at % 251) as u8).collect();
-    let (mut ends, mut is_changed) = ([End::client(first), End::server()], false);
+    let mut ends = [End::client(first), End::server()];
+    let mut is_changed = false;
     for flight in 0..4_u8 {
         let from = &mut ends[usize::from(flight % 2)];
         if let Some(session) = from.session().filter(|session| session.end().is_none()) {

@@ -23,7 +23,8 @@ fn run(target: &str, body: fn(&[u8]) -> bool, cost: usize) {
     for number in 0..inputs {
         let mut bytes = seeds[number % seeds.len()].clone();
         for _ in 0..if number < seeds.len() { 0 } else { 1 + below(4) } {
-            let (at, other) = (below(bytes.len() + 1), &seeds[below(seeds.len())]);
+            let at = below(bytes.len() + 1);
+            let other = &seeds[below(seeds.len())];
             let value = [below(4), below(256), other[below(other.len())].into()][below(3)] as u8;
             match below(8) {
                 0 => bytes.truncate(at),

@@ -10,7 +10,8 @@ pub fn run(bytes: &[u8]) {
         assert!(bytes.len() < Sqe::SIZE);
         return;
     };
-    let (cid, nsid) = (sqe.cid.get(), sqe.nsid.get());
+    let cid = sqe.cid.get();
+    let nsid = sqe.nsid.get();
     let _ = (sqe.fuse(), sqe.direction());
     let sgl = Sgl::parse(&sqe.dptr).unwrap_or(Sgl::NONE);
     assert_eq!(Sgl::parse(&sgl.encode()), Ok(sgl));

@@ -73,7 +73,8 @@ fn connect_response_bits() {
 
 #[test]
 fn connect_data_carries_names() {
-    let (sub, host) = (Nqn::new("nqn.2026-11.io.addax:volume:a").unwrap(), Nqn::from_uuid(uuid::Uuid::nil()));
+    let sub = Nqn::new("nqn.2026-11.io.addax:volume:a").unwrap();
+    let host = Nqn::from_uuid(uuid::Uuid::nil());
     let data = ConnectData { subnqn: sub.to_field(), hostnqn: host.to_field(), ..ConnectData::default() };
     let back = ConnectData::parse(&data.encode()).unwrap();
     assert_eq!(Nqn::from_field(back.subnqn.as_bytes()), Ok(sub));

@@ -39,7 +39,8 @@ fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>) {
 /// Runs `body` on one in `part` of the inputs. Changes add up for a while, then another seed is taken.
 fn fuzz(name: &str, part: u64, seeds: &[Vec<u8>], body: fn(&[u8])) {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (mut rng, count) = (Rng::with_seed(number("ADDAX_FUZZ_SEED", 0)), number("ADDAX_FUZZ_INPUTS", 100_000) / part);
+    let mut rng = Rng::with_seed(number("ADDAX_FUZZ_SEED", 0));
+    let count = number("ADDAX_FUZZ_INPUTS", 100_000) / part;
     let mut input = seeds[0].clone();
     for _ in 0..count {
         if rng.u8(..4) == 0 {
@@ -62,7 +63,8 @@ fn pdus() {
             data_digest: options & 4 != 0,
             ..IcReq::default()
         };
-        let (mut host, mut controller) = (Link::new(Role::Host), Link::new(Role::Controller));
+        let mut host = Link::new(Role::Host);
+        let mut controller = Link::new(Role::Controller);
         let response = controller.accept(&request, 131_072);
         host.established(&request, &response).unwrap();
         let command = |sgl| Pdu::CapsuleCmd(Sqe::new(1, 1, 1, sgl));

@@ -14,7 +14,8 @@ use proptest::prelude::*;
 
 fn links(hpda: u8, digests: (bool, bool)) -> [Link; 4] {
     let request = IcReq { hpda, header_digest: digests.0, data_digest: digests.1, ..IcReq::default() };
-    let (mut host, mut controller) = (Link::new(Role::Host), Link::new(Role::Controller));
+    let mut host = Link::new(Role::Host);
+    let mut controller = Link::new(Role::Controller);
     let response = controller.accept(&request, 131_072);
     host.established(&request, &response).unwrap();
     [Link::new(Role::Host), Link::new(Role::Controller), host, controller]

@@ -11,7 +11,8 @@ const MAX_H2C: u32 = 131_072;
 /// Both ends of a connection after initialisation.
 fn ends(hpda: u8, header_digest: bool, data_digest: bool) -> (Link, Link) {
     let request = IcReq { hpda, header_digest, data_digest, ..IcReq::default() };
-    let (mut host, mut controller) = (Link::new(Role::Host), Link::new(Role::Controller));
+    let mut host = Link::new(Role::Host);
+    let mut controller = Link::new(Role::Controller);
     let response = controller.accept(&request, MAX_H2C);
     host.established(&request, &response).unwrap();
     (host, controller)
@@ -387,7 +388,8 @@ proptest! {
         for (from, to, (pdu, data_len)) in [(host, controller, to_controller), (controller, host, to_host)] {
             let bytes = from.encode(&pdu, data_len);
             let mut decoder = HeaderDecoder::new();
-            let (mut at, mut found) = (0, None);
+            let mut at = 0;
+            let mut found = None;
             while found.is_none() {
                 let end = (at + piece).min(bytes.len());
                 let (taken, pdu) = decoder.push(&to, &bytes[at..end]).unwrap();

@@ -149,7 +149,8 @@ impl Channel {
             (sys::spdk_bdev_get_io_channel(descriptor.raw), sys::spdk_bdev_desc_get_block_size(descriptor.raw))
         });
         let raw = NonNull::new(raw).ok_or_else(|| io::Error::other("SPDK cannot create an I/O channel"))?;
-        let (scale, block_size) = (u64::from(block_size / own_size), block_size.into());
+        let scale = u64::from(block_size / own_size);
+        let block_size = block_size.into();
         Ok(Rc::new(Self { raw, scale, block_size, complete, descriptor, thread }))
     }
 
@@ -158,7 +159,8 @@ impl Channel {
     /// # Errors
     /// Returns the I/O and an errno if it was not started. After `ENOMEM`, it can be submitted again later.
     pub fn submit(self: &Rc<Self>, io: Io, op: IoOp) -> Result<(), (Io, c_int)> {
-        let (mut iovs, mut bounce) = (SmallVec::new(), None);
+        let mut iovs = SmallVec::new();
+        let mut bounce = None;
         if matches!(op, IoOp::Read | IoOp::Write { .. }) {
             let bytes = io.bytes();
             if bytes == 0 || (bytes as u64) < io.blocks.saturating_mul(self.block_size) {
@@ -177,13 +179,17 @@ impl Channel {
                 bounce = Some(buffer);
             }
         }
-        let (desc, raw) = (self.descriptor.raw, self.raw.as_ptr());
-        let (lba, blocks, count) = (io.lba * self.scale, io.blocks * self.scale, iovs.len() as c_int);
+        let desc = self.descriptor.raw;
+        let raw = self.raw.as_ptr();
+        let lba = io.lba * self.scale;
+        let blocks = io.blocks * self.scale;
+        let count = iovs.len() as c_int;
         let transfer = Box::into_raw(Box::new(Transfer { channel: Rc::clone(self), io, op, iovs, bounce }));
         // SAFETY: the channel is used on its own thread. The transfer owns the vector and buffers that are large enough,
         // and is freed only by `done`.
         let code = self.thread.enter(|| unsafe {
-            let (iovs, argument) = ((*transfer).iovs.as_mut_ptr(), transfer.cast());
+            let iovs = (*transfer).iovs.as_mut_ptr();
+            let argument = transfer.cast();
             let done: sys::spdk_bdev_io_completion_cb = Some(done);
             match op {
                 IoOp::Read => sys::spdk_bdev_readv_blocks(desc, raw, iovs, count, lba, blocks, done, argument),
@@ -202,7 +208,9 @@ impl Channel {
 }
 
 unsafe extern "C" fn done(raw: *mut sys::spdk_bdev_io, success: bool, transfer: *mut c_void) {
-    let (mut result, mut code_type, mut code) = (0, 0, 0);
+    let mut result = 0;
+    let mut code_type = 0;
+    let mut code = 0;
     // SAFETY: SPDK completes an I/O once, on the submitting thread, with the argument from `Channel::submit`.
     let Transfer { channel, io, op, bounce, .. } = *unsafe {
         if !success {

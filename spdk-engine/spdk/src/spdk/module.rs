@@ -76,18 +76,22 @@ pub fn register(_: &AppThread, info: &BdevInfo, key: usize, handler: Handler) ->
     // SAFETY: all-zero bytes are the default of this C structure.
     let mut bdev: sys::spdk_bdev = unsafe { std::mem::zeroed() };
     bdev.product_name = c"Addax device".as_ptr().cast_mut();
-    (bdev.blocklen, bdev.blockcnt) = (info.block_size, info.num_blocks);
+    bdev.blocklen = info.block_size;
+    bdev.blockcnt = info.num_blocks;
     bdev.phys_blocklen = info.physical_block_size.max(info.block_size);
     // A mirror can gain a replica with a volatile cache at any time, so hosts must always flush.
     bdev.write_cache = true.into();
     bdev.uuid.u.raw = info.uuid.into_bytes();
-    (bdev.module, bdev.fn_table) = (&raw mut MODULE, &raw const FUNCTIONS);
-    let (name, unmap) = (c_string(&*info.name)?, info.io_types.unmap);
+    bdev.module = &raw mut MODULE;
+    bdev.fn_table = &raw const FUNCTIONS;
+    let name = c_string(&*info.name)?;
+    let unmap = info.io_types.unmap;
     let device = Box::into_raw(Box::new(Device { bdev, name, unmap, key, handler, freed: None }));
     // SAFETY: this is the application thread, and the device stays in place until `destruct` frees it.
     unsafe {
         let name = (*device).name.as_ptr();
-        ((*device).bdev.ctxt, (*device).bdev.name) = (device.cast(), name.cast_mut());
+        (*device).bdev.ctxt = device.cast();
+        (*device).bdev.name = name.cast_mut();
         sys::spdk_io_device_register(device.cast(), Some(create_channel), Some(destroy_channel), 0, name);
         check(sys::spdk_bdev_register(&raw mut (*device).bdev)).inspect_err(|_| {
             destruct(device.cast());

@@ -60,7 +60,9 @@ pub(super) unsafe fn disconnect_queues(bdev: *mut sys::spdk_bdev) {
             if (*queue).qid == 0 || (*queue).ctrlr.is_null() || command.is_null() {
                 continue;
             }
-            let (mut found, mut descriptor, mut own) = Default::default();
+            let mut found = Default::default();
+            let mut descriptor = Default::default();
+            let mut own = Default::default();
             // A volume is the only namespace of its subsystem.
             let code = sys::spdk_nvmf_request_get_bdev(1, command, &raw mut found, &raw mut descriptor, &raw mut own);
             if code == 0 && found == bdev {

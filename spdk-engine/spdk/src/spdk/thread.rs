@@ -89,8 +89,10 @@ impl Thread {
     /// # Errors
     /// Fails if SPDK cannot register the callback.
     pub fn register(self: &Rc<Self>, fd: Option<RawFd>, callback: Callback) -> io::Result<Registration> {
-        let (argument, name) = (callback as *mut c_void, c"addax_reactor".as_ptr());
-        let (mut poller, mut interrupt) = (std::ptr::null_mut(), std::ptr::null_mut());
+        let argument = callback as *mut c_void;
+        let name = c"addax_reactor".as_ptr();
+        let mut poller = std::ptr::null_mut();
+        let mut interrupt = std::ptr::null_mut();
         // SAFETY: the argument is a function, which is valid for ever.
         self.enter(|| unsafe {
             match fd {

@@ -37,7 +37,8 @@ fn row(what: &str, mut times: Vec<Duration>) -> String {
 fn main() -> Result<()> {
     let cluster = LocalCluster::up(3)?;
     let objects = Objects::of(&cluster.dir().join("kubeconfig"))?;
-    let (mut declared, mut lost) = (Vec::new(), Vec::new());
+    let mut declared = Vec::new();
+    let mut lost = Vec::new();
     for volume in (0..9).map(|run| format!("v{run}")) {
         std::thread::sleep(Duration::from_secs(1));
         let began = Instant::now();

@@ -25,7 +25,9 @@ fn rate(victim: &Victim, meanwhile: impl FnOnce() -> Result<()>) -> Result<f64> 
         let ops = ["num_read_ops", "num_write_ops"].map(|name| stat["bdevs"][0][name].as_f64());
         ops.into_iter().sum::<Option<f64>>().zip(stat["ticks"].as_f64()).context("no counters")
     };
-    let (first, (), last) = (counted()?, meanwhile()?, counted()?);
+    let first = counted()?;
+    let () = meanwhile()?;
+    let last = counted()?;
     Ok((last.0 - first.0) / (last.1 - first.1) * 1e9)
 }
 
@@ -65,16 +67,25 @@ fn main() -> Result<()> {
         let args = ["--host-nqn", HOST_NQN, "--rw", "randrw", "--bs", bs, "--qd", "32", "--time", "10m"];
         let load = Load::start(victim.address, NQN, &args)?;
         std::thread::sleep(SPAN);
-        let (mut before, mut shares, mut made, mut sum) = (alone(&victim)?, Vec::new(), 0.0, 0.0);
+        let mut before = alone(&victim)?;
+        let mut shares = Vec::new();
+        let mut made = 0.0;
+        let mut sum = 0.0;
         for _ in 0..ROUNDS {
-            let ((ios, strikes), after) = (attacked(&victim, attack, per_second)?, alone(&victim)?);
+            let (ios, strikes) = attacked(&victim, attack, per_second)?;
+            let after = alone(&victim)?;
             shares.push(200.0 * ios / (before + after));
-            (before, made, sum) = (after, made + strikes, sum + after);
+            before = after;
+            made += strikes;
+            sum += after;
         }
         let done = load.stop()?;
         ensure!(done.errors == 0 && done.reconnects == 0, "the host has met errors or lost its connection");
         shares.sort_by(f64::total_cmp);
-        let (made, iops, median, least) = (made / ROUNDS as f64, sum / ROUNDS as f64, shares[ROUNDS / 2], shares[0]);
+        let made = made / ROUNDS as f64;
+        let iops = sum / ROUNDS as f64;
+        let median = shares[ROUNDS / 2];
+        let least = shares[0];
         text += &format!(
             "| {attack:?} | {per_second} | {made:.1} | randrw {bs} | {iops:.0} | {median:.0} % | {least:.0} % |\n"
         );

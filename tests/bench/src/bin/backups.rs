@@ -55,7 +55,8 @@ impl Bench {
     /// Returns the host's p99 latency without and with a backup that is limited to `limit` MiB/s.
     fn disturbance(&self, limit: u32) -> Result<String> {
         self.cli(&format!("backup-target set default --limit {limit}"))?;
-        let (mut alone, mut during) = (Vec::new(), Vec::new());
+        let mut alone = Vec::new();
+        let mut during = Vec::new();
         for run in 0..RUNS {
             alone.push(self.p99()?);
             let name = format!("limit-{limit}-{run}");
@@ -66,7 +67,8 @@ impl Bench {
             ensure!(state == "inProgress", "the backup ended before the host did");
             self.objects.status(&format!("backups/{name}"), json!({"state": "completed"}));
         }
-        let (alone, during) = (median(alone), median(during));
+        let alone = median(alone);
+        let during = median(during);
         Ok(format!("{during:.0} µs instead of {alone:.0} µs ({:.1} times)", during / alone))
     }
 
@@ -84,13 +86,16 @@ impl Bench {
 fn main() -> Result<()> {
     fs::create_dir_all(built("bench", ""))?;
     let directory = tempfile::tempdir_in(built("bench", ""))?;
-    let (url, image) = (format!("vfs://{}", directory.path().display()), directory.path().join("image"));
-    let (mut file, mut chunk) = (File::create(&image)?, vec![b'x'; 1 << 20]);
+    let url = format!("vfs://{}", directory.path().display());
+    let image = directory.path().join("image");
+    let mut file = File::create(&image)?;
+    let mut chunk = vec![b'x'; 1 << 20];
     for _ in 0..1024 {
         chunk.chunks_mut(4096).for_each(|page| fastrand::fill(&mut page[..2048]));
         file.write_all(&chunk)?;
     }
-    let (store, request) = (Store::open(&url, &Credentials::new())?, BackupRequest::new("seed", "seed", "seed"));
+    let store = Store::open(&url, &Credentials::new())?;
+    let request = BackupRequest::new("seed", "seed", "seed");
     tokio::runtime::Runtime::new()?.block_on(store.backup(
         &request,
         &FileSource::open(&image)?,

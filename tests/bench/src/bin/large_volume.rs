@@ -36,9 +36,11 @@ fn create_delayed(engine: &Engine, method: &str, name: &str, bytes: u64) -> Resu
 }
 
 fn create_mirror(engine: &Engine, name: &str, bytes: u64) -> Result<()> {
-    let (replicas, mut legs) = (["a", "b", "c"], Vec::new());
+    let replicas = ["a", "b", "c"];
+    let mut legs = Vec::new();
     for replica in replicas {
-        let (data, meta) = (format!("{name}-{replica}"), format!("{name}-{replica}-meta"));
+        let data = format!("{name}-{replica}");
+        let meta = format!("{name}-{replica}-meta");
         create_delayed(engine, "bdev_null_create", &data, bytes)?;
         create_delayed(engine, "bdev_malloc_create", &meta, META_BYTES)?;
         legs.push(json!({"replica": replica, "bdev_name": data, "meta_bdev_name": meta, "local": true}));
@@ -55,7 +57,8 @@ fn create_mirror(engine: &Engine, name: &str, bytes: u64) -> Result<()> {
 fn measure(depth: u32) -> Result<String> {
     process::pin_thread(0)?;
     let engine = Engine::start(&["-m", "0x1", "-s", "512"])?;
-    let (devices, nqn) = (["large", "small"], |device| format!("nqn.2026-11.io.addax:volume:{device}"));
+    let devices = ["large", "small"];
+    let nqn = |device| format!("nqn.2026-11.io.addax:volume:{device}");
     create_mirror(&engine, devices[0], 1 << 40)?;
     create_mirror(&engine, devices[1], 1 << 30)?;
     let address = engine.export(devices[0], &nqn(devices[0]), free_port()?)?;

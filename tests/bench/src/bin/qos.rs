@@ -32,7 +32,8 @@ fn main() -> Result<()> {
             let stat = engine.rpc("bdev_get_iostat", json!({"names": ["M"]}))?;
             stat["bdevs"][0][counter].as_f64().zip(stat["ticks"].as_f64()).context("no counters")
         };
-        let (first, last) = (after(1)?, after(10)?);
+        let first = after(1)?;
+        let last = after(10)?;
         ensure!(load.stop()?.errors == 0, "the host met errors");
         let seen = (last.0 - first.0) / unit / (last.1 - first.1) * 1e9;
         text += &format!(

@@ -36,7 +36,8 @@ fn idle_share() -> Result<f64> {
 fn main() -> Result<()> {
     let idle = idle_share()?;
     let engine = Engine::start_binary("addax-spdk", None, &["-m", "0x1", "--spdk-mem-size", "1024"])?;
-    let (legs, members) = (["a", "b", "c"], ["d", "e", "f"]);
+    let legs = ["a", "b", "c"];
+    let members = ["d", "e", "f"];
     for name in legs.iter().chain(&members) {
         engine.spdk("bdev_malloc_create", json!({"name": name, "num_blocks": BYTES / 4096, "block_size": 4096}))?;
     }
@@ -46,7 +47,8 @@ fn main() -> Result<()> {
     engine.mirror("mirror", &legs, BYTES)?;
     engine.rpc("addax_spdk_export_bdev", json!({"name": "mirror"}))?;
     engine.spdk("bdev_raid_create", json!({"name": "raid1", "raid_level": "raid1", "base_bdevs": members}))?;
-    let (devices, nqn) = (["mirror", "raid1"], |device| format!("nqn.2026-11.io.addax:volume:{device}"));
+    let devices = ["mirror", "raid1"];
+    let nqn = |device| format!("nqn.2026-11.io.addax:volume:{device}");
     let address = engine.export(devices[0], &nqn(devices[0]), free_port()?)?;
     engine.export_at(devices[1], &nqn(devices[1]), address)?;
 

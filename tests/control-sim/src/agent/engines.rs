@@ -132,7 +132,8 @@ impl Agent {
         // The API server rejects a record without an in-sync replica.
         let open = |config: &mut VolumeConfig| {
             config.epoch += 1;
-            (config.engine_incarnation, config.clean) = (format!("{}-{}", self.node, config.epoch), false);
+            config.engine_incarnation = format!("{}-{}", self.node, config.epoch);
+            config.clean = false;
             config.in_sync.retain(|name| self.fleet.reaches(name));
         };
         let config = self.swap(&volume, None, open).await?;
@@ -185,7 +186,8 @@ impl Agent {
 
     pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> RpcResult<pb::Engine> {
         self.engine(&request.volume, |engine| {
-            (engine.allowed_hosts, engine.access_policy) = (request.allowed_hosts, request.access_policy)
+            engine.allowed_hosts = request.allowed_hosts;
+            engine.access_policy = request.access_policy;
         })
     }
 
@@ -197,7 +199,8 @@ impl Agent {
             if config.snapshots.last != snapshot {
                 config.in_sync.iter().for_each(|replica| self.add_snapshot(replica, &snapshot, false));
                 config.snapshots.version += 1;
-                (config.snapshots.last, config.snapshots.replicas) = (snapshot.clone(), config.in_sync.clone());
+                config.snapshots.last = snapshot.clone();
+                config.snapshots.replicas = config.in_sync.clone();
             }
         };
         let tree = self.record(&volume, take).await?.snapshots;
@@ -213,7 +216,8 @@ impl Agent {
         }
         let revert = |config: &mut VolumeConfig| {
             if config.snapshots.head != head {
-                (config.snapshots.head, config.snapshots.head_parent) = (head.clone(), snapshot.clone());
+                config.snapshots.head = head.clone();
+                config.snapshots.head_parent = snapshot.clone();
                 config.snapshots.version += 1;
                 config.epoch += 1;
             }
@@ -268,7 +272,8 @@ impl Agent {
         request: pb::RecoverVolumeRequest,
     ) -> RpcResult<pb::RecoverVolumeResponse> {
         let pb::RecoverVolumeRequest { volume, id, replica, replicas, requested_by, .. } = request;
-        let (config, now) = (self.swap(&volume, None, |_| {}).await?, jiff::Timestamp::now());
+        let config = self.swap(&volume, None, |_| {}).await?;
+        let now = jiff::Timestamp::now();
         let others: Vec<String> =
             replicas.into_iter().map(|member| member.replica).filter(|name| *name != replica).collect();
         let status = json!({"status": {

@@ -145,8 +145,9 @@ fn diff_events<T: Clone + PartialEq>(
 }
 
 async fn feed(agent: Agent, watcher: mpsc::Sender<RpcResult<pb::Event>>) -> Option<()> {
-    let (mut changed, mut told, mut synced) =
-        (agent.fleet.changed.subscribe(), Machine::default(), Some(Object::Synced(true)));
+    let mut changed = agent.fleet.changed.subscribe();
+    let mut told = Machine::default();
+    let mut synced = Some(Object::Synced(true));
     loop {
         let objects = agent.fleet.look(&agent.node, |now| {
             let info = (std::mem::replace(&mut told.info, now.info.clone()) != now.info)

@@ -60,7 +60,8 @@ impl Mishap {
 
 /// Moves the directory of [`SMALL_NODE`] to a file system of its own.
 pub(super) fn mount_small_file_system(cluster: &LocalCluster) -> Result<Tmpfs> {
-    let (tmpfs, directory) = (Tmpfs::mount(SMALL_MIB), node_directory(cluster, SMALL_NODE));
+    let tmpfs = Tmpfs::mount(SMALL_MIB);
+    let directory = node_directory(cluster, SMALL_NODE);
     let moved = tmpfs.path().join(SMALL_NODE);
     cluster.kill_node(SMALL_NODE)?;
     copy(&directory, &moved);
@@ -86,7 +87,8 @@ impl Soak<'_> {
     }
 
     fn roll_back(&mut self, nodes: &[String], whole_node: bool) -> Result<()> {
-        let (cluster, images) = (self.cluster, tempfile::tempdir()?);
+        let cluster = self.cluster;
+        let images = tempfile::tempdir()?;
         let parts = if whole_node { &["disks", "agent"][..] } else { &["disks"] };
         self.log_step(&format!("restore {parts:?} of {nodes:?} to an earlier image"));
         let paths = |node: &str, part: &str| {
@@ -120,8 +122,10 @@ impl Soak<'_> {
 
     fn unlink(&mut self, node: &str) -> Result<()> {
         self.log_step(&format!("delete the disk file of {node}"));
-        let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
-        let (spare, size) = (file.with_file_name("spare"), fs::metadata(&file)?.len().to_string());
+        let cluster = self.cluster;
+        let file = self.cluster.disk_file(node);
+        let spare = file.with_file_name("spare");
+        let size = fs::metadata(&file)?.len().to_string();
         fs::remove_file(&file)?;
         until(cluster, node, DISK, "DeviceUnlinked");
         cluster.cli(&["disk", "create", node, "spare", "--file", text(&spare)?, "--size", &size])?;
@@ -141,7 +145,8 @@ impl Soak<'_> {
 
     fn rename(&mut self, node: &str) -> Result<()> {
         self.log_step(&format!("rename the disk file of {node}"));
-        let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
+        let cluster = self.cluster;
+        let file = self.cluster.disk_file(node);
         let renamed = file.with_file_name("renamed");
         fs::rename(&file, &renamed)?;
         until(cluster, node, DISK, "DeviceUnlinked");
@@ -158,7 +163,8 @@ impl Soak<'_> {
 
     fn fill_file_system(&mut self) -> Result<()> {
         self.log_step(&format!("fill the file system of {SMALL_NODE}"));
-        let (cluster, volume) = (self.cluster, self.volumes[0].target.volume.clone());
+        let cluster = self.cluster;
+        let volume = self.volumes[0].target.volume.clone();
         self.small.fill();
         // Every block is allocated, so writes need new space only after a snapshot.
         cluster.cli(&["snapshot", "create", &volume, "--name", "while-full"])?;

@@ -141,7 +141,8 @@ struct Soak<'a> {
 impl<'a> Soak<'a> {
     /// Creates the volumes, writes each in full, and starts a load on each.
     fn begin(config: &'a Config, cluster: &'a LocalCluster) -> Result<Self> {
-        let (began, logs) = (Instant::now(), tempfile::tempdir()?);
+        let began = Instant::now();
+        let logs = tempfile::tempdir()?;
         let small = mount_small_file_system(cluster)?;
         let mut volumes = Vec::new();
         for number in 0..config.volumes {
@@ -167,10 +168,12 @@ impl<'a> Soak<'a> {
             ensure!(done.code == Some(0), "{name} is not written: {done:#?}");
             volumes.push(Volume { node, target, log, load: None });
         }
-        let (faults, outcome) = (Faults::new(cluster), Outcome::default());
+        let faults = Faults::new(cluster);
+        let outcome = Outcome::default();
         let mut soak = Self { config, cluster, faults, volumes, outcome, began, small, _logs: logs };
         soak.healthy()?;
-        let (rate, time) = (config.rate.to_string(), config.time.as_secs() + 7200);
+        let rate = config.rate.to_string();
+        let time = config.time.as_secs() + 7200;
         let time = format!("{time}s");
         let load = ["--phase", "write", "--rw", "randrw", "--mix", "50", "--bs", "16k", "--qd", "4", "--time", &time];
         let more = ["--rate", &rate, "--ctrl-loss-timeout", &time];
@@ -276,7 +279,8 @@ impl<'a> Soak<'a> {
 
     /// Waits until no dirty region needs a resync.
     fn equal(&self, volume: &Volume) -> Result<()> {
-        let (until, name) = (Instant::now() + RECOVERY_TIMEOUT, json!({"name": format!("v.{}", volume.target.volume)}));
+        let until = Instant::now() + RECOVERY_TIMEOUT;
+        let name = json!({"name": format!("v.{}", volume.target.volume)});
         loop {
             let mirror = self.cluster.rpc(&volume.node, "addax_mirror_get", name.clone())?[0].take();
             if mirror["inherited_regions"] == 0 {
@@ -306,7 +310,8 @@ impl<'a> Soak<'a> {
             let mut load = volume.load.take().with_context(|| format!("{name} has no load"))?;
             load.signal(Signal::SIGTERM)?;
             let done = load.finish()?;
-            let (write, mismatches) = (&done.report["write"], &done.report["mismatches_total"]);
+            let write = &done.report["write"];
+            let mismatches = &done.report["mismatches_total"];
             ensure!(done.code == Some(0) && write["errors"] == 0 && *mismatches == 0, "host of {name}: {done:#?}");
             self.outcome.ios += write["total"]["ios"].as_u64().unwrap_or(0);
             self.outcome.reconnects += write["reconnects"].as_u64().unwrap_or(0);
@@ -336,8 +341,10 @@ impl<'a> Soak<'a> {
             }
         }
         self.log_step("the copies are equal");
-        let (first, last) = (self.outcome.memory.first(), self.outcome.memory.last());
-        let (first, last) = (first.copied().unwrap_or(0), last.copied().unwrap_or(0));
+        let first = self.outcome.memory.first();
+        let last = self.outcome.memory.last();
+        let first = first.copied().unwrap_or(0);
+        let last = last.copied().unwrap_or(0);
         ensure!(last <= first + first / 4 + MEMORY_SLACK, "memory grows: {:?} bytes", self.outcome.memory);
         Ok(())
     }

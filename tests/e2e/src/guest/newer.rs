@@ -28,7 +28,8 @@ const PROGRAMS: [(&str, &str); 2] = [("ktls-utils", "tlshd"), ("nvme-cli", "nvme
 pub fn archive() -> Result<PathBuf> {
     cached(&format!("{SUITE}-{}.tar", PROGRAMS.map(|(_, program)| program).join("-")), |target| {
         let directory = tempfile::tempdir()?;
-        let (root, staged) = (directory.path().join("root"), directory.path().join("newer"));
+        let root = directory.path().join("root");
+        let staged = directory.path().join("newer");
         for package in download(directory.path(), &[SUITE], &PROGRAMS.map(|(package, _)| package))? {
             output(Command::new("dpkg-deb").arg("-x").args([&package, &root]))?;
         }
@@ -83,7 +84,8 @@ fn download(directory: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<
 
 /// Copies a binary with its libraries and loader, and writes a wrapper script that runs it with them.
 fn stage(root: &Path, program: &str, staged: &Path) -> Result<()> {
-    let (libraries, file) = (root.join("usr/lib/x86_64-linux-gnu"), root.join("usr/sbin").join(program));
+    let libraries = root.join("usr/lib/x86_64-linux-gnu");
+    let file = root.join("usr/sbin").join(program);
     let loader = libraries.join(LOADER);
     let listing = output(Command::new(&loader).arg("--library-path").arg(&libraries).arg("--list").arg(&file))?;
     let mapped = listing.split_whitespace().map(Path::new).filter(|path| path.starts_with(&libraries));

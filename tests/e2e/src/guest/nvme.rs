@@ -96,7 +96,8 @@ pub fn printed_command(guest: &Guest, printed: &str, host: &str) -> Result<Strin
     let command = printed.lines().find(|line| line.contains("nvme connect") && line.contains(host));
     let command = command.with_context(|| format!("no connect command for {host} in\n{printed}"))?;
     for (file, _) in command.split("$(cat ").skip(1).filter_map(|rest| rest.split_once(')')) {
-        let (key, (dir, _)) = (std::fs::read_to_string(file)?, file.rsplit_once('/').context("a relative path")?);
+        let key = std::fs::read_to_string(file)?;
+        let (dir, _) = file.rsplit_once('/').context("a relative path")?;
         guest.check(&format!("mkdir -p {dir} && printf %s {key} >{file}"), COMMAND_TIMEOUT)?;
     }
     Ok(command.replace("-a 127.0.0.1", &format!("-a {HOST_ADDRESS}")))

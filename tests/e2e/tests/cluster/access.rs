@@ -69,7 +69,8 @@ fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
         engine: Engine::start(&["-m", "0x1"]).unwrap(),
     };
     host.engine.rpc("bdev_nvme_set_options", json!({"dhchap_dhgroups": ["ffdhe2048"]})).unwrap();
-    let (old, new) = (Some("old"), Some("new"));
+    let old = Some("old");
+    let new = Some("new");
     let mut keys = host.fetch(&cluster, "old");
     assert!(!host.connects("a", None, None) && !host.connects("a", old, None) && !host.connects("a", None, old));
     assert!(host.connects("stays", old, old));
@@ -141,8 +142,8 @@ fn replicas_let_nobody_in_by_a_name_alone_and_their_traffic_can_be_encrypted() {
         let config = cluster.rpc(node, "framework_get_config", json!({"name": "nvmf"})).unwrap();
         let lets_in =
             |call: &&Value| call["method"] == "nvmf_subsystem_add_host" && call["params"]["nqn"] == replica["nqn"];
-        let (engine, at) =
-            (&config.as_array().unwrap().iter().find(lets_in).unwrap()["params"], &replica["listen_addresses"][0]);
+        let engine = &config.as_array().unwrap().iter().find(lets_in).unwrap()["params"];
+        let at = &replica["listen_addresses"][0];
         assert_eq!(
             (engine["dhchap_ctrlr_key"].is_string(), engine["psk"].is_string()),
             (true, is_encrypted),

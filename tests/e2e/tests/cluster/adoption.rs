@@ -98,7 +98,8 @@ pub fn keep_only_disks(cluster: &LocalCluster, moves: &[(&str, PathBuf)]) {
 
 #[test]
 fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
-    let (cluster, logs) = (LocalCluster::up(3).unwrap(), Logs::new());
+    let cluster = LocalCluster::up(3).unwrap();
+    let logs = Logs::new();
     let mut before = BTreeMap::new();
     let mut detach = |volume: &'static str, target: &Target| {
         before.insert(volume, identity(&cluster, volume, target));
@@ -142,7 +143,9 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
     cluster.kill_all(|_| {}).unwrap();
 
     let renamed = cluster.disk_file("node-3").with_file_name("renamed");
-    let (one, two, three) = (cluster.disk_file("node-2"), renamed.clone(), cluster.disk_file("node-1"));
+    let one = cluster.disk_file("node-2");
+    let two = renamed.clone();
+    let three = cluster.disk_file("node-1");
     keep_only_disks(&cluster, &[("node-1", one), ("node-2", two), ("node-3", three)]);
     cluster.up_again().unwrap();
 
@@ -198,7 +201,8 @@ fn write_foreign_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
 #[test]
 fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
     const LVOL: &str = "pvc-1234-r-0a1b2c3d";
-    let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
+    let cluster = LocalCluster::up(2).unwrap();
+    let logs = Logs::new();
     let path = logs.of("foreign-disk");
     write_foreign_disk(&path, LVOL, 4096, &logs);
     cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
@@ -237,7 +241,8 @@ fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
 
 #[test]
 fn an_lvol_with_512_byte_blocks_is_adopted_and_moved_to_a_disk_with_4096_byte_blocks() {
-    let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
+    let cluster = LocalCluster::up(2).unwrap();
+    let logs = Logs::new();
     let path = logs.of("foreign-disk");
     write_foreign_disk(&path, "small", 512, &logs);
     cluster.cli(&["disk", "import", "node-2", "old", "--file", path.to_str().unwrap()]).unwrap();

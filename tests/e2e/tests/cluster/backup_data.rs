@@ -11,9 +11,11 @@ use serde_json::{Value, json};
 
 #[test]
 fn increments_restores_and_repairs_follow_the_history_of_a_volume() {
-    let (cluster, directory) = (LocalCluster::up(1).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = LocalCluster::up(1).unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
-    let (url, mut random) = (format!("vfs://{}", directory.path().display()), Random::seeded());
+    let url = format!("vfs://{}", directory.path().display());
+    let mut random = Random::seeded();
     let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
     let exported = |backup: &str| backup_digest(&cluster, (&url, &BTreeMap::new()), "data", backup).unwrap();
     let back_up = |volume: &KnownVolume, name: &str, incremental: Value| {

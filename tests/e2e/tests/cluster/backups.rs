@@ -15,7 +15,8 @@ use test_servers::Minio;
 
 /// Unpacks a store that Longhorn wrote. Returns its directory, its URL and its backups according to the manifest.
 fn longhorn_store(name: &str) -> (TempDir, String, Vec<Value>) {
-    let (fixtures, file) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../backup-stores"), format!("{name}.tar.zst"));
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../backup-stores");
+    let file = format!("{name}.tar.zst");
     let directory = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
     assert!(tar.args(["--zstd", "-xf"]).arg(fixtures.join(&file)).current_dir(&directory).status().unwrap().success());
@@ -48,11 +49,13 @@ fn options(url: &str, backup: &Value) -> String {
 
 #[test]
 fn a_damaged_store_is_listed_verified_and_salvaged_without_a_cluster() {
-    let (unstarted, output) = (LocalCluster::plan(1, &[]).unwrap(), tempfile::tempdir().unwrap());
+    let unstarted = LocalCluster::plan(1, &[]).unwrap();
+    let output = tempfile::tempdir().unwrap();
     let (store, url, backups) = longhorn_store("damaged");
     let run = |line: &str| command(&unstarted, line).current_dir(&output).output().unwrap();
     let files = || Command::new("find").arg(store.path()).args(["-printf", "%p %T@\n"]).output().unwrap().stdout;
-    let (before, image) = (files(), output.path().join("image"));
+    let before = files();
+    let image = output.path().join("image");
     let listed: Vec<Value> = serde_json::from_slice(&run(&format!("backup ls --target {url} -o json")).stdout).unwrap();
     assert_eq!(listed.len(), backups.len());
     for backup in &backups {
@@ -84,8 +87,8 @@ fn a_damaged_store_is_listed_verified_and_salvaged_without_a_cluster() {
 #[test]
 fn backups_of_longhorn_are_imported_and_restored_with_their_backing_image() {
     let cluster = LocalCluster::up(1).unwrap();
-    let ((_chain, url, backups), (_based, based_url, based)) =
-        (longhorn_store("chain"), longhorn_store("backing-image"));
+    let (_chain, url, backups) = longhorn_store("chain");
+    let (_based, based_url, based) = longhorn_store("backing-image");
     let url_of = |url: &str, backup: &Value| {
         format!("{url}?backup={}&volume={}", backup["name"].as_str().unwrap(), backup["volume"].as_str().unwrap())
     };
@@ -97,7 +100,9 @@ fn backups_of_longhorn_are_imported_and_restored_with_their_backing_image() {
     assert_eq!(crate::sectors::sector_size(&cluster, "moved"), 512);
 
     // The second backup zeroes a block of the image.
-    let (first, second, hash) = (&based[0], &based[1], "sha256_over_backing_image");
+    let first = &based[0];
+    let second = &based[1];
+    let hash = "sha256_over_backing_image";
     cli(
         &cluster,
         &format!("volume create vm --from-backup {} --replicas 1 --frontend nbd", url_of(&based_url, second)),
@@ -123,8 +128,10 @@ fn backups_of_longhorn_are_imported_and_restored_with_their_backing_image() {
 
 #[test]
 fn a_standby_volume_on_another_cluster_follows_with_read_only_credentials() {
-    let (minio, mut random) = (Minio::start(), Random::seeded());
-    let (url, reader) = (minio.url(), minio.read_only_credentials());
+    let minio = Minio::start();
+    let mut random = Random::seeded();
+    let url = minio.url();
+    let reader = minio.read_only_credentials();
     let register = |cluster: &LocalCluster, credentials: &BTreeMap<String, String>, more: &str| {
         let line = format!("backup-target create default {url} --credentials-from-env{more}");
         let created = command(cluster, &line).envs(credentials).output().unwrap();
@@ -161,9 +168,11 @@ fn a_standby_volume_on_another_cluster_follows_with_read_only_credentials() {
 
 #[test]
 fn a_slow_backup_survives_a_move_and_a_cancelled_restore_is_undone() {
-    let (cluster, store) = (LocalCluster::up(2).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = LocalCluster::up(2).unwrap();
+    let store = tempfile::tempdir().unwrap();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
-    let (root, mut random) = (store.path().join("store"), Random::seeded());
+    let root = store.path().join("store");
+    let mut random = Random::seeded();
     fs::create_dir(&root).unwrap();
     cli(&cluster, &format!("backup-target create default vfs://{} --compression none --limit 1", root.display()));
     let mut volume = KnownVolume::create(&cluster, "data", 32, &["--replicas", "2"]).unwrap();

@@ -52,7 +52,8 @@ fn verbs_print_tables_json_and_yaml() {
     }
 
     for args in [&["volume", "ls"][..], &["volume", "show", "one"], &["node", "show", "node-1"]] {
-        let (json, yaml) = (cluster.json(args).unwrap(), yaml(&cluster, args));
+        let json = cluster.json(args).unwrap();
+        let yaml = yaml(&cluster, args);
         let names = |list: &Value| -> Vec<String> {
             list.as_array().unwrap().iter().map(|o| o["metadata"]["name"].as_str().unwrap().to_owned()).collect()
         };

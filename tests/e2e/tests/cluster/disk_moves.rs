@@ -34,9 +34,13 @@ fn damage(dir: &Path, count: &mut usize) {
 
 #[test]
 fn rule_25_a_replica_follows_its_disk() {
-    let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
+    let cluster = LocalCluster::up(2).unwrap();
+    let logs = Logs::new();
     let path = |name: &str| logs.of(name).to_str().unwrap().to_owned();
-    let (first, second, third, copy) = (path("first"), path("second"), path("third"), path("copy"));
+    let first = path("first");
+    let second = path("second");
+    let third = path("third");
+    let copy = path("copy");
     let cli = |args: &[&str]| cluster.cli(args).unwrap();
     for node in ["node-1", "node-2"] {
         cli(&["disk", "disable", node, "disk-1"]);

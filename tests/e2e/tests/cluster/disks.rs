@@ -157,7 +157,8 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     cluster.cli(&["volume", "create", "kept", "--size", "64MiB", "--replicas", "1"]).unwrap();
     assert_eq!(fill(&mut connect(&cluster, "kept"), 0..3, 7), None);
     cluster.cli(&["volume", "detach", "kept", "--yes"]).unwrap();
-    let (disk, kept) = (cluster.disk_file("node-1"), cluster.dir().join("kept"));
+    let disk = cluster.disk_file("node-1");
+    let kept = cluster.dir().join("kept");
     let kill = |pids: &[_]| LocalCluster::signal(pids, Signal::SIGKILL).unwrap();
     let set_len = |bytes| File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();
 
@@ -209,10 +210,12 @@ pub fn golden(directory: &Path, block_size: u32) -> (&'static Case, PathBuf) {
         case.class == Class::Clean && case.block_size == block_size && case.external.is_none() && lvols >= 2
     };
     let case = blobstore_golden::cases().iter().find(fits).unwrap();
-    let (image, path) = (case.image(), directory.join(&case.name));
+    let image = case.image();
+    let path = directory.join(&case.name);
     let file = File::create(&path).unwrap();
     file.set_len(image.size()).unwrap();
-    let (mut at, mut piece) = (0, vec![0; 1 << 20]);
+    let mut at = 0;
+    let mut piece = vec![0; 1 << 20];
     while let Some(data) = image.next_data(at).unwrap() {
         let count = piece.len().min(usize::try_from(image.size() - data).unwrap());
         image.read_at(data, &mut piece[..count]).unwrap();
@@ -230,7 +233,8 @@ fn an_lvstore_of_others_is_imported_counted_and_left_alone() {
         let before = disk_image::lvols(&path).unwrap();
         cluster.cli(&["disk", "import", "node-1", disk, "--file", path.to_str().unwrap()]).unwrap();
         let found = show(&cluster, "node-1", disk);
-        let (store, status) = (case.store.as_ref().unwrap(), &found["status"]);
+        let store = case.store.as_ref().unwrap();
+        let status = &found["status"];
         assert_eq!(
             (&status["diskUUID"], &status["lvstore"]),
             (&store.uuid.as_str().into(), &store.name.as_str().into())

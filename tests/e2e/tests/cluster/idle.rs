@@ -23,9 +23,11 @@ fn an_idle_cluster_with_an_attached_volume_hardly_uses_a_cpu() {
     std::thread::sleep(Duration::from_secs(3));
 
     let ticks = || -> BTreeMap<_, _> { cluster.processes().into_iter().map(|pid| (pid, cpu_ticks(pid))).collect() };
-    let (started, before) = (Instant::now(), ticks());
+    let started = Instant::now();
+    let before = ticks();
     std::thread::sleep(PERIOD);
-    let (after, period) = (ticks(), started.elapsed().as_secs_f64());
+    let after = ticks();
+    let period = started.elapsed().as_secs_f64();
     assert_eq!(before.len(), 10, "API server, and manager, agent and data plane of each node: {before:?}");
     assert!(before.keys().eq(after.keys()), "processes have come or gone: {before:?}, {after:?}");
 

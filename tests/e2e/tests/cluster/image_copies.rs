@@ -49,8 +49,10 @@ fn assert_replicas_match(cluster: &LocalCluster, volume: &KnownVolume, count: us
 
 #[test]
 fn ten_volumes_share_one_copy_and_are_adopted_with_it() {
-    let (cluster, mut random) = (LocalCluster::up(1).unwrap(), Random::seeded());
-    let (api, origin) = (connect(&cluster), create_origin(&cluster, &mut random));
+    let cluster = LocalCluster::up(1).unwrap();
+    let mut random = Random::seeded();
+    let api = connect(&cluster);
+    let origin = create_origin(&cluster, &mut random);
     let mut volumes = Vec::from_iter((0..10).map(|index| request_volume(&api, &format!("vm{index}"), "os", &origin)));
     api.says("volumes/vm0", "Scheduled", "NoBackingImage", "does not exist");
     api.create("backingimages/os", json!({"spec": {"source": {"volume": "origin"}}}));
@@ -81,8 +83,10 @@ fn ten_volumes_share_one_copy_and_are_adopted_with_it() {
 
 #[test]
 fn rule_5_a_rebuild_copies_only_own_data_and_trimmed_blocks_stay_zero() {
-    let (cluster, mut random) = (LocalCluster::up(2).unwrap(), Random::seeded());
-    let (api, origin) = (connect(&cluster), create_origin(&cluster, &mut random));
+    let cluster = LocalCluster::up(2).unwrap();
+    let mut random = Random::seeded();
+    let api = connect(&cluster);
+    let origin = create_origin(&cluster, &mut random);
     api.create("backingimages/os", json!({"spec": {"source": {"volume": "origin"}, "minNumberOfCopies": 1}}));
     let mut volume = request_volume(&api, "vm", "os", &origin);
     api.status("volumes/vm", json!({"state": "detached"}));
@@ -119,14 +123,16 @@ fn rule_5_a_rebuild_copies_only_own_data_and_trimmed_blocks_stay_zero() {
 #[test]
 fn a_node_can_be_killed_at_each_stage_of_a_copy() {
     let (cluster, steps) = LocalCluster::stepped(2).unwrap();
-    let (api, origin) = (connect(&cluster), create_origin(&cluster, &mut Random::seeded()));
+    let api = connect(&cluster);
+    let origin = create_origin(&cluster, &mut Random::seeded());
     let taken = cluster.json(&["snapshot", "create", "origin", "--name", "base"]).unwrap();
     let uuid = taken[0]["status"]["uuid"].as_str().unwrap().replace('-', "");
     // The stages are the creation of the destination, the transfer, the completion of the second copy, and the clone.
     let stages =
         [("bdev_lvol_create", 2), ("addax_lvol_copy_difference", 1), ("bdev_lvol_snapshot", 1), ("bdev_lvol_clone", 0)];
     for (index, (step, skip)) in stages.into_iter().enumerate() {
-        let (name, reached) = (format!("os{index}"), steps.hold(step, skip));
+        let name = format!("os{index}");
+        let reached = steps.hold(step, skip);
         api.create(&format!("backingimages/{name}"), json!({"spec": {"source": {"snapshot": "base"}}}));
         let volume = request_volume(&api, &name, &name, &origin);
         let held = reached.recv_timeout(Duration::from_secs(60)).expect(step);

@@ -43,10 +43,12 @@ fn assert_contents(cluster: &LocalCluster, files: &ImageFiles, image: &str, form
 
 #[test]
 fn a_partitioned_qcow2_image_survives_kills_at_each_step_of_its_import() {
-    let ((cluster, steps), files) = (LocalCluster::stepped(1).unwrap(), files());
+    let (cluster, steps) = LocalCluster::stepped(1).unwrap();
+    let files = files();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     files.shell("cp packed stalling").unwrap();
-    let (url, data) = (files.url("stalling"), fs::read(files.path("stalling")).unwrap());
+    let url = files.url("stalling");
+    let data = fs::read(files.path("stalling")).unwrap();
     let options = format!("--checksum {} --allow-local-addresses --copies 1 --no-wait", digest(&data));
     cli(&cluster, &format!("backing-image create os --url {url} {options}")).unwrap();
     let received = || Some(fs::metadata(temporary_directories(&cluster).first()?.join("partial")).ok()?.len());
@@ -76,7 +78,8 @@ fn a_partitioned_qcow2_image_survives_kills_at_each_step_of_its_import() {
 
 #[test]
 fn invalid_images_leave_nothing_behind_and_a_valid_upload_is_imported() {
-    let (cluster, files) = (LocalCluster::up(1).unwrap(), files());
+    let cluster = LocalCluster::up(1).unwrap();
+    let files = files();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     // `qemu-img check` accepts the file `cut`. The reference counts of `plain` begin at 128 KiB.
     let script = "qemu-img create -q -f qcow2 -u -b /etc/passwd -F raw overlay 1M

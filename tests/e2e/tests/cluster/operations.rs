@@ -160,7 +160,8 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
     manager.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collector.local_addr().unwrap()));
     std::thread::spawn(move || manager.output());
     collector.set_nonblocking(true).unwrap();
-    let (mut stream, mut sent) = (wait(|| collector.accept(), Result::is_ok).unwrap().0, Vec::new());
+    let mut stream = wait(|| collector.accept(), Result::is_ok).unwrap().0;
+    let mut sent = Vec::new();
     stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     let _ = stream.read_to_end(&mut sent);
     assert!(["addax-manager", "reconcile", "node-2"].iter().all(|word| String::from_utf8_lossy(&sent).contains(word)));

@@ -58,7 +58,8 @@ fn the_only_copy_takes_its_snapshot_along_wherever_it_moves() {
     run(&cluster, "volume create data --size 32MiB --replicas 1 --data-locality strict-local");
     let target = cluster.attach("data", "node-1", 60).unwrap();
     wait_on(&cluster, &["node-1"]);
-    let (log, held) = (cluster.dir().join("writes.log"), cluster.dir().join("held.log"));
+    let log = cluster.dir().join("writes.log");
+    let held = cluster.dir().join("held.log");
     let write = || {
         let done = target.verify(&log, &[&WRITE[..], &["--time", "1s"]].concat()).unwrap().finish().unwrap();
         assert_eq!(done.code, Some(0), "{done:#?}");

@@ -12,7 +12,8 @@ use crate::disks::refused;
 
 #[test]
 fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
-    let (cluster, logs) = (LocalCluster::up(2).unwrap(), Logs::new());
+    let cluster = LocalCluster::up(2).unwrap();
+    let logs = Logs::new();
     let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
     let write = || {
         for volume in ["single", "mirrored"] {
@@ -20,7 +21,8 @@ fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
             cli(&format!("volume detach {volume}"));
         }
     };
-    let (disk, image) = (cluster.disk_file("node-1"), logs.of("image"));
+    let disk = cluster.disk_file("node-1");
+    let image = logs.of("image");
     let while_down = |from: &std::path::Path, to: &std::path::Path| {
         cli("down");
         run("cp", &["--sparse=always", from.to_str().unwrap(), to.to_str().unwrap()]);

@@ -21,7 +21,8 @@ fn connect(cluster: &LocalCluster, volume: &str) -> Namespace {
 
 #[test]
 fn the_sector_size_reaches_hosts_and_is_kept_by_expansion_clones_and_backups() {
-    let (cluster, store) = (LocalCluster::up(1).unwrap(), tempfile::tempdir().unwrap());
+    let cluster = LocalCluster::up(1).unwrap();
+    let store = tempfile::tempdir().unwrap();
     let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
     cli("volume create data --size 4MiB --replicas 1 --sector-size 512 --checksums");
     let mut expected = vec![0; 32 * 512];

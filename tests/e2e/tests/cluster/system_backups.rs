@@ -34,7 +34,8 @@ fn run_backup_job(cluster: &LocalCluster, objects: &Objects, run: u32) -> Value 
 #[test]
 fn recurring_backups_are_pruned_and_a_new_cluster_restores_the_system() {
     let directory = tempfile::tempdir().unwrap();
-    let (store, log) = (directory.path().join("store"), directory.path().join("writes.log"));
+    let store = directory.path().join("store");
+    let log = directory.path().join("writes.log");
     std::fs::create_dir(&store).unwrap();
     let url = format!("vfs://{}", store.display());
     let (cluster, objects) = start(&format!("default {url}"));
@@ -70,7 +71,8 @@ fn recurring_backups_are_pruned_and_a_new_cluster_restores_the_system() {
         let is_new = |all: &Vec<Value>| all.len() == 1 && all[0]["metadata"]["name"] != system;
         system = wait(completed, is_new)[0]["metadata"]["name"].take();
     }
-    let (system, before) = (system.as_str().unwrap(), wait(|| stored(&cluster, &url), |found| found.len() == 4));
+    let system = system.as_str().unwrap();
+    let before = wait(|| stored(&cluster, &url), |found| found.len() == 4);
     drop((objects, cluster));
 
     // The target has another name on the new cluster.

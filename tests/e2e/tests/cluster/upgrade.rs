@@ -99,7 +99,8 @@ fn a_volume_in_its_own_process_changes_its_engine_and_dies_alone() {
         [("own", "--isolation volume"), ("shared", "--replicas 3")].map(|(name, how)| serve(&cluster, name, how));
     assert_ne!(own.address, shared.address);
     add_image(&cluster, "new", &engine()).unwrap();
-    let (load, beside) = (own.keep_busy(&log).unwrap(), shared.keep_busy(&shared_log).unwrap());
+    let load = own.keep_busy(&log).unwrap();
+    let beside = shared.keep_busy(&shared_log).unwrap();
 
     cli(&cluster, "volume set own --engine-image new").unwrap();
     objects.status("engines/own-e", json!({"image": "new", "currentState": "running", "epoch": 2}));

@@ -80,7 +80,8 @@ pub fn name(object: &Value) -> String {
 impl Cluster {
     pub fn start(is_real: bool) -> Self {
         let (objects, real) = if is_real { real() } else { (embedded(), None) };
-        let (fleet, tls) = (Fleet::new(objects.client.clone()), control_sim::pki::certificates().unwrap());
+        let fleet = Fleet::new(objects.client.clone());
+        let tls = control_sim::pki::certificates().unwrap();
         let agents =
             NODES.map(|node| (node, objects.runtime.block_on(fleet.add(node, &tls)).unwrap().to_string())).into();
         let mut cluster = Self { managers: BTreeMap::new(), fleet, link: Link::default(), agents, tls, objects, real };
@@ -116,7 +117,8 @@ impl Cluster {
     pub fn power_off(&mut self, node: &str) {
         self.managers.remove(node);
         self.fleet.change(node, |machine| {
-            (machine.silent, machine.cut_off) = (true, true);
+            machine.silent = true;
+            machine.cut_off = true;
             machine.engines.clear();
         });
     }
@@ -131,7 +133,10 @@ impl Cluster {
     }
 
     pub fn bring(&mut self, node: &'static str) {
-        self.fleet.change(node, |machine| (machine.silent, machine.cut_off) = (false, false));
+        self.fleet.change(node, |machine| {
+            machine.silent = false;
+            machine.cut_off = false;
+        });
         if !self.managers.contains_key(node) {
             self.managers.insert(node, self.manager(node));
         }
@@ -183,17 +188,16 @@ impl Cluster {
     /// Creates a detached volume with a replica on each of these nodes.
     #[track_caller]
     pub fn make(&self, volume: &str, nodes: &str, mut spec: Value) {
-        (spec["numberOfReplicas"], spec["nodeSelector"]) = (nodes.len().into(), json!([nodes]));
+        spec["numberOfReplicas"] = nodes.len().into();
+        spec["nodeSelector"] = json!([nodes]);
         self.declare(volume, spec);
         self.status(&format!("volumes/{volume}"), json!({"state": "detached"}));
         self.edit(&format!("volumes/{volume}"), json!({"nodeSelector": null}));
     }
 
     pub fn ticket(&self, volume: &str, id: &str, type_: &str, node: &str) {
-        let (path, ticket) = (
-            format!("volumeattachments/{volume}"),
-            json!({"type": type_, "nodeID": node, "parameters": {"allowedHosts": [HOST]}}),
-        );
+        let path = format!("volumeattachments/{volume}");
+        let ticket = json!({"type": type_, "nodeID": node, "parameters": {"allowedHosts": [HOST]}});
         self.until(&path, json!({}));
         self.edit(&path, json!({"tickets": {id: ticket}}));
     }
@@ -300,9 +304,10 @@ impl Cluster {
         for node in NODES {
             self.fleet.change(node, |machine| {
                 let Machine { info, mut disks, replicas, engines, violations, .. } = std::mem::take(machine);
-                disks
-                    .values_mut()
-                    .for_each(|disk| (disk.reason, disk.available_bytes) = (String::new(), disk.size_bytes));
+                disks.values_mut().for_each(|disk| {
+                    disk.reason = String::new();
+                    disk.available_bytes = disk.size_bytes;
+                });
                 *machine = Machine { info, disks, replicas, engines, violations, ..Machine::default() };
             });
             self.bring(node);

@@ -44,8 +44,8 @@ fn pod(c: &Cluster, name: &str, controller: Option<&str>, claim: &str) {
 fn workload(c: &Cluster) {
     join(c, "n1");
     c.serve("123");
-    let (csi, claim) =
-        (json!({"driver": "csi.addax.io", "volumeHandle": "v"}), json!({"namespace": "addax-system", "name": "c"}));
+    let csi = json!({"driver": "csi.addax.io", "volumeHandle": "v"});
+    let claim = json!({"namespace": "addax-system", "name": "c"});
     c.create("pvs/p", json!({"spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "csi": csi, "claimRef": claim}}));
     c.create(
         ATTACHMENT,

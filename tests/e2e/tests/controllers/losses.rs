@@ -255,7 +255,10 @@ fn a_volume_waits_for_its_lost_node_unless_it_is_wanted_elsewhere(c: &mut Cluste
 
 fn the_engine_of_a_node_that_was_only_cut_off_is_stopped_at_its_return(c: &mut Cluster) {
     c.serve("12");
-    c.fleet.change("n1", |machine| (machine.silent, machine.cut_off) = (true, true));
+    c.fleet.change("n1", |machine| {
+        machine.silent = true;
+        machine.cut_off = true;
+    });
     c.forget("n1");
     c.attach("v", "n2");
     c.bring("n1");

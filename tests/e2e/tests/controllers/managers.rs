@@ -109,7 +109,8 @@ fn a_manager_that_wakes_up_undoes_nothing(c: &mut Cluster) {
 fn a_second_manager_of_a_node_waits_for_the_first(c: &mut Cluster) {
     short_leases(c);
     let holder = |c: &Cluster| c.get("leases/n1")["spec"]["holderIdentity"].take();
-    let (first, second) = (holder(c), c.manager("n1"));
+    let first = holder(c);
+    let second = c.manager("n1");
     c.serve("1");
     assert_eq!((&holder(c), c.calls("start_engine")), (&first, 1));
     c.managers.insert("n1", second).unwrap().stop().unwrap();

@@ -247,14 +247,20 @@ fn copies_are_compared_on_request(c: &mut Cluster) {
 
 fn damage_that_cannot_be_repaired_is_shown(c: &mut Cluster) {
     c.serve("12");
-    c.fleet.change("n1", |machine| (machine.integrity.lost, machine.integrity.corrupted) = (4096, true));
+    c.fleet.change("n1", |machine| {
+        machine.integrity.lost = 4096;
+        machine.integrity.corrupted = true;
+    });
     c.edit(V, json!({"verify": {"id": "1"}}));
     c.says(V, "Intact", "Corrupted", "");
 }
 
 fn a_trim_is_done_once_and_tells_its_bytes(c: &mut Cluster) {
     c.serve("1");
-    c.fleet.change("n1", |machine| (machine.trim.file_systems, machine.trim.bytes) = (1, 8192));
+    c.fleet.change("n1", |machine| {
+        machine.trim.file_systems = 1;
+        machine.trim.bytes = 8192;
+    });
     c.edit(V, json!({"trim": "1"}));
     c.stays(V, json!({"status": {"trim": {"id": "1", "bytes": 8192}}}));
     assert_eq!(c.calls("trim_volume"), 1);

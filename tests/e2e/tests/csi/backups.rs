@@ -17,7 +17,8 @@ fn start(store: &Path) -> Orchestrator {
 }
 
 fn back_up(of: &Orchestrator, parameters: Pairs<'_>) -> Result<pb::Snapshot, Status> {
-    let (name, source_volume_id) = ("nightly".to_owned(), "data".to_owned());
+    let name = "nightly".to_owned();
+    let source_volume_id = "data".to_owned();
     let request =
         pb::CreateSnapshotRequest { name, source_volume_id, parameters: map(parameters), ..Default::default() };
     Ok(of.answer(of.controller().create_snapshot(request))?.snapshot.unwrap())
@@ -35,7 +36,8 @@ fn with_disk<T>(of: &Orchestrator, volume: &str, access: impl FnOnce(&mut Namesp
 
 #[test]
 fn a_backup_outlives_its_volume_and_is_restored_in_another_cluster() {
-    let (store, data) = (tempfile::tempdir().unwrap(), vec![7; 4096]);
+    let store = tempfile::tempdir().unwrap();
+    let data = vec![7; 4096];
     let of = start(store.path());
     of.create("data", 8, "block", &[]);
     with_disk(&of, "data", |disk| disk.write(1000, &data).unwrap());

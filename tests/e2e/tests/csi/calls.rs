@@ -81,13 +81,14 @@ impl Drop for Orchestrator {
 
 impl Orchestrator {
     pub fn start() -> Self {
-        let (cluster, directory) =
-            (LocalCluster::up_with(3, &["--disk-size", "4GiB"]).unwrap(), tempfile::tempdir().unwrap());
+        let cluster = LocalCluster::up_with(3, &["--disk-size", "4GiB"]).unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let endpoint = format!("unix://{}/controller", directory.path().display());
         let log = std::fs::File::create(cluster.dir().join("log/csi-controller.log")).unwrap();
         let process =
             cluster.command(&["csi", "controller", "--endpoint", &endpoint]).unwrap().stderr(log).spawn().unwrap();
-        let (runtime, objects) = (Runtime::new().unwrap(), Objects::of(&cluster.dir().join("kubeconfig")).unwrap());
+        let runtime = Runtime::new().unwrap();
+        let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
         let channel = connect(&runtime, &endpoint);
         Self { runtime, objects, directory, process, channel, cluster }
     }
@@ -125,7 +126,9 @@ impl Orchestrator {
             ..Default::default()
         };
         let made = self.answer(self.controller().create_volume(request))?.volume.unwrap();
-        let (id, context, secrets) = (made.volume_id, made.volume_context, map(&[("passphrase", "first")]));
+        let id = made.volume_id;
+        let context = made.volume_context;
+        let secrets = map(&[("passphrase", "first")]);
         Ok(Claim { id, capability: capability.clone(), context, secrets, read_only: false })
     }
 
@@ -265,7 +268,8 @@ impl Kubelet<'_> {
     /// Expands the volume at the controller and then on this node.
     pub fn expand(&self, claim: &Claim, mib: i64) {
         assert_eq!(self.of.expand(claim, mib).unwrap(), mib * MIB);
-        let (volume_id, volume_path) = (claim.id.clone(), self.target(claim));
+        let volume_id = claim.id.clone();
+        let volume_path = self.target(claim);
         let request =
             pb::NodeExpandVolumeRequest { volume_id, volume_path, capacity_range: range(mib), ..Default::default() };
         assert_eq!(self.of.answer(self.client.clone().node_expand_volume(request)).unwrap().capacity_bytes, mib * MIB);

@@ -45,7 +45,8 @@ impl Drop for Linux<'_> {
 
 impl<'a> Linux<'a> {
     fn boot(of: &'a Orchestrator) -> Self {
-        let (directory, addax) = (of.directory.path(), e2e::programs::program("addax").unwrap());
+        let directory = of.directory.path();
+        let addax = e2e::programs::program("addax").unwrap();
         let pack = format!(
             "mkdir -p root/sbin root/csi && strip -o root/sbin/addax {0} && strip -o root/sbin/addax-engine {0}-engine &&
             cp {1} root/sbin/csi-sanity && cp {2}/kubeconfig root/csi &&
@@ -81,7 +82,9 @@ impl<'a> Linux<'a> {
             for module in crc32c_generic ext4 xfs btrfs dm-crypt xts aesni-intel; do modprobe $module; done\n"
             .to_owned();
         for (at, way) in places.iter().zip(&ways) {
-            let (ip, port, outer) = (at.ip(), at.port(), way.port());
+            let ip = at.ip();
+            let port = at.port();
+            let outer = way.port();
             script += &format!(
                 "socat -b 65536 TCP-LISTEN:{port},bind={ip},fork,nodelay TCP:{HOST_ADDRESS}:{outer},nodelay 2>/dev/null &\n"
             );
@@ -162,7 +165,8 @@ fn each_file_system_is_frozen_restored_cloned_and_grown() {
     {
         let mut source = of.create(kind, mib, kind, &[("mkfsOptions", options)]);
         let Some(AccessType::Mount(mount)) = &mut source.capability.access_type else { unreachable!() };
-        (mount.volume_mount_group, mount.mount_flags) = ("2000".to_owned(), vec!["noexec".to_owned()]);
+        mount.volume_mount_group = "2000".to_owned();
+        mount.mount_flags = vec!["noexec".to_owned()];
         let at = node.start(&source);
         // Not synced: only the freeze brings it into the snapshot.
         let sum = linux.write(&format!("{at}/file"));
@@ -225,7 +229,8 @@ fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one(
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
     let node = linux.plugin(1, "ADDAX_LOG=info,addax_csi=debug", "");
-    let (plain, mut secret) = (of.create("plain", 32, "", &[]), of.create("secret", 32, "", ENCRYPTED));
+    let plain = of.create("plain", 32, "", &[]);
+    let mut secret = of.create("secret", 32, "", ENCRYPTED);
     let [first, second] = ["the-first-passphrase", "the-second-passphrase"];
     secret.secrets = map(&[("passphrase", first)]);
     for claim in [&plain, &secret] {
@@ -271,13 +276,15 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
     for (kind, parameters) in [("ext4", ENCRYPTED), ("block", &[]), ("btrfs", &[]), ("xfs", &[])] {
         let mut claim = of.create(kind, 16, kind, parameters);
         of.attach(&claim, "node-1").unwrap();
-        let (at, staging, mut points) = (node.target(&claim), node.staging(&claim), Vec::new());
+        let at = node.target(&claim);
+        let staging = node.staging(&claim);
+        let mut points = Vec::new();
         let file = if kind == "block" { at.clone() } else { format!("{at}/file") };
         // In the first pass the volume is formatted. In the second it has data, gets a new passphrase, and is only
         // read.
         for (index, call) in calls.iter().enumerate().chain(calls.iter().enumerate()) {
-            let (mut deaths, mounts) =
-                (0, format!("grep -c ' {staging}' /proc/mounts || true; grep -c ' {at} ' /proc/mounts || true"));
+            let mut deaths = 0;
+            let mounts = format!("grep -c ' {staging}' /proc/mounts || true; grep -c ' {at} ' /proc/mounts || true");
             linux.run(": >/csi/deaths");
             while let Err(status) = call(&node, &claim) {
                 deaths += 1;
@@ -294,8 +301,8 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
                 }
                 (3, _) => {
                     assert_eq!(linux.left(), "");
-                    (claim.read_only, claim.secrets) =
-                        (true, map(&[("passphrase", "second"), ("previousPassphrase", "first")]));
+                    claim.read_only = true;
+                    claim.secrets = map(&[("passphrase", "second"), ("previousPassphrase", "first")]);
                 }
                 _ => {}
             }
@@ -309,7 +316,8 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
 fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
-    let (node, claim) = (linux.plugin(1, "", ""), of.create("v", 32, "", &[]));
+    let node = linux.plugin(1, "", "");
+    let claim = of.create("v", 32, "", &[]);
     let at = node.start(&claim);
     let writer = format!("while [ ! -e /stop ]; do date | dd of={at}/file conv=fsync || exit 1; sleep 0.2; done");
     let writing = linux.guest.spawn(&[e2e::guest::NO_SIGPIPE, &writer].concat()).unwrap();

@@ -18,10 +18,12 @@ fn ask(
     starting_offset: i64,
     max_results: i32,
 ) -> Result<ReportedRanges, Status> {
-    let (mut client, secrets) = (of.metadata(), crate::calls::map(&[]));
+    let mut client = of.metadata();
+    let secrets = crate::calls::map(&[]);
     let all: Vec<(i64, Vec<pb::BlockMetadata>)> = of.runtime.block_on(async {
         if let Some(base) = base {
-            let (base_snapshot_id, target_snapshot_id) = (base.to_owned(), target.to_owned());
+            let base_snapshot_id = base.to_owned();
+            let target_snapshot_id = target.to_owned();
             let request = pb::GetMetadataDeltaRequest {
                 base_snapshot_id,
                 target_snapshot_id,

@@ -35,7 +35,8 @@ pub fn program() -> PathBuf {
 /// A script that runs `csi-sanity` on the sockets `node` and `controller` in a directory and prints its report. Its log
 /// goes to stderr.
 pub fn script(program: &Path, directory: &Path, access: &str, encrypted: bool) -> String {
-    let (program, directory) = (program.display(), directory.display());
+    let program = program.display();
+    let directory = directory.display();
     format!(
         "cd {directory}
         echo '{{encrypted: \"{encrypted}\"}}' >class; echo '{{iops: \"5000\"}}' >attributes

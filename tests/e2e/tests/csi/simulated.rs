@@ -21,7 +21,8 @@ use crate::sanity;
 
 /// Starts a node's plugin, at the socket of this name.
 fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
-    let (kubeconfig, socket) = (of.cluster.dir().join("kubeconfig"), of.directory.path().join(socket));
+    let kubeconfig = of.cluster.dir().join("kubeconfig");
+    let socket = of.directory.path().join(socket);
     // Leaked, because its runtime must not be dropped inside another runtime.
     let objects: &Objects = Box::leak(Box::new(Objects::of(&kubeconfig).unwrap()));
     let machine = Arc::new(Machine::new(move |nqn| {
@@ -32,7 +33,8 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
     let state = of.directory.path().join(format!("{node}-state"));
     let options =
         node::Options { node: node.to_owned(), state: state.clone(), can, ephemeral_max_size: Some(64 * MIB) };
-    let (host, endpoint) = (machine.clone(), format!("unix://{}", socket.display()));
+    let host = machine.clone();
+    let endpoint = format!("unix://{}", socket.display());
     of.runtime.spawn(async move {
         let file = Kubeconfig::read_from(kubeconfig).unwrap();
         let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
@@ -46,7 +48,8 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
 #[test]
 #[ignore = "needs Go"]
 fn sanity_passes() {
-    let (program, of) = (sanity::program(), Orchestrator::start());
+    let program = sanity::program();
+    let of = Orchestrator::start();
     plugin(&of, "node-1", "node");
     let run = Command::new("sh")
         .arg("-c")
@@ -113,8 +116,10 @@ fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
 #[test]
 fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     let of = Orchestrator::start();
-    let ((one, first), (two, second)) = (plugin(&of, "node-1", "one"), plugin(&of, "node-2", "two"));
-    let (a, b) = (of.create("a", 16, "", &[]), of.create("b", 16, "", &[]));
+    let (one, first) = plugin(&of, "node-1", "one");
+    let (two, second) = plugin(&of, "node-2", "two");
+    let a = of.create("a", 16, "", &[]);
+    let b = of.create("b", 16, "", &[]);
     one.start(&a);
     two.start(&b);
     // The deletion of a published volume stays pending through a restart of its pod, until DeleteVolume confirms it.
@@ -166,7 +171,8 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
 #[test]
 fn nfs_clients_are_published_without_tickets_and_unmount_without_the_server() {
     let of = Orchestrator::start();
-    let ((one, first), (two, second)) = (plugin(&of, "node-1", "one"), plugin(&of, "node-2", "two"));
+    let (one, first) = plugin(&of, "node-1", "one");
+    let (two, second) = plugin(&of, "node-2", "two");
     let count = |machine: &Machine, change: &str| machine.changes().iter().filter(|name| *name == change).count();
     let report = |status: serde_json::Value| of.objects.patch("sharemanagers/rwx/status", json!({"status": status}));
     let mut claim = of.create_from("rwx", 16, &capability("", Mode::MultiNodeMultiWriter), &[], None).unwrap();

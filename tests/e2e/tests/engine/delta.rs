@@ -89,7 +89,8 @@ impl Bench {
 
     fn namespace(&mut self, device: &str) -> Namespace {
         self.exports += 1;
-        let (port, nqn) = (free_port().unwrap(), format!("nqn.2026-11.io.addax:volume:delta{}", self.exports));
+        let port = free_port().unwrap();
+        let nqn = format!("nqn.2026-11.io.addax:volume:delta{}", self.exports);
         self.engine.export(device, &nqn, port).unwrap();
         Namespace::connect(port, &nqn, 1).unwrap()
     }
@@ -155,7 +156,8 @@ fn a_replica_that_was_away_gets_what_changed_from_its_engine_and_from_the_next_o
 
     drop(volume);
     bench.engine.rpc("addax_mirror_delete", json!({"name": "V"})).unwrap();
-    let (mut a, mut b) = (bench.namespace("Ma"), bench.namespace("Mb"));
+    let mut a = bench.namespace("Ma");
+    let mut b = bench.namespace("Mb");
     for at in (0..SIZE / BLOCK).step_by(32) {
         assert!(a.read(at, 32).unwrap() == b.read(at, 32).unwrap(), "the copies differ from block {at} on");
     }

@@ -92,7 +92,8 @@ fn fair_share(alone: u64, others: u64) -> u64 {
 /// Checks that a volume keeps its share of I/O while a load on the volume `slow` disturbs the engine, either in one
 /// attempt or over all attempts.
 fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, disturb: impl Fn() -> D) {
-    let (mut all_shares, mut all_disturbed) = (0, 0);
+    let mut all_shares = 0;
+    let mut all_disturbed = 0;
     for _ in 0..ATTEMPTS {
         let alone = count();
         let disturbance = disturb();
@@ -101,7 +102,8 @@ fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, dist
         let others = completed(engine, "slow") - before;
         drop(disturbance);
         let share = fair_share(alone, others);
-        (all_shares, all_disturbed) = (all_shares + share, all_disturbed + disturbed);
+        all_shares += share;
+        all_disturbed += disturbed;
         let part = |disturbed: u64, share: u64| disturbed as f64 / share.max(1) as f64;
         let found = part(disturbed, share).max(part(all_disturbed, all_shares));
         print_result(&format!(
@@ -172,7 +174,8 @@ struct FullQueues {
 impl FullQueues {
     fn start(target: SocketAddr, volume: &str, host: &str, blocks: u32, write: bool) -> Self {
         let host = Host::connect(target, names(volume, host), 0).unwrap();
-        let (mut sockets, mut threads) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut threads = Vec::new();
         for qid in 1..=4 {
             let queue = host.io_queue(qid, 128).unwrap();
             sockets.push(queue.stream.try_clone().unwrap());
@@ -334,7 +337,8 @@ fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_cpu() {
 
     let ticks = || procfs::cpu_ticks(engine.pid().unwrap()).unwrap();
     hosts.iter_mut().for_each(|(host, _)| host.keep_alive().unwrap());
-    let (began, before) = (Instant::now(), ticks());
+    let began = Instant::now();
+    let before = ticks();
     // Each host sends one keep-alive in the interval, as real hosts do.
     for (host, _) in &mut hosts {
         thread::sleep(PERIOD / VOLUMES as u32);

@@ -46,7 +46,8 @@ fn the_lvol_family_responds_the_same_after_a_restart_and_a_crash() {
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_lvol_family_answers_as_spdk_does() {
-    let (tree, ours) = (spdk::tree(), engine_responses());
+    let tree = spdk::tree();
+    let ours = engine_responses();
     let directory = tempfile::tempdir().unwrap();
     disks(directory.path());
     let mut target = Target::start(&tree, directory.path());
@@ -67,7 +68,8 @@ fn the_lvol_family_answers_as_spdk_does() {
 }
 
 fn compare(ours: &Value, theirs: &Value) {
-    let (ours, theirs) = (ours.as_array().unwrap(), theirs.as_array().unwrap());
+    let ours = ours.as_array().unwrap();
+    let theirs = theirs.as_array().unwrap();
     for (index, (ours, theirs)) in ours.iter().zip(theirs).enumerate() {
         assert_eq!(ours, theirs, "answer {index}: ours on the left, SPDK's on the right");
     }

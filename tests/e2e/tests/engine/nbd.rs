@@ -176,7 +176,8 @@ fn devices_grow_under_connections_and_by_them_within_a_limit() {
     engine.rpc("addax_nbd_remove_export", json!({"address": address})).unwrap();
     let growing = |bdev| json!({"address": address, "bdev_name": bdev, "max_size_in_mib": 2000});
     engine.rpc("addax_nbd_add_export", growing("s/v")).unwrap();
-    let (mut one, mut other) = (connect(&address), connect(&address));
+    let mut one = connect(&address);
+    let mut other = connect(&address);
     for (size, error) in
         [(69 * MIB, 1), (2001 * MIB, 28), (80 * MIB + 1, 22), (80 * MIB + 4096, 0), (80 * MIB + 8192, 0)]
     {

@@ -112,7 +112,8 @@ struct Bench {
 impl Bench {
     /// With further arguments of the engine.
     fn new(more: &[&str]) -> Self {
-        let (a, b) = (Node::new("a", more), Node::new("b", &[]));
+        let a = Node::new("a", more);
+        let b = Node::new("b", &[]);
         let bench = Self { a, b, port: free_port().unwrap(), served: 0, seen: 0, epoch: 0, number: 1 };
         bench.serve_b();
         bench.attach_b();
@@ -276,7 +277,8 @@ fn what_crosses_the_wire_is_little_more_than_what_changed() {
     let mut bench = Bench::new(&[]);
     bench.open(&["a", "b"]);
     let mut volume = bench.volume();
-    let (start, half) = (size() / BLOCK / 3 + 5, changed() / 2);
+    let start = size() / BLOCK / 3 + 5;
+    let half = changed() / 2;
     stretch(&mut random, &mut volume, start - 100, changed());
     scatter(&mut random, &mut volume, half / 4);
     drop(volume);
@@ -304,7 +306,8 @@ fn what_crosses_the_wire_is_little_more_than_what_changed() {
         bench.bring_b();
         bench.add_b();
         bench.until_whole();
-        let (data, hashes) = (bench.healed("copied_blocks") * BLOCK, bench.healed("hash_bytes"));
+        let data = bench.healed("copied_blocks") * BLOCK;
+        let hashes = bench.healed("hash_bytes");
         let differ = places.len() as u64 * BLOCK;
         println!("scattered {scattered}: {differ} bytes changed, {data} bytes copied, {hashes} bytes of hashes");
         assert_eq!(data, differ, "no block is copied that did not change, and each once");

@@ -250,7 +250,8 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     write(&target, &old, "0");
     cluster.cli(&["volume", "detach", "restored", "--yes"]).unwrap();
     cluster.cli(&["down"]).unwrap();
-    let (objects, backup) = (cluster.dir().join("api/objects.log"), logs.path().join("backup"));
+    let objects = cluster.dir().join("api/objects.log");
+    let backup = logs.path().join("backup");
     std::fs::copy(&objects, &backup).unwrap();
     cluster.up_again().unwrap();
     timeline.log_step("backed up");

@@ -32,7 +32,8 @@ fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: 
         server_name: None,
     };
     let agent_address = objects.get(&format!("nodes/{node}"))["status"]["agentAddress"].as_str().unwrap().to_owned();
-    let (node, namespace) = (node.to_owned(), addax_api::NAMESPACE.to_owned());
+    let node = node.to_owned();
+    let namespace = addax_api::NAMESPACE.to_owned();
     let config = |client| ManagerConfig {
         node,
         agent_address,
@@ -52,7 +53,8 @@ fn nothing_is_done_twice_nothing_is_lost_and_no_host_notices() {
     let cluster = LocalCluster::up(3).unwrap();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("v", 16).unwrap();
-    let (target, log) = (cluster.attach("v", "node-1", 60).unwrap(), cluster.dir().join("writes"));
+    let target = cluster.attach("v", "node-1", 60).unwrap();
+    let log = cluster.dir().join("writes");
     let load = target.keep_busy(&log).unwrap();
 
     let ask = || {

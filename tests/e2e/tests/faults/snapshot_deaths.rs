@@ -88,7 +88,8 @@ impl Scene {
         let mut command = self.cluster.command(args).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // Cleanup continues after the subcommand has returned.
-        let (mut taken, mut busy_at) = (Vec::new(), Instant::now());
+        let mut taken = Vec::new();
+        let mut busy_at = Instant::now();
         while death.is_none_or(|(step, _)| !taken.contains(step)) && busy_at.elapsed() < Duration::from_secs(2) {
             let before = std::mem::replace(&mut taken, self.steps.taken());
             if before != taken || child.try_wait().unwrap().is_none() {
@@ -116,7 +117,9 @@ impl Scene {
         cases.retain(|(step, victim)| !matches!(victim, Victim::Agent) || !step.name.contains("nvm"));
         let from = std::env::var("ADDAX_DEATHS_FROM").map(|number| number.parse::<usize>().unwrap() - 1);
         let stride = if from.is_ok() { 1 } else { cases.len().div_ceil(SHARE) };
-        let (mut rounds, mut shown, mut missed) = (2.., 0, Vec::new());
+        let mut rounds = 2..;
+        let mut shown = 0;
+        let mut missed = Vec::new();
         for (number, case) in cases.iter().enumerate().skip(from.unwrap_or(stride / 2)).step_by(stride) {
             println!("{} of {}: {case:?}", number + 1, cases.len());
             let reached = rounds.by_ref().take(3).any(|number| round(number, Some(case)).contains(&case.0));

@@ -63,7 +63,8 @@ fn pack(directory: &Path, kubeconfig: &Path) -> PathBuf {
 }
 
 fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
-    let (hosts, directory) = (Hosts::new().unwrap(), tempfile::tempdir().unwrap());
+    let hosts = Hosts::new().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     hosts.run(1, &format!("up --address {prefix}1 --disk-size 1GiB")).unwrap();
     for node in [2, 3] {
         let token = hosts.run(1, &format!("join-token node-{node}")).unwrap();
@@ -157,8 +158,10 @@ const START_UNITS: &str = r#"
 /// With a Kubernetes API server, no node is a single point of failure.
 #[test]
 fn on_a_kubernetes_api_server() {
-    let (mut hosts, directory) = (Hosts::new().unwrap(), tempfile::tempdir().unwrap());
-    let (addax, address) = (e2e::programs::program("addax").unwrap(), format!("{IPV4}100"));
+    let mut hosts = Hosts::new().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let addax = e2e::programs::program("addax").unwrap();
+    let address = format!("{IPV4}100");
     e2e::kube::programs().unwrap();
     image::build(&["fio".to_owned()]).unwrap();
     // This applies to the current thread and everything that it starts.

@@ -100,7 +100,8 @@ fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
     served.limit(0);
     job.wait(STEP).unwrap().success().unwrap();
     let report: Value = serde_json::from_str(&guest.check("sed -n '/^{/,$p' /tmp/report", STEP).unwrap()).unwrap();
-    let (written, read) = (&report["jobs"][0]["write"], &report["jobs"][0]["read"]);
+    let written = &report["jobs"][0]["write"];
+    let read = &report["jobs"][0]["read"];
     assert!(written["io_bytes"] == 64 * MIB && read["io_bytes"].as_u64() >= Some(64 * MIB), "{report}");
     let pause = written["clat_ns"]["max"].as_f64().unwrap() / 1e9;
     println!("{disk}: {} writes verified through 5 outages; the longest took {pause:.1} s", written["total_ios"]);
@@ -196,8 +197,8 @@ fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() 
     make_store(&served, &[("root", 256), ("data", 64)]);
     let export = json!({"address": served.path("nbd"), "bdev_name": "s/root"});
     served.rpc("addax_nbd_add_export", export).unwrap();
-    let (files, uri) =
-        (image::build(&config().extra_tools).unwrap().initrd, format!("nbd+unix:///?socket={}", served.path("nbd")));
+    let files = image::build(&config().extra_tools).unwrap().initrd;
+    let uri = format!("nbd+unix:///?socket={}", served.path("nbd"));
     let install = format!(
         "mkdir tree; (cd tree; busybox cpio -id <{}); PATH=$PATH:/sbin mke2fs -q -t ext4 -b 4096 -d tree image 256M
         qemu-img convert -n --target-is-zero -f raw -O raw image '{uri}'; rm -r tree image",
@@ -293,7 +294,8 @@ fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
     for words in wrong {
         assert_eq!(send(words).read(&mut [0]).unwrap(), 0, "{words:?}");
     }
-    let (mut honest, mut answer) = (send(&[24, 1, 20, 0, 8, 0, 0, 0]), [0; 32]);
+    let mut honest = send(&[24, 1, 20, 0, 8, 0, 0, 0]);
+    let mut answer = [0; 32];
     honest.read_exact(&mut answer).unwrap();
     assert_eq!(answer[24..], 64_u64.to_le_bytes());
     for was_there in [true, false] {

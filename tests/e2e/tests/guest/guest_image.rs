@@ -8,7 +8,8 @@ use e2e::image_files::ImageFiles;
 
 #[test]
 fn linux_boots_from_a_partitioned_qcow2_image_with_512_byte_sectors() {
-    let (initrd, files) = (image::build(&[]).unwrap().initrd, ImageFiles::serve().unwrap());
+    let initrd = image::build(&[]).unwrap().initrd;
+    let files = ImageFiles::serve().unwrap();
     let format = "PATH=$PATH:/sbin mke2fs -q -t ext4 -b 4096 -d tree partition 192M";
     files.shell(&format!("mkdir tree; (cd tree; busybox cpio -id <{}); {format}", initrd.display())).unwrap();
     files.make_partitioned_disk().unwrap();

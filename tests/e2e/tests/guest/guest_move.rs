@@ -27,7 +27,8 @@ fn a_mounted_file_system_sees_the_death_and_the_move_of_its_engine_as_pauses() {
     let attach = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", host.trim(), "--no-auth"];
     let first = Path::to(&cluster.json(&attach).unwrap()[0]);
     let before = cluster.epoch(VOLUME).unwrap();
-    let (mut second, mut third) = (None, None);
+    let mut second = None;
+    let mut third = None;
     let pauses = scenario_outages(
         &guest,
         &first.target,

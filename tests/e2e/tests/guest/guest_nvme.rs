@@ -45,7 +45,8 @@ impl Host {
 
 #[test]
 fn commands_file_systems_and_changes_on_eight_queues_with_digests() {
-    let (host, engine) = (Host::boot(8), Engine::start(&["-m", "0x1"]).unwrap());
+    let host = Host::boot(8);
+    let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.thin_volume(320).unwrap();
     engine.export("s/v", NQN, host.port).unwrap();
     let free = || engine.rpc("bdev_lvol_get_lvstores", Value::Null).unwrap()[0]["free_clusters"].as_u64().unwrap();

@@ -85,7 +85,8 @@ fn script(lines: &str) -> String {
 fn discovery_failover_both_ways_and_a_hundred_connects() {
     let disk = tempfile::NamedTempFile::new().unwrap();
     disk.as_file().set_len(16 << 20).unwrap();
-    let (one, mut other) = (Side::start(disk.path(), 1, "optimized"), Side::start(disk.path(), 1001, "inaccessible"));
+    let one = Side::start(disk.path(), 1, "optimized");
+    let mut other = Side::start(disk.path(), 1001, "inaccessible");
     one.rpc("nvmf_discovery_add_referral", json!({"address": other.address()}));
     let guest =
         Guest::boot(GuestConfig { cpus: 1, extra_tools: vec!["fio".into()], ..GuestConfig::default() }).unwrap();

@@ -40,7 +40,8 @@ impl Scene {
     /// The address of each machine is `prefix` followed by its number.
     fn start(prefix: &str) -> Self {
         let tools = image::cached("fs-tests", |path| host(&["install_tools".as_ref(), path])).unwrap();
-        let (cluster, directory) = (LocalCluster::up(3).unwrap(), tempfile::tempdir().unwrap());
+        let cluster = LocalCluster::up(3).unwrap();
+        let directory = tempfile::tempdir().unwrap();
         cluster.create("data", 128).unwrap();
         let addax = e2e::programs::program("addax").unwrap();
         host(&["pack".as_ref(), directory.path(), &addax, &tools, &cluster.dir()]).unwrap();
@@ -50,7 +51,8 @@ impl Scene {
 
         let layout: Value =
             serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json")).unwrap()).unwrap();
-        let (mut relays, mut step) = (Vec::new(), "start_nodes".to_owned());
+        let mut relays = Vec::new();
+        let mut step = "start_nodes".to_owned();
         for (node, port) in [(1, "apiPort"), (1, "dataPort"), (2, "dataPort")] {
             let address = format!("127.0.0.{node}:{}", layout[port]);
             let relay = Forwarder::start(address.parse().unwrap()).unwrap();
@@ -101,7 +103,8 @@ fn kill_the_server_and_its_node(prefix: &str) {
     scene.step("kill_server");
     scene.step("check_recovery");
 
-    let (node, epoch) = (scene.serving_node(), scene.cluster.epoch("data").unwrap());
+    let node = scene.serving_node();
+    let epoch = scene.cluster.epoch("data").unwrap();
     scene.step(&format!("kill_node {node}"));
     scene.cluster.kill_node(&node).unwrap();
     scene.step("check_recovery");

@@ -41,7 +41,8 @@ fn run(guest: &Guest, engine: &Engine, port: u16, script: &str) -> String {
 #[test]
 fn right_wrong_and_rotated_keys_with_both_identities() {
     let guest = boot();
-    let (engine, port) = (Engine::start(&["-m", "0x1"]).unwrap(), free_port().unwrap());
+    let engine = Engine::start(&["-m", "0x1"]).unwrap();
+    let port = free_port().unwrap();
     let run = |script: &str| run(&guest, &engine, port, script);
     run(PREPARE);
     let keys = run("nvme gen-tls-key | tee first; nvme gen-tls-key | tee second; sed s/:01:/:00:/ first | tee unbound
@@ -83,7 +84,8 @@ fn right_wrong_and_rotated_keys_with_both_identities() {
 #[ignore = "needs the latest kernel"]
 fn a_proof_generates_the_key_again_after_a_reset_and_a_rotation() {
     let guest = boot();
-    let (engine, port) = (Engine::start(&["-m", "0x1"]).unwrap(), free_port().unwrap());
+    let engine = Engine::start(&["-m", "0x1"]).unwrap();
+    let port = free_port().unwrap();
     let run = |script: &str| run(&guest, &engine, port, script);
     run(PREPARE);
     let keys = run("for key in first second; do nvme gen-dhchap-key -m 1 -n nqn.any | tee $key; done");

@@ -83,8 +83,10 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
         std::env::var_os("CSI_PROGRAMS").is_some(),
         "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
     );
-    let (cache, directory) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
-    let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
+    let cache = image::cache_dir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let initrd = image::build(&[]).unwrap().initrd;
+    let sidecars = cache.join("sidecars");
     let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", directory.path())];
     run("tests/kubelet/disk.sh", &places);
     kube::programs().unwrap();

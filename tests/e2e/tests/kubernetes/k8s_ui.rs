@@ -36,7 +36,8 @@ impl Ui {
 
 #[test]
 fn requests_have_the_permissions_of_their_token_and_are_audited() {
-    let (runtime, directory) = (tokio::runtime::Runtime::new().unwrap(), tempfile::tempdir().unwrap());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let api = runtime.block_on(RealApi::start_strict(None)).unwrap();
     let client = Kubectl::new(&api.kubeconfig()).unwrap();
     let kubectl = |line: &str, input: &str| client.run(&Vec::from_iter(line.split(' ')), input).unwrap();
@@ -59,7 +60,8 @@ fn requests_have_the_permissions_of_their_token_and_are_audited() {
     });
 
     // The kubeconfig has an administrator's credentials, which the server must not use.
-    let (address, log) = (format!("127.0.0.1:{}", e2e::spdk::free_port().unwrap()), directory.path().join("log"));
+    let address = format!("127.0.0.1:{}", e2e::spdk::free_port().unwrap());
+    let log = directory.path().join("log");
     std::fs::write(directory.path().join("index.html"), "page").unwrap();
     let mut command = Command::new(e2e::programs::program("addax").unwrap());
     command.args(["ui", "--token-login", "--listen", &address, "--kubeconfig"]).arg(api.kubeconfig());

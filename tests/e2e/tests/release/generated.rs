@@ -84,10 +84,11 @@ fn kinds() {
     for definition in addax_api::crds() {
         let spec = serde_json::to_value(definition).unwrap()["spec"].take();
         for version in spec["versions"].as_array().unwrap() {
-            let (schema, text) =
-                (&version["schema"]["openAPIV3Schema"], |value: &Value| cell(value.as_str().unwrap_or_default()));
-            let (kind, name, about) =
-                (text(&spec["names"]["kind"]), text(&version["name"]), text(&schema["description"]));
+            let schema = &version["schema"]["openAPIV3Schema"];
+            let text = |value: &Value| cell(value.as_str().unwrap_or_default());
+            let kind = text(&spec["names"]["kind"]);
+            let name = text(&version["name"]);
+            let about = text(&schema["description"]);
             body += &format!("\n## {kind} (`addax.io/{name}`)\n{about}\n\n{FIELDS}");
             fields(schema, "", &Value::Null, &mut body);
         }
@@ -109,7 +110,8 @@ fn verbs(words: &[&str], shown: &[String], body: &mut String) {
     let output = command.args(&words[1..]).arg("--help").env_clear().output().unwrap();
     assert!(output.status.success(), "{words:?}: {output:?}");
     let help = String::from_utf8(output.stdout).unwrap();
-    let (mut paragraphs, mut options): (Vec<String>, Vec<String>) = (Vec::new(), shown.to_vec());
+    let mut paragraphs: Vec<String> = Vec::new();
+    let mut options: Vec<String> = shown.to_vec();
     for line in help.lines().map(str::trim_end) {
         let is_option = (line.starts_with("  -") || line.starts_with("      --")) && !line.starts_with("       ");
         match paragraphs.last_mut() {

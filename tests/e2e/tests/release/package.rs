@@ -21,8 +21,8 @@ while read -r line; do eval "$line --help" >/dev/null; done <lines
 
 #[test]
 fn the_package_has_what_its_units_start() {
-    let (directory, programs) =
-        (tempfile::tempdir().unwrap(), e2e::programs::program("addax").unwrap().with_file_name(""));
+    let directory = tempfile::tempdir().unwrap();
+    let programs = e2e::programs::program("addax").unwrap().with_file_name("");
     let output =
         Command::new("sh").args(["-exc", CHECK, "-"]).arg(programs).arg(directory.path()).current_dir(ROOT).output();
     let output = output.unwrap();

@@ -74,7 +74,8 @@ impl Run {
         let shape = Shape { ops: DRAWN, beside: 0, clusters: 10 };
         let plane = Plane::open(kind, &disk)?;
         plane.format()?;
-        let (numbers, uuids) = (Numbers::default(), Uuids::new());
+        let numbers = Numbers::default();
+        let uuids = Uuids::new();
         Ok(Self { disk, plane: Some(plane), kind, other, model, numbers, uuids, shape, rng, calls: Vec::new() })
     }
 

@@ -87,7 +87,8 @@ impl Pair {
 
     /// Sets up the data path, uses it before and after `change`, and tears it down.
     fn chain(&self, keys: &Value, wrong: &[Value], change: impl FnOnce()) {
-        let (there, back) = ((End::Engine, End::Spdk), (End::Spdk, End::Engine));
+        let there = (End::Engine, End::Spdk);
+        let back = (End::Spdk, End::Engine);
         [there, back].into_iter().for_each(|way| self.refuses(way, keys, wrong));
         self.link(there, "disk", keys);
         self.link(back, "Nn1", keys);
@@ -145,7 +146,8 @@ fn every_key_hash_and_group_works_both_ways_and_wrong_keys_do_not() {
             };
             [End::Engine, End::Spdk].map(of)
         };
-        let (before, keys) = (cntlids(), json!({"dhchap_key": "c", "dhchap_ctrlr_key": "a"}));
+        let before = cntlids();
+        let keys = json!({"dhchap_key": "c", "dhchap_ctrlr_key": "a"});
         both("nvmf_subsystem_set_keys", with(json!({"nqn": NQN, "host": HOST}), &keys));
         both("bdev_nvme_set_keys", with(json!({"name": "N"}), &keys));
         pair.verify();

@@ -76,7 +76,8 @@ fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
     cluster.cli(&["volume", "attach", "tools", "--node", "node-1", "--host-nqn", host, "--no-auth"]).unwrap();
     let volume = cluster.wait_healthy("tools", 3).unwrap();
     let endpoint = &volume["status"]["endpoint"];
-    let (port, nqn) = (endpoint["trsvcid"].as_u64().unwrap(), endpoint["nqn"].as_str().unwrap());
+    let port = endpoint["trsvcid"].as_u64().unwrap();
+    let nqn = endpoint["nqn"].as_str().unwrap();
     let address = format!("trtype:TCP adrfam:IPv4 traddr:127.0.0.1 trsvcid:{port} subnqn:{nqn} hostnqn:{host}");
 
     // This tool generates a new host NQN on every run, so the engine temporarily allows any host.

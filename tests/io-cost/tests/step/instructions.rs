@@ -70,7 +70,9 @@ fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> [u64; 4] {
 /// Sums the self costs of a callgrind file over all functions that are not block copies.
 fn own_instructions(profile: &str) -> u64 {
     let mut names: BTreeMap<&str, &str> = BTreeMap::new();
-    let (mut total, mut is_copy, mut skip_call) = (0, false, false);
+    let mut total = 0;
+    let mut is_copy = false;
+    let mut skip_call = false;
     for line in profile.lines() {
         if let Some(name) = line.strip_prefix("fn=") {
             let (id, text) = name.split_once(' ').unwrap_or((name, ""));
@@ -99,8 +101,10 @@ fn own_instructions(profile: &str) -> u64 {
 
 fn measure(step: &Path, args: &[&str], dir: &Path) -> Cost {
     let out = dir.join("profile");
-    let (few, many) = (10, 60);
-    let (base, all) = (count(step, args, few, &out), count(step, args, many, &out));
+    let few = 10;
+    let many = 60;
+    let base = count(step, args, few, &out);
+    let all = count(step, args, many, &out);
     let [instructions, calls_per_1000, disk_ops_per_1000, ring_submits_per_1000] =
         std::array::from_fn(|index| (all[index] - base[index]) * 1000 / ((many - few) * DEPTH));
     Cost { instructions: instructions / 1000, calls_per_1000, disk_ops_per_1000, ring_submits_per_1000 }

@@ -4,8 +4,16 @@ use mirror_sim::{Fault, FaultKind, Scenario, run};
 
 #[test]
 fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
-    let (mut opens, mut joins, mut unknown, mut acked, mut hashed, mut copied) = (0, 0, 0, 0, 0, 0);
-    let (mut restores, mut reported, mut escapes, mut extents) = (0, 0, 0, 0);
+    let mut opens = 0;
+    let mut joins = 0;
+    let mut unknown = 0;
+    let mut acked = 0;
+    let mut hashed = 0;
+    let mut copied = 0;
+    let mut restores = 0;
+    let mut reported = 0;
+    let mut escapes = 0;
+    let mut extents = 0;
     for seed in 0..150 {
         let outcome = run(&Scenario::new(seed));
         assert_eq!(outcome.violation, None, "seed {seed}");
@@ -76,7 +84,10 @@ fn rule_06_a_failed_write_waits_until_the_survivors_have_stored_a_removal() {
 #[test]
 fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     let crash = Fault { at: 700_000_000, for_ns: 0, kind: FaultKind::EngineCrash };
-    let (mut inherited, mut regions, mut cleared, mut without_copies) = (0, 0, 0, 0);
+    let mut inherited = 0;
+    let mut regions = 0;
+    let mut cleared = 0;
+    let mut without_copies = 0;
     for seed in 0..40 {
         let outcome = run(&Scenario { faults: Some(vec![crash]), ..Scenario::new(seed) });
         assert_eq!(outcome.violation, None, "seed {seed}");
@@ -94,7 +105,8 @@ fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
 #[test]
 fn rule_27_full_replicas_leave_or_writes_fail() {
     const MS: u64 = 1_000_000;
-    let (mut left, mut failed) = (0, 0);
+    let mut left = 0;
+    let mut failed = 0;
     for seed in 0..112 {
         let kind = FaultKind::OutOfSpace { replicas: 1 + seed as usize % 7, copy_on_write: false };
         let crash = Fault { at: 700 * MS, for_ns: 0, kind: FaultKind::EngineCrash };
@@ -109,7 +121,8 @@ fn rule_27_full_replicas_leave_or_writes_fail() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let (a, b) = (run(&Scenario::new(77)), run(&Scenario::new(77)));
+    let a = run(&Scenario::new(77));
+    let b = run(&Scenario::new(77));
     assert_eq!((a.events, a.acked, a.opens, a.joins), (b.events, b.acked, b.opens, b.joins));
 }
 

@@ -66,7 +66,8 @@ pub(super) async fn fetch(
     if resumed_size.is_none() && matches!(response.status().as_u16(), 206 | 416) {
         response = get(url, is_denied, None).await?;
     }
-    let (status, server) = (response.status(), origin(response.url()));
+    let status = response.status();
+    let server = origin(response.url());
     if resumed_size.is_none() && status != StatusCode::OK {
         let text = format!("{server} responded with {status}; check the URL");
         let is_transient = status.is_server_error() || matches!(status.as_u16(), 408 | 429);
@@ -211,7 +212,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_download_resumes_only_with_the_rest_of_the_same_file() {
-        let (cut, new) = ("200 OK|ETag: \"1\"|Content-Length: 6||abc", "200 OK|Content-Length: 2||xy");
+        let cut = "200 OK|ETag: \"1\"|Content-Length: 6||abc";
+        let new = "200 OK|Content-Length: 2||xy";
         for (second, expected) in [
             ("206 Partial|ETag: \"1\"|Content-Range: bytes 3-5/6||def", "abcdef"),
             ("206 Partial|ETag: \"2\"|Content-Range: bytes 3-5/6||def", "xy"),
@@ -219,8 +221,10 @@ mod tests {
             ("416 Unsatisfiable||", "xy"),
             (new, "xy"),
         ] {
-            let (directory, url) = (tempfile::tempdir().unwrap(), serve(vec![cut, second, new]).await);
-            let (scratch, progress) = (Scratch::create(directory.path().into()).await.unwrap(), Progress::default());
+            let directory = tempfile::tempdir().unwrap();
+            let url = serve(vec![cut, second, new]).await;
+            let scratch = Scratch::create(directory.path().into()).await.unwrap();
+            let progress = Progress::default();
             let error = fetch(&url, |_| false, &scratch, &progress).await.unwrap_err();
             assert!(error.code() == Code::Unavailable && !error.message().contains("secret"), "{error}");
             assert!(!scratch.source().exists());

@@ -81,12 +81,14 @@ fn big_endian(bytes: &[u8]) -> u64 {
 /// tolerates the loss of up to one cluster. The caller must have checked the length of the header.
 fn check_complete(file: &File, header: &[u8], length: u64) -> io::Result<()> {
     const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
-    let (bits, size) = (big_endian(&header[20..24]), big_endian(&header[24..32]));
+    let bits = big_endian(&header[20..24]);
+    let size = big_endian(&header[24..32]);
     let is_extended = header[7] == 3 && header[79] & 16 != 0;
     if !(9..=21).contains(&bits) {
         return Err(io::Error::other("its cluster size is invalid"));
     }
-    let (cluster, entry_bytes) = (1u64 << bits, if is_extended { 16 } else { 8 });
+    let cluster = 1u64 << bits;
+    let entry_bytes = if is_extended { 16 } else { 8 };
     // Tables do not overlap, so the length of the file bounds the work. QEMU limits the L1 table to 32 MiB.
     let mut budget = length;
     let mut table = |offset: u64, bytes: u64| {
@@ -104,7 +106,8 @@ fn check_complete(file: &File, header: &[u8], length: u64) -> io::Result<()> {
             let entry = big_endian(&bytes[..8]);
             let end = if entry & (1 << 62) != 0 {
                 // Compressed data ends somewhere in the last of its sectors.
-                let (offset_bits, descriptor) = (70 - bits, entry & ((1 << 62) - 1));
+                let offset_bits = 70 - bits;
+                let descriptor = entry & ((1 << 62) - 1);
                 ((descriptor & ((1 << offset_bits) - 1)) / SECTOR + (descriptor >> offset_bits)) * SECTOR + 1
             } else if entry & OFFSET_MASK == 0 || entry & 1 != 0 {
                 0
@@ -122,7 +125,8 @@ fn check_complete(file: &File, header: &[u8], length: u64) -> io::Result<()> {
 
 /// Checks the source file. If it is a qcow2 image, writes its contents durably to [`Scratch::converted`].
 pub(super) async fn convert(scratch: &Scratch) -> Result<(), Status> {
-    let (source, mut header) = (File::open(scratch.source()).map_err(io_error)?, Vec::new());
+    let source = File::open(scratch.source()).map_err(io_error)?;
+    let mut header = Vec::new();
     let length = source.metadata().map_err(io_error)?.len();
     (&source).take(SECTOR).read_to_end(&mut header).map_err(io_error)?;
     let (format, size) = inspect(&header, length).map_err(Status::invalid_argument)?;
@@ -179,7 +183,8 @@ pub(super) async fn convert(scratch: &Scratch) -> Result<(), Status> {
 fn confined(scratch: &Scratch, args: &str, size: u64, cpu_seconds: u64) -> io::Result<Command> {
     // The process of a cancelled attempt may still have the previous file open.
     let _ = std::fs::remove_file(scratch.converted());
-    let (input, output) = (File::open(scratch.source())?, File::create_new(scratch.converted())?);
+    let input = File::open(scratch.source())?;
+    let output = File::create_new(scratch.converted())?;
     output.set_len(size)?;
     let changes_user = geteuid().is_root()
         && match [&input, &output].into_iter().try_for_each(|file| fchown(file, Some(NOBODY), None)) {
@@ -221,7 +226,8 @@ fn confined(scratch: &Scratch, args: &str, size: u64, cpu_seconds: u64) -> io::R
 
 /// Returns the exit status and the first line of errors.
 async fn run(mut command: Command) -> io::Result<(ExitStatus, String)> {
-    let (mut child, mut errors) = (command.spawn()?, Vec::new());
+    let mut child = command.spawn()?;
+    let mut errors = Vec::new();
     if let Some(mut pipe) = child.stderr.take() {
         (&mut pipe).take(256).read_to_end(&mut errors).await?;
         tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await?;

@@ -156,7 +156,8 @@ impl Shared {
         let connection = &export.connect().await.map_err(local_error)?;
         let failed = |error: std::io::Error| Status::unavailable(format!("cannot write to volume {volume}: {error}"));
         let extents = raw.extents(None).await.map_err(io_error)?.unwrap_or_default();
-        let (mut done, total) = (0, chunks(extents.clone(), raw.size()).count() as u64);
+        let mut done = 0;
+        let total = chunks(extents.clone(), raw.size()).count() as u64;
         let write = |(offset, length): (u64, usize)| async move {
             let mut data = raw.read(offset, vec![0; length]).await.map_err(io_error)?;
             if is_zero(&data) {
@@ -185,7 +186,8 @@ async fn prepare(
     scratch: &Scratch,
     transfer: &Transfer,
 ) -> Result<String, Status> {
-    let (spec, mut is_raw) = (&image.spec, false);
+    let spec = &image.spec;
+    let mut is_raw = false;
     if let Some((backup, store)) = spec.source.backup.as_ref().zip(store) {
         let file = store.backing_image(&backup.name).await.map_err(store_error)?;
         let _ = fs::remove_file(scratch.partial()).await;
@@ -230,8 +232,10 @@ fn require_disk(path: &Path, subject: &str) -> Result<(), Status> {
 
 /// Compares the source file with a SHA-256 or SHA-512 checksum, if one is expected. Returns its SHA-512 checksum.
 async fn verify(scratch: &Scratch, expected: &str) -> Result<String, Status> {
-    let (mut file, mut buffer) = (fs::File::open(scratch.source()).await.map_err(io_error)?, vec![0; 1 << 20]);
-    let (mut sha512, mut sha256) = (Context::new(&SHA512), (expected.len() == 64).then(|| Context::new(&SHA256)));
+    let mut file = fs::File::open(scratch.source()).await.map_err(io_error)?;
+    let mut buffer = vec![0; 1 << 20];
+    let mut sha512 = Context::new(&SHA512);
+    let mut sha256 = (expected.len() == 64).then(|| Context::new(&SHA256));
     while let length @ 1.. = file.read(&mut buffer).await.map_err(io_error)? {
         sha256.iter_mut().chain([&mut sha512]).for_each(|hash| hash.update(&buffer[..length]));
     }

@@ -109,7 +109,8 @@ impl Slot {
 
     /// Waits for the block device of the drive's only namespace.
     pub(super) fn block_device(&self) -> Result<PathBuf, NotReady> {
-        let (deadline, mut was_starting) = (Instant::now() + SCAN_DEADLINE, false);
+        let deadline = Instant::now() + SCAN_DEADLINE;
+        let mut was_starting = false;
         loop {
             let controller = self.path("nvme").join(names(&self.path("nvme")).concat());
             was_starting |= ["new", "connecting", "resetting"].contains(&read(&controller.join("state")).as_str());

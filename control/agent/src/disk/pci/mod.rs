@@ -75,7 +75,8 @@ impl Drive<'_> {
 
     async fn attach(&self, device: PathBuf) -> Result<(), Refusal> {
         let inspected = on_slot(self.address, move |slot| {
-            let (claim, serial) = (probe::open(&device, true)?, probe::identity(&device, true)?);
+            let claim = probe::open(&device, true)?;
+            let serial = probe::identity(&device, true)?;
             if probe::block_size(&device)? != BLOCK_SIZE {
                 let problem = format!("holds an lvstore with blocks under {BLOCK_SIZE} bytes; import it with --block");
                 return Err(slot.error(DiskReason::UnsupportedBlockSize, problem).into());
@@ -151,8 +152,11 @@ impl Drive<'_> {
 
     /// Sends an admin command that reads `N` bytes.
     async fn admin<const N: usize>(&self, opcode: u32, nsid: u32, cdw10: u32) -> Result<[u8; N], RpcError> {
-        let (method, mut command) = ("bdev_nvme_send_cmd", [0; 16]);
-        (command[0], command[1], command[10]) = (opcode, nsid, cdw10);
+        let method = "bdev_nvme_send_cmd";
+        let mut command = [0; 16];
+        command[0] = opcode;
+        command[1] = nsid;
+        command[10] = cdw10;
         let params = json!({
             "name": self.controller, "cmd_type": "admin", "data_direction": "c2h", "data_len": N,
             "cmdbuf": URL_SAFE.encode(command.map(u32::to_le_bytes).as_flattened()),

@@ -77,8 +77,10 @@ mod tests {
     use super::*;
 
     fn drive(write_cache: u8, warnings: u8, celsius: u16) -> DriveInfo {
-        let (mut identify, mut log) = ([0; 4096], [0; 512]);
-        (identify[525], log[0]) = (write_cache, warnings);
+        let mut identify = [0; 4096];
+        let mut log = [0; 512];
+        identify[525] = write_cache;
+        log[0] = warnings;
         log[1..3].copy_from_slice(&(celsius + 273).to_le_bytes());
         DriveInfo::parse(&identify, &log)
     }

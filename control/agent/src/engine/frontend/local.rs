@@ -24,7 +24,9 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
     if !desired.admitted_hosts().contains_key(LOCAL_HOST) {
         return withdraw(Some(plane), desired).await.map(|()| String::new());
     }
-    let (client, device, socket) = (&plane.client, mirror_name(&desired.volume), socket(plane, desired));
+    let client = &plane.client;
+    let device = mirror_name(&desired.volume);
+    let socket = socket(plane, desired);
     Ok(match desired.frontend {
         Frontend::Nbd => {
             client.ensure_nbd_export(&socket, &device).await?;

@@ -44,8 +44,10 @@ pub(super) async fn export(
     epoch: u64,
     context: &EngineContext,
 ) -> Result<(), AgentError> {
-    let (client, nqn) = (&plane.host_target().client, volume_nqn(&desired.volume));
-    let (transport, address) = (desired.frontend.transport().unwrap_or_default(), context.data_address);
+    let client = &plane.host_target().client;
+    let nqn = volume_nqn(&desired.volume);
+    let transport = desired.frontend.transport().unwrap_or_default();
+    let address = context.data_address;
     let cannot_listen = |error: RpcError| match transport {
         Transport::Tcp => error.into(),
         Transport::Rdma => AgentError::Unavailable(format!(
@@ -57,7 +59,8 @@ pub(super) async fn export(
         plane.client.addax_spdk_export_bdev(&mirror_name(&desired.volume)).await?;
     }
     if client.find_subsystem(&nqn).await?.is_none() {
-        let (serial, path) = (serial(&desired.uuid), Some(controller_numbers(epoch)));
+        let serial = serial(&desired.uuid);
+        let path = Some(controller_numbers(epoch));
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
         client.nvmf_create_subsystem(&new).await?;
     }
@@ -88,9 +91,10 @@ pub(super) async fn export(
 /// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error
 /// instead.
 pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: SocketAddr) {
-    let (client, volume) = (&plane.host_target().client, &desired.volume);
-    let (nqn, listener) =
-        (volume_nqn(volume), Listener::new(desired.frontend.transport().unwrap_or_default(), address));
+    let client = &plane.host_target().client;
+    let volume = &desired.volume;
+    let nqn = volume_nqn(volume);
+    let listener = Listener::new(desired.frontend.transport().unwrap_or_default(), address);
     if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Inaccessible).await {
         tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }
@@ -106,7 +110,8 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<(), 
 }
 
 async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&str, Keys>) -> Result<(), AgentError> {
-    let (nqn, has) = (&subsystem.nqn, subsystem.hosts());
+    let nqn = &subsystem.nqn;
+    let has = subsystem.hosts();
     wanted.retain(|_, keys| plane.check_can_enforce(keys).is_ok());
     for host in has.iter().filter(|host| !wanted.contains_key(host.as_str())) {
         plane.client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;

@@ -32,7 +32,8 @@ pub(in crate::engine) async fn keep(
     identity: Identity,
     signals: Arc<Signals>,
 ) {
-    let (volume, nqn) = (&identity.volume, volume_nqn(&identity.volume));
+    let volume = &identity.volume;
+    let nqn = volume_nqn(&identity.volume);
     let settle = async || {
         let Some(next) = client.proposed_reservations(&nqn).await? else { return Ok(()) };
         match membership_store.put_reservations(volume, &identity.instance, &next).await {

@@ -108,7 +108,8 @@ impl Owner {
             frontend::withdraw(plane.as_deref(), &self.desired).await?;
         } else {
             // A running or adoptable mirror reconnects with its existing keys and keeps its frontend.
-            (desired.leg_keys, desired.frontend) = (self.desired.leg_keys.clone(), self.desired.frontend);
+            desired.leg_keys = self.desired.leg_keys.clone();
+            desired.frontend = self.desired.frontend;
         }
         // Keep replicas that still have a leg, even if the manager omits them.
         if let Phase::Open(open) = &self.phase {
@@ -203,7 +204,8 @@ impl Owner {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let (client, identity) = (open.plane.client.clone(), open.identity.clone());
+        let client = open.plane.client.clone();
+        let identity = open.identity.clone();
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
         // A rebuild target can be removed without reconnecting it.
         let is_rebuild_target = open.config.rebuilding.iter().any(|name| name == replica);
@@ -230,7 +232,8 @@ impl Owner {
         let Device { client, name: mirror } = &open.device;
         let known = open.integrity.as_ref().is_some_and(|integrity| integrity.scrub == request.id);
         if !known {
-            let (position, limit) = (request.position, request.bytes_per_second);
+            let position = request.position;
+            let limit = request.bytes_per_second;
             client.addax_mirror_scrub_begin(mirror, &request.id, position, limit).await?;
         }
         self.refresh(true).await;

@@ -147,7 +147,8 @@ impl Open {
     /// Returns the head that a replica must serve, according to the mirror's record. That head is always current,
     /// because a revert stops the mirror.
     fn head_desired(&self, replica: &str) -> DesiredHead {
-        let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_parent.clone());
+        let head = self.config.snapshots.head.clone();
+        let of = self.config.snapshots.head_parent.clone();
         DesiredHead { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }
     }
 

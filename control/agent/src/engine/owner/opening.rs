@@ -140,7 +140,8 @@ impl Owner {
     async fn note_served(&mut self, opened: &Opened) {
         let process = opened.plane.process;
         self.served_by = Some(process).filter(ProcessId::is_alive);
-        let (instance, machine) = (opened.identity.instance.clone(), &self.context.machine);
+        let instance = opened.identity.instance.clone();
+        let machine = &self.context.machine;
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
         self.desired.served = Some(served);
         self.published.send_replace(self.desired.clone());
@@ -180,8 +181,10 @@ impl Owner {
         let facts = facts::of_adopted(&self.context, &self.desired, &config).await?;
         tracing::info!(volume = %self.desired.volume, epoch = identity.epoch, "adopting a running mirror");
         self.asked = false;
-        let (closing, hosts_must_detach) = (mirror.state == MirrorState::Closing, mirror.hosts_must_detach);
-        let (plane, planes) = (plane.clone(), BTreeMap::new());
+        let closing = mirror.state == MirrorState::Closing;
+        let hosts_must_detach = mirror.hosts_must_detach;
+        let plane = plane.clone();
+        let planes = BTreeMap::new();
         self.enter_open(Opened { plane, device, identity, config, planes, hosts_must_detach, facts, closing }).await;
         Ok(true)
     }
@@ -241,7 +244,8 @@ impl Owner {
             stop: stop_updates.clone(),
         };
         if self.desired.reservations && opened.plane.can(Capability::Reservations) {
-            let (client, membership_store) = (opened.plane.client.clone(), server.membership_store.clone());
+            let client = opened.plane.client.clone();
+            let membership_store = server.membership_store.clone();
             let keep =
                 frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
             tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));

@@ -99,10 +99,13 @@ impl Owner {
     /// Prepares the head concurrently on all replicas that have the snapshot.
     async fn prepare_on(&self, holders: &[String], request: &RevertRequest) -> Vec<Answer> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
-        let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
+        let epoch = open.identity.epoch;
+        let instance = &open.identity.instance;
         let ask = |name: &String| {
             let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
-            let (head, snapshot, instance) = (request.head, request.snapshot, instance.clone());
+            let head = request.head;
+            let snapshot = request.snapshot;
+            let instance = instance.clone();
             let request = HeadRequest { head, snapshot, epoch, instance };
             async move {
                 let Some(member) = member else {

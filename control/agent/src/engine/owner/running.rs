@@ -38,7 +38,8 @@ impl Owner {
         let Phase::Open(open) = &mut self.phase else { return };
         for (replica, (copied, total)) in progress {
             if let Some(leg) = open.legs.iter_mut().find(|leg| leg.replica == replica) {
-                (leg.copied_blocks, leg.total_blocks) = (copied, total);
+                leg.copied_blocks = copied;
+                leg.total_blocks = total;
             }
         }
         if !stale && !force {
@@ -58,9 +59,11 @@ impl Owner {
         let Phase::Open(open) = &mut self.phase else { return };
         open.config = mirror.config;
         open.legs = mirror.legs;
-        (open.frozen, open.resyncing) = (mirror.frozen, mirror.resyncing);
+        open.frozen = mirror.frozen;
+        open.resyncing = mirror.resyncing;
         open.integrity = mirror.integrity;
-        (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
+        open.replica_count = mirror.replica_count;
+        open.departures = mirror.departures;
         for (replica, found) in mirror.rollbacks {
             let rollback = Rollback {
                 found: checkpoint_to_api(found.found.into()),

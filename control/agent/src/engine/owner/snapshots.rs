@@ -97,7 +97,8 @@ impl Owner {
     /// Takes the snapshot concurrently on all in-sync replicas.
     async fn take_on(&self, members: &[String], snapshot: Uuid) -> Vec<Answer> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
-        let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
+        let epoch = open.identity.epoch;
+        let instance = &open.identity.instance;
         let ask = |name: &String| {
             let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
             let request = SnapshotRequest { snapshot, epoch, instance: instance.clone() };

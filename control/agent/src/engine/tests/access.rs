@@ -8,7 +8,8 @@ use super::*;
 #[tokio::test]
 async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
     let mut cluster = cluster(1).await;
-    let (frontend, allowed_hosts) = (pb::Frontend::Ublk.into(), vec![LOCAL_HOST.to_owned()]);
+    let frontend = pb::Frontend::Ublk.into();
+    let allowed_hosts = vec![LOCAL_HOST.to_owned()];
     let engines = cluster.nodes[0].services.engines.clone();
     engines.start(pb::StartEngineRequest { frontend, allowed_hosts, ..cluster.request() }).await.unwrap();
     let node = &mut cluster.nodes[0];

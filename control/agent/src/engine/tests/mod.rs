@@ -252,7 +252,8 @@ const NAMES: [&str; 3] = ["v-r-0", "v-r-1", "v-r-2"];
 
 /// Creates nodes that each have a replica of volume `v`, and a clean record.
 async fn cluster(nodes: u8) -> Cluster {
-    let (fabric, membership_store) = (Fabric::default(), MemoryStore::default());
+    let fabric = Fabric::default();
+    let membership_store = MemoryStore::default();
     let mut made = Vec::new();
     for number in 0..nodes {
         let node = Node::new(number + 1, &fabric, &membership_store).await;
@@ -583,7 +584,8 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
     {
         let mut state = cluster.nodes[0].plane.state.lock().unwrap();
         let mirror = state.mirrors.get_mut("v.v").unwrap();
-        (mirror.config["in_sync"], mirror.config["rebuilding"]) = (json!([NAMES[0]]), json!([NAMES[1]]));
+        mirror.config["in_sync"] = json!([NAMES[0]]);
+        mirror.config["rebuilding"] = json!([NAMES[1]]);
         mirror.legs.retain(|leg| leg["replica"] == NAMES[0]);
         state.event(json!({"type": "leg", "name": "v.v", "replica": NAMES[1], "state": "out"}));
     }

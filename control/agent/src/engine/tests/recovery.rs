@@ -296,7 +296,8 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
     let cluster = Cluster::used(2).await;
     let mut old = cluster.membership_store.get("v").unwrap();
     for node in &cluster.nodes {
-        let (name, lineage) = (node.services.replicas.list()[0].name.clone(), "l".to_owned());
+        let name = node.services.replicas.list()[0].name.clone();
+        let lineage = "l".to_owned();
         let promotion = crate::replica::Promotion {
             volume: "v".to_owned(),
             epoch: 9,

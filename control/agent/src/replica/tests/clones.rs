@@ -16,7 +16,8 @@ async fn holder() -> Node {
 /// A request for a replica of volume `c` that is cloned from a snapshot.
 fn clone_of(snapshot: Uuid) -> pb::StartReplicaRequest {
     let source = pb::ReplicaSource { replica: "v-r-1".to_owned(), snapshot: snapshot.to_string() };
-    let (name, volume) = ("c-r-1".to_owned(), "c".to_owned());
+    let name = "c-r-1".to_owned();
+    let volume = "c".to_owned();
     pb::StartReplicaRequest { name, volume, source: Some(source), ..request(true) }
 }
 

@@ -91,7 +91,8 @@ async fn interrupted_copy_is_finished_or_deleted_with_the_snapshot() {
     node.plane.state.lock().unwrap().failing.clear();
     node.shutdown.cancel();
     let (_status, plane) = watch::channel(connect(&node.plane).await);
-    let (hub, shutdown) = (Hub::default(), CancellationToken::new());
+    let hub = Hub::default();
+    let shutdown = CancellationToken::new();
     let (_disks, replicas) = open(node.dir.path(), plane, &hub, &shutdown).await;
     wait(&hub, "v-r-2", has_copy).await;
     assert!(node.lvols().contains(&name) && part().is_none());
@@ -113,7 +114,8 @@ async fn interrupted_copy_is_finished_or_deleted_with_the_snapshot() {
 async fn a_replica_whose_data_is_copied_runs_when_that_is_whole() {
     let node = pair().await;
     let source = Some(pb::ReplicaSource { replica: String::new(), snapshot: SNAPSHOT.to_string() });
-    let (name, volume) = ("c-r-1".to_owned(), "c".to_owned());
+    let name = "c-r-1".to_owned();
+    let volume = "c".to_owned();
     let desired = pb::StartReplicaRequest { name, volume, size_bytes: 4 << 20, source, ..request(true) };
     assert_eq!(node.replicas.start(desired.clone()).await.unwrap().state(), pb::State::Starting);
     assert!(!node.lvols().contains(&"c-r-1".to_owned()), "nobody could read zeroes in its place");

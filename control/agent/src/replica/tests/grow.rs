@@ -51,7 +51,8 @@ async fn rule_20_a_replica_that_could_not_grow_serves_on_and_grows_when_asked_ag
     assert_eq!(node.replicas.start(sized(256 << 10)).await.unwrap().size_bytes, 256 << 30);
     // The size survives an agent restart.
     node.shutdown.cancel();
-    let (hub, shutdown) = (Hub::default(), CancellationToken::new());
+    let hub = Hub::default();
+    let shutdown = CancellationToken::new();
     let (_, again) = open(node.dir.path(), node.status.subscribe(), &hub, &shutdown).await;
     assert_eq!(again.start(sized(1)).await.unwrap().size_bytes, 256 << 30);
 }
@@ -61,7 +62,8 @@ async fn rule_20_a_head_that_a_revert_may_change_over_to_grows_too() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
-    let (snapshot, head) = (Uuid::from_u128(7), Uuid::from_u128(8));
+    let snapshot = Uuid::from_u128(7);
+    let head = Uuid::from_u128(8);
     let owner = |snapshot| SnapshotRequest { snapshot, epoch: 1, instance: "e1".to_owned() };
     node.replicas.snapshot("v-r-1", owner(snapshot)).await.unwrap();
     let request = HeadRequest { head, snapshot, epoch: 1, instance: "e1".to_owned() };

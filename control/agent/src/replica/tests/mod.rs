@@ -36,7 +36,8 @@ async fn connect(plane: &FakePlane) -> PlaneStatus {
 }
 
 async fn node() -> Node {
-    let (dir, fabric) = (tempfile::tempdir().unwrap(), Fabric::default());
+    let dir = tempfile::tempdir().unwrap();
+    let fabric = Fabric::default();
     let plane = FakePlane::serve(dir.path(), fabric.clone());
     let (status, receiver) = watch::channel(connect(&plane).await);
     let hub = Hub::default();
@@ -388,7 +389,8 @@ async fn a_crash_between_record_and_lvol_is_finished() {
 async fn deletion_completes_when_the_disk_returns() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
-    let (path, away) = (node.dir.path().join("disk"), node.dir.path().join("pulled"));
+    let path = node.dir.path().join("disk");
+    let away = node.dir.path().join("pulled");
     // A pulled device is unreadable through the agent's handle too.
     std::fs::copy(&path, &away).unwrap();
     std::fs::File::create(&path).unwrap();
@@ -651,7 +653,8 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
-    let (snapshot, head) = (Uuid::from_u128(1), Uuid::from_u128(2));
+    let snapshot = Uuid::from_u128(1);
+    let head = Uuid::from_u128(2);
     let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     let ask = |snapshot, epoch, instance: &str| HeadRequest { head, snapshot, epoch, instance: instance.to_owned() };
@@ -690,7 +693,8 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
 
     // Restart the agent and its data plane.
     let mut carried = superblock("v-r-1", 8, "l");
-    let (id, of) = (HeadId::new(&head.to_string()).unwrap(), SnapshotId::new(&snapshot.to_string()).unwrap());
+    let id = HeadId::new(&head.to_string()).unwrap();
+    let of = SnapshotId::new(&snapshot.to_string()).unwrap();
     carried.record.tree.head = Some(Head { id, of });
     let meta = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
     node.plane.state.lock().unwrap().metas.insert(meta, carried.encode().unwrap());

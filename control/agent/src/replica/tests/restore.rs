@@ -16,7 +16,8 @@ impl Node {
         self.shutdown.cancel();
         tokio::task::yield_now().await;
         change(self.dir.path());
-        (self.hub, self.shutdown) = (Hub::default(), CancellationToken::new());
+        self.hub = Hub::default();
+        self.shutdown = CancellationToken::new();
         let plane = self.status.subscribe();
         (self.disks, self.replicas) =
             open_with(self.dir.path(), plane, &self.hub, &self.shutdown, membership_store).await;
@@ -32,8 +33,10 @@ impl Node {
     }
 
     async fn declare(&self, disk: &str, file: &str, uuid: &str) -> Result<pb::Disk, AgentError> {
-        let (kind, path) = (pb::DiskKind::File.into(), self.dir.path().join(file).display().to_string());
-        let (name, uuid) = (disk.to_owned(), uuid.to_owned());
+        let kind = pb::DiskKind::File.into();
+        let path = self.dir.path().join(file).display().to_string();
+        let name = disk.to_owned();
+        let uuid = uuid.to_owned();
         self.disks.put(pb::PutDiskRequest { name, kind, path, uuid, ..Default::default() }).await
     }
 
@@ -167,7 +170,9 @@ async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
         let no_meta = state::ReplicaRecord { meta: Some(Default::default()), labeled: false, ..fresh.clone() };
         let unmade = state::ReplicaRecord { lvol: None, ..no_meta.clone() };
         node.use_replica().await;
-        let (head, snapshot, unreverted) = (Uuid::new_v4(), Uuid::from_u128(7), record_of(&node));
+        let head = Uuid::new_v4();
+        let snapshot = Uuid::from_u128(7);
+        let unreverted = record_of(&node);
         let request = HeadRequest { head, snapshot, epoch: 3, instance: "e3".to_owned() };
         node.replicas.prepare_head(R, request).await.unwrap();
         let prepared = record_of(&node);

@@ -20,7 +20,8 @@ async fn limited(mib: u64) -> Node {
         tokio::time::sleep(Duration::from_millis(5)).await;
         disk = node.hub.disk("d").unwrap();
     }
-    let (reserved_bytes, over_provisioning_percent) = (disk.size_bytes - mib * MIB, Some(100));
+    let reserved_bytes = disk.size_bytes - mib * MIB;
+    let over_provisioning_percent = Some(100);
     node.disks
         .put(pb::PutDiskRequest { reserved_bytes, over_provisioning_percent, ..disk.spec.unwrap() })
         .await
@@ -58,7 +59,8 @@ async fn rule_27_a_snapshot_is_charged_what_its_head_has_allocated() {
         node.replicas.promote(name, promotion(1, "e1")).await.unwrap();
         node.with_store(|store| store.lvols.get_mut(name).unwrap().clusters = 3);
     }
-    let (ledger, state) = (node.disks.ledger("d"), node.disks.state("d").borrow().clone());
+    let ledger = node.disks.ledger("d");
+    let state = node.disks.state("d").borrow().clone();
     let DiskState::Ready(disk) = state else { panic!("{state:?}") };
     let snapshot = || SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
     // While one snapshot is being taken, its 3 MiB are not available to a snapshot, a copy or a replica.

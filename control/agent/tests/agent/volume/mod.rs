@@ -623,7 +623,8 @@ async fn cost_no_meta_writes_while_hot(cluster: &Cluster) {
 
 /// Waits until a replica has received `count` more writes.
 async fn wait_for_writes(cluster: &Cluster, count: u64) {
-    let (node, lvol) = (&cluster.nodes[1], replica(1));
+    let node = &cluster.nodes[1];
+    let lvol = replica(1);
     let begin = node.writes_to(&lvol).await;
     let end = tokio::time::Instant::now() + Duration::from_secs(60);
     while node.writes_to(&lvol).await < begin + count {

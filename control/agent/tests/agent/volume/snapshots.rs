@@ -69,7 +69,8 @@ fn assert_equal_snapshots(cluster: &Cluster, recorded: &Recorded) {
 
 async fn delete(cluster: &Cluster, snapshot: &Uuid) {
     for (number, node) in cluster.nodes.iter().enumerate() {
-        let (name, snapshot) = (replica(number), snapshot.to_string());
+        let name = replica(number);
+        let snapshot = snapshot.to_string();
         node.replicas().delete_replica_snapshot(pb::DeleteReplicaSnapshotRequest { name, snapshot }).await.unwrap();
     }
 }
@@ -94,7 +95,8 @@ async fn rule_19_snapshots_under_load_are_identical_on_all_replicas_across_crash
     let mut recorded = Recorded::new();
     let mut took = Vec::new();
     for number in 0..chain() {
-        let (snapshot, began) = (Uuid::new_v4(), Instant::now());
+        let snapshot = Uuid::new_v4();
+        let began = Instant::now();
         let replicas = take(&cluster, snapshot).await.unwrap();
         took.push(began.elapsed());
         assert_eq!(replicas.len(), NODES);
@@ -139,7 +141,8 @@ async fn rule_19_snapshots_under_load_are_identical_on_all_replicas_across_crash
 
     // The engine crashes at some step. The record shows the next engine whether the snapshot exists.
     for after in [0, 3, 10, 40] {
-        let (snapshot, epoch) = (Uuid::new_v4(), cluster.membership_store.get("v").unwrap().epoch.0);
+        let snapshot = Uuid::new_v4();
+        let epoch = cluster.membership_store.get("v").unwrap().epoch.0;
         let (taken, ()) = tokio::join!(take(&cluster, snapshot), async {
             tokio::time::sleep(Duration::from_millis(after)).await;
             cluster.nodes[0].kill_data_plane();

@@ -79,7 +79,8 @@ async fn create(cx: &Context, image: &str, target: &str, wait: &WaitArgs) -> Res
     let found = api::<BackingImage>(&cx.client).get_opt(image).await.map_err(api_error)?;
     ensure!(found.is_some(), "backing image {image:?} does not exist; `addax backing-image ls` lists the images");
     target::require_writable(&cx.client, target).await?;
-    let (backups, name) = (api::<BackupBackingImage>(&cx.client), generate_name(image));
+    let backups = api::<BackupBackingImage>(&cx.client);
+    let name = generate_name(image);
     let request = BackupBackingImage::new(&name, BackupBackingImageSpec::new(image, target));
     let created = backups.create(&PostParams::default(), &request).await.map_err(api_error)?;
     let Some(limit) = wait.limit() else { return Ok(created) };

@@ -211,7 +211,8 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
         let of = found.with_context(|| format!("--snapshot {snapshot}: there is no such snapshot"))?.spec.volume;
         ensure!(of == volume, "--snapshot {snapshot}: the snapshot belongs to volume {of}, not to {volume}");
     }
-    let (snapshot, labels) = (snapshot.unwrap_or_default(), labels.into_iter().collect());
+    let snapshot = snapshot.unwrap_or_default();
+    let labels = labels.into_iter().collect();
     let backup = Backup::new(&name, BackupSpec { snapshot, full, labels, ..BackupSpec::new(&volume, &target) });
     let backups = api::<Backup>(&cx.client);
     let created = backups.create(&PostParams::default(), &backup).await.map_err(api_error)?;
@@ -251,7 +252,8 @@ async fn delete_stored<K: Object>(
     limit: Option<Duration>,
     conditions: fn(K) -> Vec<Condition>,
 ) -> Result<()> {
-    let (objects, mut deleted) = (api::<K>(&cx.client), Vec::new());
+    let objects = api::<K>(&cx.client);
+    let mut deleted = Vec::new();
     for name in names {
         let Some(object) = objects.get_opt(name).await.map_err(api_error)? else { continue };
         let patch = Patch::Merge(patch_to_delete_data(&object));

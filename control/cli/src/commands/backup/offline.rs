@@ -96,7 +96,8 @@ impl Stored {
 
 /// Shows the progress of a transfer until `operation` ends.
 async fn with_progress<T>(quiet: bool, text: String, transfer: &Transfer, operation: impl Future<Output = T>) -> T {
-    let (bar, mut operation) = (wait::bar(quiet, text, 1), std::pin::pin!(operation));
+    let bar = wait::bar(quiet, text, 1);
+    let mut operation = std::pin::pin!(operation);
     loop {
         if let Ok(result) = tokio::time::timeout(Duration::from_millis(200), &mut operation).await {
             return result;
@@ -170,14 +171,17 @@ pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()>
             "" => listed.error.clone(),
             image => format!("based on backing image {image}"),
         };
-        let (name, volume, state) = (listed.name.clone(), listed.volume.clone(), listed.state.to_owned());
+        let name = listed.name.clone();
+        let volume = listed.volume.clone();
+        let state = listed.state.to_owned();
         vec![name, volume, state, taken, output::size(listed.volume_size), output::size(listed.size), message]
     })
 }
 
 /// Verifies backups in the target at `url`, and fails if any of them cannot be restored.
 pub async fn verify(options: &GlobalOptions, url: &str, only: Option<String>, name: Option<String>) -> Result<()> {
-    let (store, mut reports) = (open(url, false)?, Vec::new());
+    let store = open(url, false)?;
+    let mut reports = Vec::new();
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let mut other_images =
         if only.is_none() && name.is_none() { store.list_backing_images().await? } else { Vec::new() };
@@ -200,7 +204,9 @@ pub async fn verify(options: &GlobalOptions, url: &str, only: Option<String>, na
             Err(error @ Error::Cancelled) => return Err(error.into()),
             Err(error) => report.result.error = error.to_string(),
         }
-        (report.volume, report.result.finished, report.result.progress) = (volume, true, 100);
+        report.volume = volume;
+        report.result.finished = true;
+        report.result.progress = 100;
         reports.push(report);
     }
     for backing_image in other_images {
@@ -236,7 +242,8 @@ struct Exported<'a> {
 /// Writes a backup to a sparse raw image, and fails if a block is missing or corrupt.
 pub async fn export(options: &GlobalOptions, args: ExportArgs) -> Result<()> {
     let ExportArgs { stored, to, keep_going, force } = args;
-    let (file, backup) = (to.display(), &stored.backup);
+    let file = to.display();
+    let backup = &stored.backup;
     if let Ok(found) = std::fs::symlink_metadata(&to) {
         ensure!(found.is_file(), "--to {file}: must be a regular file; to write a device, use `addax backup serve`");
         ensure!(force || found.len() == 0, "--to {file}: the file exists; pass --force to replace it");
@@ -257,7 +264,8 @@ pub async fn export(options: &GlobalOptions, args: ExportArgs) -> Result<()> {
     partial.persist(&to).with_context(|| format!("cannot rename the image to {file}"))?;
     std::fs::File::open(directory)?.sync_all().with_context(|| format!("cannot sync {}", directory.display()))?;
 
-    let (bad, block_size) = (&report.bad_offsets, image.info().block_size);
+    let bad = &report.bad_offsets;
+    let block_size = image.info().block_size;
     let exported = Exported { file: &to, size: image.size(), block_size, bad_offsets: bad };
     output::print(options.output, &["file", "size", "bad blocks"], &[exported], |_| {
         vec![file.to_string(), output::size(image.size()), bad.len().to_string()]
@@ -328,7 +336,8 @@ pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> R
         let told = serde_json::json!({ "uri": uri, "size": served.image.size() });
         output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), output::size(served.image.size())])
     };
-    let (stop, unusable) = (on_signals()?, || format!("--listen {listen}: cannot listen"));
+    let stop = on_signals()?;
+    let unusable = || format!("--listen {listen}: cannot listen");
     if listen.contains('/') {
         let listener = UnixListener::bind(&listen).with_context(unusable)?;
         let socket = tempfile::TempPath::try_from_path(&listen)?;

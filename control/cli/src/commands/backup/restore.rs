@@ -70,7 +70,9 @@ impl Source {
     }
 
     fn of(backup: &Backup) -> Result<Self> {
-        let (name, from, status) = (backup.name_any(), backup.reference(), backup.status.clone().unwrap_or_default());
+        let name = backup.name_any();
+        let from = backup.reference();
+        let status = backup.status.clone().unwrap_or_default();
         ensure!(backup.metadata.deletion_timestamp.is_none(), "backup {name} is being deleted");
         if status.state != BackupState::Completed {
             let why = Some(problem(&status.conditions, CONDITION_READY)).filter(|why| !why.is_empty());
@@ -91,7 +93,8 @@ impl Source {
     /// Fails if the given size is too small.
     pub fn size(&self, given: Option<i64>) -> Result<i64> {
         let size = given.unwrap_or(self.size);
-        let (text, least) = (output::bytes(size), output::bytes(self.size));
+        let text = output::bytes(size);
+        let least = output::bytes(self.size);
         ensure!(size >= self.size, "--size {text}: must be at least {least}, the size of backup {}", self.from.backup);
         Ok(size)
     }

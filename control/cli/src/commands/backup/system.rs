@@ -169,7 +169,8 @@ async fn restore(cx: &Context, backup: &str, limit: Option<Duration>) -> Result<
         stored.state.as_str(),
         problem(&stored.conditions, CONDITION_READY)
     );
-    let (restores, name) = (api::<SystemRestore>(&cx.client), generate_name("restore"));
+    let restores = api::<SystemRestore>(&cx.client);
+    let name = generate_name("restore");
     let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned() });
     let mut restore = restores.create(&PostParams::default(), &object).await.map_err(api_error)?;
     if let Some(limit) = limit {

@@ -202,7 +202,8 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
 impl TargetOptions {
     /// Stores the credentials if that was requested, and returns the fields of the spec to set.
     async fn apply(&self, client: &Client, target: &str, url: &str) -> Result<Map<String, Value>> {
-        let (secrets, mut fields) = (api::<Secret>(client), given(self)?);
+        let secrets = api::<Secret>(client);
+        let mut fields = given(self)?;
         if let Some(name) = self.credential_secret.as_ref().filter(|name| !name.is_empty()) {
             let found = secrets.get_opt(name).await.map_err(api_error)?;
             ensure!(found.is_some(), "--secret {name}: there is no such Secret in {}", addax_api::NAMESPACE);
@@ -285,7 +286,8 @@ pub(super) async fn sync(cx: &Context, name: &str, limit: Duration) -> Result<()
 
 /// Waits for the end of a listing that began with this version of the spec or a later one.
 async fn wait_listed(cx: &Context, target: &BackupTarget, limit: Duration) -> Result<BackupTarget> {
-    let (name, generation) = (target.name_any(), target.metadata.generation.unwrap_or(1));
+    let name = target.name_any();
+    let generation = target.metadata.generation.unwrap_or(1);
     let bar = cx.progress(format!("{name}: listing {}", output::printable(&redact::url(&target.spec.url))));
     let listed = wait_until(&api::<BackupTarget>(&cx.client), &name, limit, "listed", |found| {
         found.filter(|found| found.status.as_ref().is_some_and(|s| s.observed_generation >= generation)).cloned()
@@ -296,7 +298,8 @@ async fn wait_listed(cx: &Context, target: &BackupTarget, limit: Duration) -> Re
 }
 
 fn require_available(target: &BackupTarget) -> Result<()> {
-    let (name, conditions) = (target.name_any(), target.status.clone().unwrap_or_default().conditions);
+    let name = target.name_any();
+    let conditions = target.status.clone().unwrap_or_default().conditions;
     ensure!(!target.spec.suspend, suspended_message(&name));
     ensure!(
         condition::is_true(&conditions, CONDITION_AVAILABLE),
@@ -328,7 +331,8 @@ async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
 async fn print(cx: &Context, targets: &[BackupTarget]) -> Result<()> {
     let volumes = list::<BackupVolume>(&cx.client).await?;
     cx.print(&["name", "url", "state", "volumes", "backups", "last sync"], targets, |target| {
-        let (name, status) = (target.name_any(), target.status.clone().unwrap_or_default());
+        let name = target.name_any();
+        let status = target.status.clone().unwrap_or_default();
         let state = match condition::get(&status.conditions, CONDITION_AVAILABLE) {
             _ if target.spec.suspend => "suspended",
             None => "pending",

@@ -54,7 +54,8 @@ pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: 
             at.volume,
             at.backup_target
         );
-        (filter, backup) = (Filter { target: Some(at.backup_target), volume: Some(at.volume) }, at.backup);
+        filter = Filter { target: Some(at.backup_target), volume: Some(at.volume) };
+        backup = at.backup;
     }
     let mut volumes = select(&cx.client, &filter).await?;
     if let Some(name) = filter.target.as_ref().filter(|_| volumes.is_empty()) {

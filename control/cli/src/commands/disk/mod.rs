@@ -236,7 +236,9 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
         DiskCommand::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
             ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
-            (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
+            spec.create = true;
+            spec.size = size.unwrap_or(0);
+            spec.tags = more.tags;
             let before = add(client, &disk, &spec).await?;
             let limit = Duration::from_secs(more.timeout);
             let bar = cx.progress(format!("{}/{}: formatting", disk.node, disk.name));
@@ -459,7 +461,8 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     let Some((old, status)) = there.and_then(|there| Some((there.spec.as_ref()?, &there.status))) else {
         return Ok(value);
     };
-    let (node, name) = (&disk.node, &disk.name);
+    let node = &disk.node;
+    let name = &disk.name;
     let is_same = (old.type_, old.place()) == (spec.type_, spec.place());
     ensure!(
         is_same,
@@ -475,7 +478,9 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
         status.disk_uuid
     );
     if old.create && !spec.create {
-        (value["create"], value["erase"], value["size"]) = (Value::Bool(false), Value::Null, Value::Null);
+        value["create"] = Value::Bool(false);
+        value["erase"] = Value::Null;
+        value["size"] = Value::Null;
     }
     Ok(value)
 }
@@ -576,8 +581,8 @@ pub(super) async fn wait_status_updated(client: &Client, node: &str, disk: Optio
             None => false,
         })
     };
-    let (nodes, shown) =
-        (api::<Node>(client), |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(()));
+    let nodes = api::<Node>(client);
+    let shown = |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(());
     if let Err(error) = wait_until(&nodes, node, RECHECK_INTERVAL, "reflected in the status", shown).await {
         eprintln!("the change was saved; {error:#}");
     }
@@ -585,7 +590,8 @@ pub(super) async fn wait_status_updated(client: &Client, node: &str, disk: Optio
 
 /// Waits until the disk, or the whole node if `disk` is `None`, holds no replicas.
 pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Duration) -> Result<()> {
-    let (nodes, mut left) = (api::<Node>(client), Vec::new());
+    let nodes = api::<Node>(client);
+    let mut left = Vec::new();
     let waited = wait_until(&nodes, node, limit, "empty", |node| {
         let disks = disks_of(node?).into_iter().filter(|found| disk.is_none_or(|disk| found.name == disk));
         left = disks.flat_map(|found| found.status.scheduled_replicas.into_keys()).collect();
@@ -634,7 +640,8 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
     let found = find(client, disk).await?;
     if !found.status.scheduled_replicas.is_empty() {
         let count = found.status.scheduled_replicas.len();
-        let (node, name) = (&disk.node, &disk.name);
+        let node = &disk.node;
+        let name = &disk.name;
         let (noun, pronoun) = if count == 1 { ("replica", "it") } else { ("replicas", "them") };
         bail!(
             "disk {node}/{name} still has {count} {noun}; run `addax disk evict {node} {name}` to move {pronoun}, or \
@@ -699,7 +706,8 @@ mod tests {
 
     #[test]
     fn an_earlier_rejection_does_not_end_the_wait() {
-        let (old, new) = (refused("NotEmpty", "abc"), refused("NotEmpty", "abd"));
+        let old = refused("NotEmpty", "abc");
+        let new = refused("NotEmpty", "abd");
         let before = refusal(&old);
         assert_eq!(before.as_ref().map(|refused| refused.fingerprint.as_str()), Some("abc"));
         assert_eq!(outcome(&old, before.as_ref(), true), None);

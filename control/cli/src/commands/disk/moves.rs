@@ -83,7 +83,8 @@ pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, li
         None => add(client, disk, spec).await?,
     };
     if let Err(refused) = wait_ready(client, disk, refused.as_ref(), limit).await {
-        let (uuid, disks) = (find(client, disk).await?.status.found_uuid, all_disks(client).await?);
+        let uuid = find(client, disk).await?.status.found_uuid;
+        let disks = all_disks(client).await?;
         let holds = |other: &&Disk| {
             refused.reason == DiskReason::DuplicateDisk && !uuid.is_empty() && other.status.disk_uuid == uuid
         };
@@ -157,7 +158,8 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
 pub(super) async fn release(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
     find_declared(client, disk).await?;
     patch(client, disk, json!({"released": true})).await?;
-    let (nodes, mut ready) = (api::<Node>(client), None);
+    let nodes = api::<Node>(client);
+    let mut ready = None;
     let released = wait_until(&nodes, &disk.node, limit, "released", |node| {
         let conditions = disk_of(node?, &disk.name)?.status.conditions;
         ready = condition::get(&conditions, CONDITION_READY).cloned();

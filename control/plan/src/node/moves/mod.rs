@@ -31,7 +31,8 @@ pub(super) fn claims<'a>(observed: &'a Observed, uuid: &'a str) -> impl Iterator
 pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     let name = node.name_any();
     for disk in node.spec.disks.values_mut().filter(|disk| disk.released) {
-        (disk.create, disk.erase) = (false, String::new());
+        disk.create = false;
+        disk.erase = String::new();
     }
     // An admission policy allows only a node's own manager to add disks to it.
     let Some(agent) = observed.agent(&name).filter(|_| name == observed.this_node.name) else { return };
@@ -41,7 +42,9 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
         && let Some(spec) = node.spec.disks.get_mut(disk)
         && (&spec.path, spec.size, spec.erase.is_empty()) == (&default.path, default.size, true)
     {
-        (spec.create, spec.size, spec.storage_reserved) = (false, 0, 0);
+        spec.create = false;
+        spec.size = 0;
+        spec.storage_reserved = 0;
     }
     // The other disks of a recreated Node are also imported if the agent still uses them for replicas.
     for (disk, seen) in &agent.disks {
@@ -66,7 +69,8 @@ fn has_replicas(agent: &AgentView, disk: &str) -> bool {
 
 /// The call that removes a disk from an agent. Without `release`, the agent rejects it while replicas are on the disk.
 pub(super) fn give_up(agent: &AgentView, disk: &str, release: bool) -> AgentCall {
-    let (has_replicas, disk) = (has_replicas(agent, disk), disk.to_owned());
+    let has_replicas = has_replicas(agent, disk);
+    let disk = disk.to_owned();
     if release && has_replicas { AgentCall::ReleaseDisk { disk } } else { AgentCall::RemoveDisk { disk } }
 }
 
@@ -131,7 +135,8 @@ pub(super) fn with_remedy(
     spec: &DiskSpec,
     seen: &AgentDisk,
 ) -> String {
-    let (place, found) = (spec.place_option(), seen.found_uuid.as_str());
+    let place = spec.place_option();
+    let found = seen.found_uuid.as_str();
     let is_new_file = spec.create && spec.type_ == DiskType::File && seen.uuid.is_empty();
     let remedy = match (DiskReason::parse(&seen.reason), claims(observed, found).next()) {
         (Some(DiskReason::DeviceMissing), _) if is_new_file && spec.size == 0 => {
@@ -170,7 +175,8 @@ pub(crate) fn follow(observed: &Observed, node: &str, agent: &AgentView) -> Vec<
     let moved =
         agent.replicas.iter().filter(|(_, seen)| seen.state == InstanceState::Running).filter_map(|(name, seen)| {
             let replica = observed.replicas.get(name)?;
-            let (here, there) = (claimed(node, &seen.disk)?, claimed(&replica.spec.node_id, &replica.spec.disk_id));
+            let here = claimed(node, &seen.disk)?;
+            let there = claimed(&replica.spec.node_id, &replica.spec.disk_id);
             // A Replica object that an earlier Addax version wrote does not record its lvstore. Such an object is moved
             // if its old disk no longer claims an lvstore.
             let own = replica.status.as_ref().map(|status| status.disk_uuid.as_str()).filter(|uuid| !uuid.is_empty());

@@ -39,8 +39,10 @@ fn disk<'a>(seen: &'a mut Observed, node: &str, disk: &str) -> &'a mut AgentDisk
 /// Declares the disk `e` on a node, whose agent finds an lvstore on it. If it is `open`, the agent also reports the replica.
 fn plug_in(seen: &mut Observed, node: &str, uuid: &str, open: bool) {
     let mut found = observed().with(agent(node).disk("e", GIB).running_replica(R, false)).agents.remove(node).unwrap();
-    let (mut disk, mut replica) = (found.disks.remove("e").unwrap(), found.replicas.remove(R).unwrap());
-    (disk.uuid, replica.disk) = (uuid.to_owned(), "e".to_owned());
+    let mut disk = found.disks.remove("e").unwrap();
+    let mut replica = found.replicas.remove(R).unwrap();
+    disk.uuid = uuid.to_owned();
+    replica.disk = "e".to_owned();
     disk.reason = if open { String::new() } else { DiskReason::LvstoreFound.to_string() };
     seen.edit::<Node>(node, |node| drop(node.spec.disks.insert("e".to_owned(), spec_of(&disk))));
     let view = seen.agents.get_mut(node).unwrap();
@@ -70,7 +72,8 @@ fn swapped_paths_are_reported_with_the_command_that_fixes_them() {
     plug_in(&mut seen, "n1", "other", false);
     seen.settle();
     let swapped = disk(&mut seen, "n1", "d");
-    (swapped.reason, swapped.found_uuid) = ("DiskChanged".to_owned(), "other".to_owned());
+    swapped.reason = "DiskChanged".to_owned();
+    swapped.found_uuid = "other".to_owned();
     seen.settle();
     assert!(ready(&seen, "n1", "d").1.ends_with("`addax disk set-path n1 e --file /disks/d`"));
 }
@@ -146,7 +149,9 @@ fn a_recreated_node_object_gets_its_disks_back_without_formatting_them() {
     seen.this_node.default_disk = Some(("first".to_owned(), default.clone()));
     seen.edit::<Node>("n1", |node| drop(node.spec.disks.insert("first".to_owned(), default)));
     let first = disk(&mut seen, "n1", "first");
-    (first.reason, first.found_uuid, first.uuid) = ("NotEmpty".to_owned(), "found".to_owned(), String::new());
+    first.reason = "NotEmpty".to_owned();
+    first.found_uuid = "found".to_owned();
+    first.uuid = String::new();
     assert!(
         seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if !desired.create))
     );

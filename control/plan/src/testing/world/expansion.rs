@@ -35,7 +35,8 @@ impl World {
 
     /// Asserts that the volume has the requested size, or that its condition reports a disk that is too small.
     pub(super) fn assert_size_settled(&self) {
-        let (status, wanted) = (self.status("v"), self.truth.volumes.get("v").unwrap().spec.size);
+        let status = self.status("v");
+        let wanted = self.truth.volumes.get("v").unwrap().spec.size;
         let size = status.config.as_ref().unwrap().size;
         let held = condition::get(&status.conditions, CONDITION_EXPANDED);
         match held {

@@ -104,7 +104,8 @@ impl World {
             return;
         }
         for snapshot in self.truth.snapshots.iter().filter(|snapshot| !snapshot.is_deleting()) {
-            let (status, volume) = (snapshot.status.clone().unwrap_or_default(), &snapshot.spec.volume);
+            let status = snapshot.status.clone().unwrap_or_default();
+            let volume = &snapshot.spec.volume;
             let is_kept = self.truth.volumes.get(volume).is_some_and(|volume| !volume.is_being_erased());
             let mut others = self.data.values().flat_map(BTreeMap::keys).filter(|other| *other != replica);
             let is_last = self.snapshots.has(replica, &status.uuid)
@@ -146,7 +147,8 @@ impl World {
             explains(format!("the deletion of {object:?}"), &self.says(object.kind, &object.name, "DeletionBlocked"));
         }
         for snapshot in self.truth.snapshots.iter().filter(|snapshot| !snapshot.is_deleting()) {
-            let (name, status) = (snapshot.name_any(), snapshot.status.clone().unwrap_or_default());
+            let name = snapshot.name_any();
+            let status = snapshot.status.clone().unwrap_or_default();
             let says = self.says(Kind::Snapshot, &name, "Ready");
             // A queued snapshot names the one ahead of it, which is checked separately.
             if !status.is_taken() && !says.ends_with("comes first") && !says.starts_with("NoVolume") {
@@ -308,8 +310,9 @@ fn a_detached_volume_reports_what_became_of_its_replicas_and_recovers_with_them(
         (
             |world, node| {
                 world.agent(node).replicas.values_mut().for_each(|replica| {
-                    (replica.state, replica.message, replica.changed_at) =
-                        (InstanceState::Error, "no lvol".to_owned(), at(9999));
+                    replica.state = InstanceState::Error;
+                    replica.message = "no lvol".to_owned();
+                    replica.changed_at = at(9999);
                 })
             },
             "has failed (no lvol)",

@@ -263,7 +263,8 @@ impl World {
             AgentCall::RemoveReplica { volume, replica } => self.remove(node, volume, replica),
             AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
-                (engine.allowed_hosts, engine.access.access_policy) = (allowed_hosts.clone(), access_policy.clone());
+                engine.allowed_hosts = allowed_hosts.clone();
+                engine.access.access_policy = access_policy.clone();
                 Ok(())
             }
             AgentCall::SetReplicaCount { volume, count } => {
@@ -297,7 +298,8 @@ impl World {
             AgentCall::ExpandVolume { volume, size_bytes } => self.expand(node, volume, *size_bytes),
             AgentCall::VerifyVolume { volume, id, .. } => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
-                let (pass, is_over) = (id.clone(), true);
+                let pass = id.clone();
+                let is_over = true;
                 engine.integrity = Some(AgentIntegrity { pass, finished: is_over, ..AgentIntegrity::default() });
                 Ok(())
             }
@@ -502,7 +504,8 @@ impl World {
             MemberMode::Rebuilding if entry.copied_bytes < entry.total_bytes => entry.copied_bytes += 1,
             MemberMode::Rebuilding if !self.fill_head(volume, replica) => {
                 self.swap(volume, |config| eject(config, replica));
-                (entry.mode, entry.cause) = (MemberMode::Out, Some(FailureCause::OutOfSpace));
+                entry.mode = MemberMode::Out;
+                entry.cause = Some(FailureCause::OutOfSpace);
             }
             MemberMode::Rebuilding => {
                 self.swap(volume, |config| {
@@ -552,7 +555,8 @@ impl World {
     fn evict(&mut self, node: &str, evict: bool) {
         let mut object = self.truth.nodes.get(node).unwrap().clone();
         let disk = object.spec.disks.get_mut("d").unwrap();
-        (disk.allow_scheduling, disk.eviction_requested) = (!evict, evict);
+        disk.allow_scheduling = !evict;
+        disk.eviction_requested = evict;
         self.truth.nodes.put(Arc::new(object));
     }
 

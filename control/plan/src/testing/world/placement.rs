@@ -187,7 +187,10 @@ fn evicting_the_only_replica_keeps_its_snapshots() {
     world.declare_on("v", &["n1"], |_| {});
     (0..3).for_each(|_| world.want_snapshot());
     world.attach("v", "n1");
-    world.edit_node("n1", |spec| (spec.allow_scheduling, spec.eviction_requested) = (false, true));
+    world.edit_node("n1", |spec| {
+        spec.allow_scheduling = false;
+        spec.eviction_requested = true;
+    });
     world.settle();
     assert!(world.data["n1"].is_empty());
     assert!(world.truth.snapshots.iter().all(|snapshot| snapshot.status.as_ref().unwrap().ready));
@@ -281,7 +284,9 @@ fn a_move_whose_rebuilds_have_all_failed_is_not_begun_again_for_an_hour() {
     world.attach("v", "n2");
     let mut new = world.truth.replicas.on_node("n2").next().unwrap().clone();
     let failed = Some(addax_api::Time(world.now()));
-    (new.spec.rebuild_retry_count, new.spec.failed_at, new.spec.last_failed_at) = (5, failed.clone(), failed);
+    new.spec.rebuild_retry_count = 5;
+    new.spec.failed_at = failed.clone();
+    new.spec.last_failed_at = failed;
     world.truth.replicas.put(Arc::new(new));
     world.choose("concurrent-replica-rebuild-per-node-limit", "");
     world.settle();

@@ -85,7 +85,8 @@ impl World {
                 if status.is_discarded(replica) {
                     continue;
                 }
-                let (replica, by) = (replica.clone(), recovery.id.clone());
+                let replica = replica.clone();
+                let by = recovery.id.clone();
                 status.quarantined.push(QuarantinedReplica { replica, at: Time(now), by, purging: false });
             }
             let account = RecoveryHistoryEntry {
@@ -216,7 +217,8 @@ fn a_stale_replica_is_forced_and_the_others_are_kept_until_purged() {
         assert!(world.data.values().any(|data| data.contains_key(&aside.replica)));
         assert!(!status.config.as_ref().unwrap().names(&aside.replica));
     }
-    let (one, other) = (status.quarantined[0].replica.clone(), status.quarantined[1].replica.clone());
+    let one = status.quarantined[0].replica.clone();
+    let other = status.quarantined[1].replica.clone();
     world.delete(Kind::Replica, &other);
     world.settle();
     assert!(world.data.values().any(|data| data.contains_key(&other)), "deleting its object purges nothing");

@@ -80,10 +80,12 @@ impl World {
         }
         for node in NODES {
             let unreported = if self.space.hidden.contains(node) { self.filler(node) } else { 0 };
-            let (free, snapshots) = (self.free(node) + unreported, self.snapshot_bytes(node));
+            let free = self.free(node) + unreported;
+            let snapshots = self.snapshot_bytes(node);
             let agent = self.truth.agents.get_mut(node).unwrap();
             let disk = agent.disks.get_mut("d").unwrap();
-            (disk.available_bytes, disk.snapshot_bytes) = (free, snapshots);
+            disk.available_bytes = free;
+            disk.snapshot_bytes = snapshots;
             agent.replicas.iter_mut().for_each(|(name, replica)| replica.allocated_bytes = self.space.head(name));
         }
     }
@@ -121,7 +123,8 @@ impl World {
 
     /// Fills the replica's head as far as its disk allows. Returns whether all of it was written.
     fn allocate(&mut self, volume: &str, replica: &str) -> bool {
-        let (node, size) = (self.home_of(replica), self.config(volume).unwrap().size);
+        let node = self.home_of(replica);
+        let size = self.config(volume).unwrap().size;
         let has = size.min(self.space.head(replica) + self.free(&node));
         assert!(has == size || self.filler(&node) > 0, "rule 27: a write to {replica} fails without over-provisioning");
         self.space.heads.insert(replica.to_owned(), has);
@@ -153,7 +156,8 @@ impl World {
         for replica in full {
             self.swap(volume, |config| eject(config, &replica));
             let member = self.agent(&node).engines.get_mut(volume).unwrap().replicas.get_mut(&replica).unwrap();
-            (member.mode, member.cause) = (MemberMode::Out, Some(FailureCause::OutOfSpace));
+            member.mode = MemberMode::Out;
+            member.cause = Some(FailureCause::OutOfSpace);
             self.space.ejected.insert(replica);
         }
     }
@@ -237,7 +241,10 @@ fn live_through(history: Vec<Use>) {
             }
             Use::Clone if world.truth.snapshots.get("s1").is_some() && world.truth.volumes.get("c").is_none() => {
                 world.want_clone("c", "s1");
-                world.edit_volume("c", |spec| (spec.size, spec.number_of_replicas) = (25 * GIB, 1));
+                world.edit_volume("c", |spec| {
+                    spec.size = 25 * GIB;
+                    spec.number_of_replicas = 1;
+                });
             }
             Use::Clone => {}
             Use::Fill(node, gib) => world.leave_free(NODES[*node], gib * GIB),

@@ -94,7 +94,8 @@ fn a_previous_owner_does_nothing_whichever_cache_is_stale() {
         let before = world.truth.clone();
         world.want("v", Some("n2"));
         world.settle();
-        let (after, agents) = (world.truth.clone(), world.seen_by("n1").agents);
+        let after = world.truth.clone();
+        let agents = world.seen_by("n1").agents;
         world.manage_by("n1", &[before, after.clone()], &Kind::ALL.map(|kind| usize::from(kind == old)));
         assert_eq!(world.truth.engine_of("v"), after.engine_of("v"), "{old:?}");
         assert_eq!(world.seen_by("n1").agents, agents, "{old:?}");

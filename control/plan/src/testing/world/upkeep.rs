@@ -33,7 +33,8 @@ fn with_images() -> World {
     let mut world = world_with_volume();
     for node in NODES {
         let software = &mut world.agent(node).software;
-        (software.version, software.program) = (env!("CARGO_PKG_VERSION").to_owned(), Some(started("")));
+        software.version = env!("CARGO_PKG_VERSION").to_owned();
+        software.program = Some(started(""));
     }
     for (name, digest) in [("new", "1"), ("broken", "2"), ("forged", "")] {
         let spec = EngineImageSpec { binary: "/addax-engine".to_owned(), sha256: digest.to_owned() };

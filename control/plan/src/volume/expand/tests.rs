@@ -103,7 +103,8 @@ fn rule_20_without_space_for_all_no_replica_is_expanded() {
 
 #[test]
 fn rule_20_the_volume_waits_for_a_rebuild_and_for_an_in_sync_replica_but_not_for_a_failed_one() {
-    let (a, b) = (replica("a", "v").on("n1", "d").size(4 * MIB).running(), || replica("b", "v").on("n2", "d"));
+    let a = replica("a", "v").on("n1", "d").size(4 * MIB).running();
+    let b = || replica("b", "v").on("n2", "d");
     let seen = wanted(4).with(a);
     let attached = |in_sync| volume("v").replicas(2).in_sync(in_sync).attached_to("n1");
     for (volume, other, says) in [

@@ -156,7 +156,8 @@ fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Opt
     let damaged = seen.is_some_and(|seen| seen.damaged);
     match &status.verify {
         Some(verify) if verify.lost + verify.undecided > 0 => {
-            let (lost, undecided) = (verify.lost, verify.undecided);
+            let lost = verify.lost;
+            let undecided = verify.undecided;
             let text =
                 format!("{lost} bytes are corrupted on all replicas, and the replicas differ in {undecided} bytes");
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
@@ -173,7 +174,8 @@ fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Opt
 /// The event for newly found corruption or for the end of a verification.
 pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     let of = |volume: &Volume| volume.status.as_ref().and_then(|status| status.integrity.clone()).unwrap_or_default();
-    let (before, now) = (of(old), of(new));
+    let before = of(old);
+    let now = of(new);
     let ended = |status: &IntegrityStatus| status.verify.clone().filter(|verify| !verify.is_under_way());
     if let Some(verify) = ended(&now).filter(|verify| ended(&before).is_none_or(|before| before.id != verify.id)) {
         let severity = if verify.is_good() { Severity::Normal } else { Severity::Warning };

@@ -83,7 +83,8 @@ fn a_verification_runs_once_and_resumes_on_another_engine() {
     tell(&mut seen, over);
     let (seen, none) = step_at(&seen, 3);
     assert_eq!(none, []);
-    let (done, status) = (verify(&seen), seen.volumes.get("v").unwrap().status.clone().unwrap());
+    let done = verify(&seen);
+    let status = seen.volumes.get("v").unwrap().status.clone().unwrap();
     assert!(done.phase == VerifyPhase::Verified && !done.is_good() && done.ended_at == Some(Time(at(3))));
     let intact = condition::get(&status.conditions, CONDITION_INTACT).unwrap();
     assert_eq!((intact.status, intact.reason.as_str()), (ConditionStatus::False, "Corrupted"));

@@ -103,7 +103,8 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
     if let Some(why) = held(pass.old) {
         return Err(format!("the volume is on hold: {why}"));
     }
-    let (name, volume) = (&request.snapshot, pass.name);
+    let name = &request.snapshot;
+    let volume = pass.name;
     let Some(snapshot) = pass.observed.snapshots.get(name).filter(|found| found.spec.volume == volume) else {
         return Err(format!("volume {volume} has no snapshot {name:?}; see `addax snapshot list {volume}`"));
     };
@@ -113,14 +114,16 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
     }
     let status = usable(snapshot)?;
     if status.size > config.size {
-        let (has, size) = (status.size, config.size);
+        let has = status.size;
+        let size = config.size;
         return Err(format!("snapshot {name} ({has} bytes) is larger than the volume ({size} bytes)"));
     }
     let holders = config.in_sync.iter().filter(|replica| status.replicas.contains_key(*replica)).count();
     let least = config.min_in_sync.max(1) as usize;
     if holders < least {
         let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
-        let (has, in_sync) = (has.join(", "), config.in_sync.join(", "));
+        let has = has.join(", ");
+        let in_sync = config.in_sync.join(", ");
         return Err(format!(
             "too few in-sync replicas have snapshot {name}: found {holders}, but spec.minInSync requires {least} \
              (replicas with the snapshot: {has}; in-sync replicas: {in_sync})"
@@ -160,7 +163,8 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     if pass.old.spec.frontend != Frontend::None && !hosts.is_empty() {
         hosts.sort_unstable();
         hosts.dedup();
-        let (names, hosts) = (names.join(", "), hosts.join(", "));
+        let names = names.join(", ");
+        let hosts = hosts.join(", ");
         return Err(format!(
             "the volume is attached for host {hosts} (ticket {names}); first run `addax volume detach {}`, or stop \
              the pods that use it",
@@ -276,7 +280,9 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     revert.epoch = config.epoch;
     let snapshot = pass.observed.snapshots.get(&revert.snapshot).and_then(|found| found.status.as_ref());
     let holders = snapshot.map(|status| status.replicas.keys().cloned().collect()).unwrap_or_default();
-    let (volume, snapshot, head) = (pass.name.to_owned(), revert.snapshot_uuid.clone(), revert.head.clone());
+    let volume = pass.name.to_owned();
+    let snapshot = revert.snapshot_uuid.clone();
+    let head = revert.head.clone();
     let call = AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted: revert.accepted.clone() });
     Some(Action::Agent { node: agent.0, call })
 }
@@ -317,7 +323,8 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
         let revert = volume.status.as_ref()?.revert.clone()?;
         Some((revert.id.clone(), revert.phase, revert))
     };
-    let (before, (id, now, revert)) = (phase(old), phase(new)?);
+    let before = phase(old);
+    let (id, now, revert) = phase(new)?;
     if before.is_some_and(|(old_id, then, _)| old_id == id && then == now) {
         return None;
     }

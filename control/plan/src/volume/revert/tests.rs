@@ -26,7 +26,8 @@ fn asked() -> Observed {
 
 fn request(seen: Observed, id: &str, snapshot: &str) -> Observed {
     change(seen, |volume| {
-        let (id, snapshot) = (id.to_owned(), snapshot.to_owned());
+        let id = id.to_owned();
+        let snapshot = snapshot.to_owned();
         volume.spec.number_of_replicas = 2;
         volume.spec.revert = Some(RevertRequest { id, snapshot, not_after: Some(Time(at(50))) });
     })
@@ -85,7 +86,8 @@ fn head(calls: &[AgentCall]) -> String {
 fn record(seen: Observed, head: &str, epoch: u64) -> Observed {
     change(seen, |volume| {
         let config = volume.status.as_mut().unwrap().config.as_mut().unwrap();
-        (config.epoch, config.snapshots.head) = (epoch, head.to_owned());
+        config.epoch = epoch;
+        config.snapshots.head = head.to_owned();
     })
 }
 

@@ -91,7 +91,9 @@ impl Inner {
     }
 
     fn submit_to_base(self: &Rc<Self>, core: &Core, io: Io, bufs: Bufs) {
-        let (op, lba, blocks) = (io.op, io.lba, io.blocks);
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
         let tag = self.running.borrow_mut().insert(io) as u64;
         self.base.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
@@ -99,9 +101,11 @@ impl Inner {
     /// Returns the encrypted data of a write, or `None` if the pool is exhausted.
     fn encrypted(&self, core: &Core, io: &Io) -> Option<Bufs> {
         let most = core.pool().max_len() / self.block_size * self.block_size;
-        let (mut left, mut lba) = (io.bytes(), io.lba);
+        let mut left = io.bytes();
+        let mut lba = io.lba;
         let mut sources = io.bufs.iter();
-        let (mut source, mut at) = (sources.next(), 0);
+        let mut source = sources.next();
+        let mut at = 0;
         let mut out = Bufs::new();
         while left > 0 {
             let mut buf = core.pool().take(left.min(most))?;
@@ -110,9 +114,11 @@ impl Inner {
                 let from = source?;
                 let now = (from.len() - at).min(buf.len() - filled);
                 buf.copy_from_memory(&from.slice(at..at + now), filled);
-                (filled, at) = (filled + now, at + now);
+                filled += now;
+                at += now;
                 if at == from.len() {
-                    (source, at) = (sources.next(), 0);
+                    source = sources.next();
+                    at = 0;
                 }
             }
             left -= buf.len();
@@ -127,7 +133,8 @@ impl Inner {
 
     fn decrypt(&self, io: &Io) {
         let mut scratch = self.scratch.borrow_mut();
-        let (mut lba, mut filled) = (io.lba, 0);
+        let mut lba = io.lba;
+        let mut filled = 0;
         // Buffer index and offset of the block in the scratch space. A block may span several buffers.
         let mut begin = (0, 0);
         for (index, buf) in io.bufs.iter().enumerate() {
@@ -138,11 +145,13 @@ impl Inner {
                 }
                 let now = (buf.len() - at).min(self.block_size - filled);
                 buf.copy_to(at, &mut scratch[filled..filled + now]);
-                (at, filled) = (at + now, filled + now);
+                at += now;
+                filled += now;
                 if filled == self.block_size {
                     self.key.xts.decrypt(lba, &mut scratch);
                     scatter(&io.bufs, begin, &scratch);
-                    (lba, filled) = (lba + 1, 0);
+                    lba += 1;
+                    filled = 0;
                 }
             }
         }
@@ -184,11 +193,13 @@ impl Inner {
 
 /// Copies a block back into `bufs`, starting at the given buffer index and offset.
 fn scatter(bufs: &Bufs, (index, at): (usize, usize), block: &[u8]) {
-    let (mut at, mut done) = (at, 0);
+    let mut at = at;
+    let mut done = 0;
     for buf in &bufs[index..] {
         let now = (buf.len() - at).min(block.len() - done);
         buf.copy_from(&block[done..done + now], at);
-        (at, done) = (0, done + now);
+        at = 0;
+        done += now;
         if done == block.len() {
             return;
         }

@@ -87,7 +87,8 @@ pub fn from_keyring(app: &App, name: &str) -> Result<Arc<Key>, i32> {
 }
 
 fn checked(key: &str, key2: &str) -> Result<Xts, i32> {
-    let (key, key2) = (unhex(key).ok_or(libc::EINVAL)?, unhex(key2).ok_or(libc::EINVAL)?);
+    let key = unhex(key).ok_or(libc::EINVAL)?;
+    let key2 = unhex(key2).ok_or(libc::EINVAL)?;
     // Compare in constant time, so that timing does not reveal how much of the keys is equal.
     let differs = key.iter().zip(key2.iter()).fold(0, |all, (a, b)| all | (a ^ b)) != 0;
     let xts = Xts::new(&key, &key2).ok_or(libc::EINVAL)?;
@@ -126,7 +127,8 @@ pub fn make(
     if find(app, name).is_some() {
         return Err(libc::EEXIST);
     }
-    let (key, key2) = (Zeroizing::new(key.to_owned()), Zeroizing::new(key2.to_owned()));
+    let key = Zeroizing::new(key.to_owned());
+    let key2 = Zeroizing::new(key2.to_owned());
     let shown = Some(ReportedKey { key, key2, with_mode: mode.is_some() });
     let made = Arc::new(Key { name: name.to_owned(), xts, shown });
     keys.0.borrow_mut().push(Arc::clone(&made));

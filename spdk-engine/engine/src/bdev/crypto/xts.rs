@@ -128,7 +128,8 @@ mod tests {
     /// must differ, as it must for a different LBA.
     #[test]
     fn the_block_number_is_the_upper_half_of_the_tweak() {
-        let (key, key2) = ([0x11; 16], [0x22; 16]);
+        let key = [0x11; 16];
+        let key2 = [0x22; 16];
         let xts = Xts::new(&key, &key2).unwrap();
         let mut data = vec![0x44; 32];
         xts.encrypt(0x33_3333_3333, &mut data);

@@ -72,7 +72,8 @@ impl Channel for LvolChannel {
     }
 
     fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
-        let (clusters, mut view) = (self.inner.clusters, self.inner.view.borrow_mut());
+        let clusters = self.inner.clusters;
+        let mut view = self.inner.view.borrow_mut();
         let (first, within) = clusters.locate(lba);
         let end = (lba + most).div_ceil(clusters.blocks);
         let cluster_size = clusters.blocks * u64::from(self.inner.volume.store.block_size);
@@ -252,7 +253,8 @@ impl Inner {
         let origin = io.divert(Rc::clone(self) as Rc<dyn IoSink>, entry.key() as u64);
         entry.insert(Running::Whole { origin, period, then });
         drop(running);
-        (io.lba, io.blocks) = (lba, blocks);
+        io.lba = lba;
+        io.blocks = blocks;
         self.store.base.submit(core, io);
     }
 

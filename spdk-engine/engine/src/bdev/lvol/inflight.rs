@@ -101,7 +101,9 @@ mod tests {
                 1 => Just(Step::Barrier),
             ], 0..80)) {
             let flights = InFlightCounter::default();
-            let (mut next, mut open, mut barriers) = (0u64, Vec::new(), Vec::new());
+            let mut next = 0u64;
+            let mut open = Vec::new();
+            let mut barriers = Vec::new();
             for step in steps {
                 match step {
                     Step::Begin => {

@@ -121,7 +121,8 @@ async fn open_on(
 ) -> Result<(Owned, LoadReport), Error> {
     let serving = Rc::new(Serving::default());
     let hooks = Rc::new(EngineHooks { core: core.clone(), store: id, serving: Rc::clone(&serving) });
-    let (as_device, as_hooks) = (Rc::clone(&device) as Rc<dyn Device>, Rc::clone(&hooks) as Rc<dyn Hooks>);
+    let as_device = Rc::clone(&device) as Rc<dyn Device>;
+    let as_hooks = Rc::clone(&hooks) as Rc<dyn Hooks>;
     let externals: RefCell<HashMap<String, Arc<Entry>>> = RefCell::default();
     let (store, report) = match how {
         Open::Format(options) => (Store::format(as_device, as_hooks, options).await?, LoadReport::default()),
@@ -287,7 +288,9 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     };
     for ask in asks {
         owned.serving.begin(key.blob);
-        let (owned, lvol, core_in_task) = (Rc::clone(&owned), lvol.clone(), core.clone());
+        let owned = Rc::clone(&owned);
+        let lvol = lvol.clone();
+        let core_in_task = core.clone();
         core.spawn(async move {
             let status = owned.run(&lvol, ask.want).await;
             owned.serving.end(key.blob);

@@ -112,7 +112,8 @@ impl CoreLvolState {
     fn channels_where(&self, store: StoreId, wanted: impl Fn(LvolKey) -> bool) -> Vec<Rc<Inner>> {
         let stores = self.stores.borrow();
         let Some(store) = stores.get(&store) else { return Vec::new() };
-        let (open, channels) = (store.channels.borrow(), self.channels.borrow());
+        let open = store.channels.borrow();
+        let channels = self.channels.borrow();
         let wanted = open.iter().filter(|(key, _)| wanted(*key));
         wanted.filter_map(|(_, id)| channels.get(id).cloned()).collect()
     }

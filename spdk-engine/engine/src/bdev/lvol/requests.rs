@@ -79,7 +79,8 @@ impl Inner {
     /// Requests that the range of an unmap or write-zeroes be cleared.
     pub(super) fn request_clear(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
-        let (offset, len) = (io.lba * block_size, io.blocks * block_size);
+        let offset = io.lba * block_size;
+        let len = io.blocks * block_size;
         let unmap = io.op == IoOp::Unmap;
         let want = if unmap { OwnerOp::Unmapped { offset, len } } else { OwnerOp::Zeroes { offset, len } };
         self.ask(core, PendingRequest::Clear(io), want);
@@ -102,7 +103,8 @@ impl Inner {
         if asks.is_empty() {
             return;
         }
-        let (owner, key) = (self.volume.store.owner, self.volume.key());
+        let owner = self.volume.store.owner;
+        let key = self.volume.key();
         if owner == core.id() {
             return owner::serve(core, key, asks);
         }

@@ -77,7 +77,8 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
             break;
         }
         out.push(buf.slice(start..start + now));
-        (start, len) = (0, len - now);
+        start = 0;
+        len -= now;
     }
     out
 }
@@ -131,7 +132,8 @@ impl Inner {
         let is_fua = io.op == IoOp::Write { fua: true };
         let flush = (is_fua && self.volume.store.has_volatile_metadata()).then_some(None);
         let op = if flush.is_some() { IoOp::Write { fua: false } } else { io.op };
-        let (lba, bufs) = (io.lba, io.bufs.clone());
+        let lba = io.lba;
+        let bufs = io.bufs.clone();
         // Start with one extra count so that the parent cannot complete before all children are submitted.
         let split = Split { io, left: 1, status: Status::SUCCESS, flush };
         let key = self.splits.borrow_mut().insert(split);
@@ -182,7 +184,8 @@ impl Inner {
         if !offset.is_multiple_of(block_size) || !there.is_multiple_of(block_size) {
             return self.fail(split, Status::INTERNAL_ERROR);
         }
-        let (lba, blocks) = (offset / block_size, there / block_size);
+        let lba = offset / block_size;
+        let blocks = there / block_size;
         self.send(core, &chan, split, IoOp::Read, lba, blocks, slice(&bufs, 0, there as usize));
     }
 

@@ -247,7 +247,8 @@ impl Lvols {
     {
         let id = store.shared.id;
         let call = self.app.core().call_async(store.shared.owner, move |core| {
-            let (owned, core) = (owner::find(core, id), core.clone());
+            let owned = owner::find(core, id);
+            let core = core.clone();
             async move {
                 let owned = owned.ok_or(Error::Unloaded)?;
                 operation(core, owned).await
@@ -322,7 +323,8 @@ impl Lvols {
     }
 
     fn claim_base(self: &Rc<Self>, name: &str, id: StoreId, owner: CoreId) -> Result<Desc, BdevError> {
-        let (lvols, base) = (Rc::downgrade(self), name.to_owned());
+        let lvols = Rc::downgrade(self);
+        let base = name.to_owned();
         self.app.registry().open(name, Access::WriteOne(MODULE), move |event| {
             let Some(lvols) = lvols.upgrade() else { return };
             match (event, lvols.store(id)) {
@@ -445,7 +447,8 @@ impl Lvols {
 
     /// Waits until no core has a channel to the lvstore.
     async fn wait_for_release(&self, store: &LvolStore) {
-        let (core, id) = (self.app.core(), store.shared.id);
+        let core = self.app.core();
+        let id = store.shared.id;
         let deadline = core.now() + RELEASE_TIMEOUT_NS;
         loop {
             let peers = core.peers();
@@ -541,7 +544,9 @@ impl Lvols {
             return;
         }
         lock(&store.shared.externals).insert(id.to_owned(), Arc::clone(entry));
-        let (lvols, id, entry) = (Rc::clone(self), id.to_owned(), Arc::clone(entry));
+        let lvols = Rc::clone(self);
+        let id = id.to_owned();
+        let entry = Arc::clone(entry);
         let busy = examine::busy(&self.app);
         self.app.core().spawn(async move {
             let _busy = busy;
@@ -684,7 +689,8 @@ fn log_opened(base: &str, opened: &owner::Opened) {
     for repaired in &opened.report.repaired {
         tracing::warn!(base, store = opened.info.name, repaired, "completed an operation that a crash had interrupted");
     }
-    let (store, volumes) = (&opened.info.name, opened.volumes.len());
+    let store = &opened.info.name;
+    let volumes = opened.volumes.len();
     tracing::info!(base, store, volumes, recovered = opened.report.recovered, "lvstore opened");
 }
 

@@ -52,7 +52,8 @@ fn check_devices(mirror: &Mirror, grown: &BTreeSet<ReplicaId>, size_bytes: u64) 
     for (replica, claim) in claims.iter().filter(|(replica, _)| grown.iter().any(|g| g.as_str() == replica.as_str())) {
         let meta = claim.meta.iter().map(|meta| (meta, meta_bytes));
         for (device, needed) in std::iter::once((&claim.data, size_bytes)).chain(meta) {
-            let (info, has) = (device.entry().bdev.info(), bytes_of(&device.entry().bdev.info()));
+            let info = device.entry().bdev.info();
+            let has = bytes_of(&device.entry().bdev.info());
             if has < needed {
                 return Err(refuse(format!(
                     "replicas: {replica:?} is not allowed: its device {:?} has {has} bytes, at least {needed} are needed",

@@ -124,10 +124,14 @@ fn has_meta_blocks(info: &BdevInfo) -> bool {
 }
 
 fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Result<Desc, RpcError> {
-    let (on_app, name, replica) = (app.clone(), mirror.to_owned(), leg.replica.clone());
+    let on_app = app.clone();
+    let name = mirror.to_owned();
+    let replica = leg.replica.clone();
     let desc = app.registry().open(device, Access::Exclusive("mirror"), move |event| {
         if event == BdevEvent::Removing {
-            let (app, name, replica) = (on_app.clone(), name.clone(), replica.clone());
+            let app = on_app.clone();
+            let name = name.clone();
+            let replica = replica.clone();
             on_app.core().spawn(async move {
                 match drop_leg(&app, &name, &replica).await {
                     // ENOENT means that the leg was already dropped when its other bdev was removed.

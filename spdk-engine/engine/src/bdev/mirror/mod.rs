@@ -280,7 +280,8 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
     for (index, leg) in request.legs.iter().enumerate() {
         let replica = ReplicaId::new(&leg.replica).map_err(|e| refuse(e.to_string()))?;
         let LegParams { local, boot_id: ref instance, changed, rolled_back, .. } = *leg;
-        let (meta, instance) = (leg.meta_bdev_name.is_some(), instance.clone());
+        let meta = leg.meta_bdev_name.is_some();
+        let instance = instance.clone();
         legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed, rolled_back });
     }
     let resync_from = match &request.resync_from {
@@ -315,8 +316,10 @@ fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
     let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is not valid base64: {error}")))?;
     let inherited = RegionBits::from_bytes(regions, &bytes);
     let allowed = || refuse(format!("dirty_regions has {} bytes: one bit for each of {regions} regions", bytes.len()));
-    let (inherited, served) = (inherited.ok_or_else(allowed)?, request.served_epoch.map(Epoch));
-    let (reverted, outdated) = (request.reverted, request.outdated);
+    let inherited = inherited.ok_or_else(allowed)?;
+    let served = request.served_epoch.map(Epoch);
+    let reverted = request.reverted;
+    let outdated = request.outdated;
     Ok(Some(MetaInit { inherited, served, reverted, outdated }))
 }
 
@@ -388,7 +391,8 @@ async fn remove_leg(app: &App, params: Option<Value>) -> RpcResult {
 
 async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> {
     let mirror = Mirrors::find(app, name)?;
-    let (name, replica) = (name.to_owned(), replica.to_owned());
+    let name = name.to_owned();
+    let replica = replica.to_owned();
     let removed = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.remove_leg(core, &replica))
     });

@@ -35,7 +35,8 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let mirror = Mirrors::find(app, &request.name)?;
     let of = SnapshotId::new(&request.snapshot).map_err(|error| refuse(error.to_string()))?;
     let head = Head { id: head_id(&request.head)?, of };
-    let (name, within_ns) = (request.name, wait_ns("within_ms", request.within_ms)?);
+    let name = request.name;
+    let within_ns = wait_ns("within_ms", request.within_ms)?;
     let ready = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.revert_begin(core, head, within_ns)))
     });

@@ -29,7 +29,8 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let request: SnapshotBegin = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
-    let (name, hold_ns) = (request.name, wait_ns("hold_ms", request.hold_ms)?);
+    let name = request.name;
+    let hold_ns = wait_ns("hold_ms", request.hold_ms)?;
     let held = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.snapshot_begin(core, id, hold_ns)))
     });

@@ -29,7 +29,9 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
         match io.op {
             IoOp::Write { .. } => io.op = IoOp::Write { fua: true },
             IoOp::Unmap | IoOp::WriteZeroes => {
-                let (op, lba, blocks) = (io.op, io.lba, io.blocks);
+                let op = io.op;
+                let lba = io.lba;
+                let blocks = io.blocks;
                 let sink = Rc::new(ThenFlush { channel: Rc::clone(&self.0), host: Cell::new(Some(io)) });
                 io = Io::new(op, lba, blocks, Bufs::new(), sink, CHANGE);
             }

@@ -200,7 +200,8 @@ impl Channel for NvmeChannel {
 
 impl Drop for NvmeChannel {
     fn drop(&mut self) {
-        let (queue, user) = (Rc::clone(&self.queue), self.user);
+        let queue = Rc::clone(&self.queue);
+        let user = self.user;
         self.core.defer(move |core| queue.release(core, user));
     }
 }

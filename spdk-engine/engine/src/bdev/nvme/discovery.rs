@@ -190,7 +190,8 @@ impl Service {
     }
 
     async fn run(self: Rc<Self>) {
-        let (core, mut last_error) = (self.app.core(), None);
+        let core = self.app.core();
+        let mut last_error = None;
         while !self.is_stopping() {
             let outcome = match Controller::connect(core, &**self.app.net(), self.params.clone()).await {
                 Ok(controller) => {

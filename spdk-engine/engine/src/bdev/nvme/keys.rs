@@ -55,7 +55,8 @@ pub fn of_attach(app: &App, request: &Attach, between: (&str, &str)) -> Result<H
             "addax_concatenate true: allowed only with a dhchap_key, and without a psk",
         ));
     }
-    let (keys, terms) = (HostKeys::default(), terms(app, between, &names)?);
+    let keys = HostKeys::default();
+    let terms = terms(app, between, &names)?;
     keys.set(names, terms);
     keys.set_concatenates(request.addax_concatenate);
     keys.set_psk(keyring::psk(app, between, request.psk.as_deref())?);

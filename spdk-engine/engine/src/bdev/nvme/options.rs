@@ -174,7 +174,8 @@ impl Timeouts {
     /// Whether the three values are consistent according to SPDK's rules.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let (delay, fast) = (self.reconnect_delay_sec, self.fast_io_fail_sec);
+        let delay = self.reconnect_delay_sec;
+        let fast = self.fast_io_fail_sec;
         match u32::try_from(self.ctrlr_loss_sec) {
             Err(_) => self.ctrlr_loss_sec == -1 && delay > 0 && (fast == 0 || fast >= delay),
             Ok(0) => delay == 0 && fast == 0,

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn best_paths_are_chosen_according_to_the_policy() {
-        let (passive, ranks) = (Policy::default(), [Optimized, NonOptimized, Unusable, Optimized]);
+        let passive = Policy::default();
+        let ranks = [Optimized, NonOptimized, Unusable, Optimized];
         let active = |selector, min_io| Policy { policy: Mode::ActiveActive, selector, min_io };
         assert_eq!(taken(passive, &ranks, true), [0; 6]);
         assert_eq!(taken(passive, &ranks, false), [3; 6]);

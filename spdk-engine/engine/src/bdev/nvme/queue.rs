@@ -118,7 +118,8 @@ impl PathQueue {
             queues.next_instance.set(instance);
             let queue = Rc::new(Self::new(Arc::clone(shared), instance));
             queues.by_id.borrow_mut().insert(shared.id, Rc::clone(&queue));
-            let (id, from) = (shared.id, core.id());
+            let id = shared.id;
+            let from = core.id();
             core.post(CONTROL, move |core| ctrl::request_queue(core, id, from, instance));
             queue
         });
@@ -161,7 +162,9 @@ impl PathQueue {
             return;
         }
         let queues = core.local(Queues::default);
-        let (id, instance, from) = (self.shared.id, self.instance, core.id());
+        let id = self.shared.id;
+        let instance = self.instance;
+        let from = core.id();
         let ours = queues.by_id.borrow().get(&id).is_some_and(|q| Rc::ptr_eq(q, self));
         if !ours {
             return;
@@ -277,7 +280,8 @@ impl PathQueue {
         if !self.shared.no_replay || self.check_scheduled.replace(true) {
             return;
         }
-        let (queue, ended) = (Rc::downgrade(self), self.ended.get());
+        let queue = Rc::downgrade(self);
+        let ended = self.ended.get();
         let check_progress = move |core: &Core| {
             if let Some(queue) = queue.upgrade() {
                 queue.check_progress(core, ended);
@@ -288,7 +292,8 @@ impl PathQueue {
 
     fn check_progress(self: &Rc<Self>, core: &Core, ended: u64) {
         self.check_scheduled.set(false);
-        let (has_tasks, oldest_direct) = (!self.tasks.borrow().is_empty(), self.oldest_direct());
+        let has_tasks = !self.tasks.borrow().is_empty();
+        let oldest_direct = self.oldest_direct();
         if self.state.get() != State::Up || !has_tasks && oldest_direct.is_none() {
             return self.leave_if_unused(core);
         }
@@ -296,7 +301,8 @@ impl PathQueue {
             return self.report_loss(core, self.session.get(), &Loss::Deadline);
         }
         if has_tasks && self.ended.get() == ended {
-            let (id, session) = (self.shared.id, self.session.get());
+            let id = self.shared.id;
+            let session = self.session.get();
             core.post(CONTROL, move |core| ctrl::probe_liveness(core, id, session));
         }
         self.schedule_progress_check(core);
@@ -408,7 +414,8 @@ impl PathQueue {
     }
 
     fn report_loss(self: &Rc<Self>, core: &Core, session: u64, loss: &Loss) {
-        let (id, text) = (self.shared.id, loss.to_string());
+        let id = self.shared.id;
+        let text = loss.to_string();
         self.lose(core, Down::Reconnecting);
         core.post(CONTROL, move |core| ctrl::lost(core, id, session, &text));
     }
@@ -516,7 +523,10 @@ impl Owner for SessionOwner {
     fn overdue(self: Rc<Self>, core: &Core, cids: Vec<u16>) {
         let Some(queue) = self.queue.upgrade() else { return };
         let Some(conn) = queue.conn.borrow().clone() else { return };
-        let (id, session, qid, there) = (queue.shared.id, self.session, self.qid, core.clone());
+        let id = queue.shared.id;
+        let session = self.session;
+        let qid = self.qid;
+        let there = core.clone();
         core.spawn(async move {
             // Check each command just before aborting it, because command IDs are reused.
             for cid in cids.into_iter().filter(|cid| conn.is_overdue(*cid)) {

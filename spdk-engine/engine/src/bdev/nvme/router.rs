@@ -192,7 +192,8 @@ struct Path {
 
 impl Drop for Path {
     fn drop(&mut self) {
-        let (queue, user) = (Rc::clone(&self.queue), self.user);
+        let queue = Rc::clone(&self.queue);
+        let user = self.user;
         self.core.defer(move |core| queue.release(core, user));
     }
 }
@@ -251,7 +252,8 @@ impl Router {
     }
 
     fn route(self: &Rc<Self>, io: Io, mut retry_context: RetryContext) {
-        let (routes, paths) = (self.routes.borrow(), self.paths.borrow());
+        let routes = self.routes.borrow();
+        let paths = self.paths.borrow();
         let must_choose = routes.is_multi || retry_context.since.is_some();
         let Some(index) = (if must_choose { self.choose(&routes, &paths) } else { Some(0) }) else {
             let comes_back = paths.iter().any(|path| path.queue.is_expected());
@@ -287,7 +289,8 @@ impl Router {
     }
 
     fn back_off(&self, id: u64) {
-        let (paths, now) = (self.paths.borrow(), self.core.now());
+        let paths = self.paths.borrow();
+        let now = self.core.now();
         if let Some(path) = paths.iter().find(|path| path.id == id && path.backoff_until.get() <= now) {
             path.backoff_until.set(now + PATH_BACKOFF_NS);
             self.core.post(CONTROL, move |core| ctrl::rescan_after_path_error(core, id));
@@ -297,7 +300,8 @@ impl Router {
     /// Resets the session of every path. Succeeds if at least one reconnects.
     fn reset(&self, io: Io) {
         let reset = |id| self.core.call_async(CONTROL, move |core| ctrl::reset(core.clone(), id));
-        let (resets, core) = (join_all(self.paths.borrow().iter().map(|path| reset(path.id))), self.core.clone());
+        let resets = join_all(self.paths.borrow().iter().map(|path| reset(path.id)));
+        let core = self.core.clone();
         self.core.spawn(async move {
             let done = resets.await.contains(&Some(true));
             core.complete(io, if done { Status::SUCCESS } else { NO_PATH });

@@ -37,7 +37,8 @@ pub fn register(m: &mut Methods) {
         let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
         for ctrl in table.all().iter().filter(|c| c.is_attached() && !c.attach.is_discovered) {
             for address in ctrl.addresses() {
-                let (traddr, trsvcid) = (address.ip().to_string(), Some(address.port().to_string()));
+                let traddr = address.ip().to_string();
+                let trsvcid = Some(address.port().to_string());
                 let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
                 let params = ctrl.params.keys.add_key_names(params);
                 entries.push(("bdev_nvme_attach_controller".to_owned(), params));
@@ -139,7 +140,8 @@ pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     }
     let table = Controllers::of(app.core());
     let options: Options = table.options.borrow().clone();
-    let (address, from) = (address(&request)?, source(&request)?);
+    let address = address(&request)?;
+    let from = source(&request)?;
     let subnqn = request.subnqn.clone().unwrap_or_default();
     check_nqn("subnqn", &subnqn)?;
     let hostnqn = request.hostnqn.clone().unwrap_or_else(|| Nqn::from_uuid(app.instance()).as_str().to_owned());
@@ -169,7 +171,8 @@ pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
         io_ns: options.io_ns(),
     };
     let aborts = options.action_on_timeout == TimeoutAction::Abort && !request.addax_no_replay;
-    let (retries, generate_uuids) = (options.bdev_retry_count, options.generate_uuids);
+    let retries = options.bdev_retry_count;
+    let generate_uuids = options.generate_uuids;
     Ok(Plan { attach: request, params, timeouts, retries, aborts, generate_uuids })
 }
 

@@ -87,7 +87,9 @@ impl Ctrl {
         next: Option<NamespaceInfo>,
     ) {
         tracing::info!(bdev = old.name(), replaced = next.is_some(), "namespace was removed");
-        let (ctrl, controller, old) = (Rc::clone(self), Rc::clone(controller), Arc::clone(old));
+        let ctrl = Rc::clone(self);
+        let controller = Rc::clone(controller);
+        let old = Arc::clone(old);
         self.core().spawn(async move {
             let core = ctrl.core().clone();
             if let Err(error) = ctrl.app().registry().unregister(&core, old.name()).await {
@@ -117,7 +119,8 @@ impl Ctrl {
             tracing::warn!(controller = self.shared.name, nsid = info.nsid, "more namespaces than max_bdevs");
             return;
         }
-        let (nsid, write_cache) = (info.nsid, controller.data().has_write_cache());
+        let nsid = info.nsid;
+        let write_cache = controller.data().has_write_cache();
         let route = Route { shared: Arc::clone(&self.shared), namespace: info.clone() };
         if let Some(device) = self.siblings().iter().find_map(|other| other.bdevs.borrow().get(&nsid).cloned()) {
             if device.join(self.core(), route, write_cache) {

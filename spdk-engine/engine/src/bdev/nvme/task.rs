@@ -79,7 +79,8 @@ impl Task {
         self.next = 0;
         self.issued = false;
         self.running = 0;
-        (self.batch, self.hole) = (1, 0);
+        self.batch = 1;
+        self.hole = 0;
         self.error = None;
         self.parked = false;
     }
@@ -165,7 +166,8 @@ impl Task {
 
     fn part(&self, first: u64, blocks: u64) -> Bufs {
         let block_size = u64::from(self.limits.block_size);
-        let (offset, len) = ((first * block_size) as usize, (blocks * block_size) as usize);
+        let offset = (first * block_size) as usize;
+        let len = (blocks * block_size) as usize;
         if offset == 0 && len == self.io.bytes() {
             return self.io.bufs.clone();
         }
@@ -186,7 +188,8 @@ impl Task {
             self.hole = self.hole.max(dw0.into());
             if self.running == 0 {
                 self.next += std::mem::take(&mut self.hole);
-                (self.issued, self.batch) = (self.next >= self.io.blocks, BATCH);
+                self.issued = self.next >= self.io.blocks;
+                self.batch = BATCH;
             }
         }
         (self.issued && self.running == 0).then_some(self.error.unwrap_or(Status::SUCCESS))
@@ -227,7 +230,8 @@ mod tests {
                 .map(|b| Buf::copy_of(b).into_slice()).collect::<Bufs>();
             for (op, limit) in [(IoOp::Write { fua: true }, 3), (IoOp::WriteZeroes, 5), (IoOp::Unmap, 7), (IoOp::Read, 3)] {
                 let mut task = task(op, lba, blocks, bufs(), LIMITS);
-                let (mut at, mut moved) = (lba, Vec::new());
+                let mut at = lba;
+                let mut moved = Vec::new();
                 while let Some(command) = task.next_command() {
                     let parsed = IoCommand::parse(&command.sqe).unwrap();
                     let (slba, count) = match parsed {
@@ -257,7 +261,8 @@ mod tests {
 
     #[test]
     fn long_hash_request_is_split_into_commands() {
-        let (out, key) = (Buf::copy_of(&[0; 5 * HASH_SIZE]).into_slice(), Buf::copy_of(&[7; KEY_SIZE]).into_slice());
+        let out = Buf::copy_of(&[0; 5 * HASH_SIZE]).into_slice();
+        let key = Buf::copy_of(&[7; KEY_SIZE]).into_slice();
         let mut task = task(IoOp::Hash, 8, 35, [out, key].into_iter().collect(), EXTENDED);
         let mut parts = Vec::new();
         while let Some(command) = task.next_command() {
@@ -288,7 +293,9 @@ mod tests {
         #[test]
         fn zeroing_skips_only_reported_holes(data in prop::collection::btree_set(0u64..5000, 0..6), reports: bool) {
             let mut task = task(IoOp::WriteZeroes, 0, 5000, Bufs::new(), EXTENDED);
-            let (mut left, mut commands, mut status) = (data.clone(), 0, None);
+            let mut left = data.clone();
+            let mut commands = 0;
+            let mut status = None;
             while status.is_none() {
                 let batch: Vec<_> = std::iter::from_fn(|| task.next_command()).collect();
                 prop_assert!(!batch.is_empty());

@@ -19,7 +19,8 @@ fn assert_rates(world: &mut World, expected: [u64; 2]) {
     let handles = [1, 2].map(|core| world.open("D", core));
     let begin =
         |n: usize| if n.is_multiple_of(2) { handles[n / 2 % 2].read(0, 1) } else { handles[n / 2 % 2].write(0, 1, 7) };
-    let (mut flying, mut done): (Vec<_>, _) = ((0..16).map(begin).collect(), [0_u64; 4]);
+    let mut flying: Vec<_> = (0..16).map(begin).collect();
+    let mut done = [0_u64; 4];
     let end = world.core(1).now() + 4 * NANOS_PER_S;
     while world.core(1).now() < end {
         world.round();

@@ -192,7 +192,8 @@ impl Array {
     /// EINVAL if its geometry does not fit.
     pub fn claimed(&mut self, index: usize, info: &BdevInfo) -> Result<(), i32> {
         let with_superblock = self.with_superblock;
-        let (known_block_size, slot) = (self.block_size, self.slots.get_mut(index).ok_or(libc::EINVAL)?);
+        let known_block_size = self.block_size;
+        let slot = self.slots.get_mut(index).ok_or(libc::EINVAL)?;
         let offset = if with_superblock { data_offset(slot.data_offset, info) } else { slot.data_offset };
         let fits = offset < info.num_blocks
             && offset.checked_add(slot.data_size).is_some_and(|end| end <= info.num_blocks)
@@ -267,7 +268,8 @@ impl Array {
             format::Member::new(s.uuid, s.data_offset, s.data_size, MemberState::Configured, slot as u8)
         };
         let members = self.slots.iter().enumerate().map(entry).collect();
-        let (name, block_size) = (self.name.clone(), self.block_size);
+        let name = self.name.clone();
+        let block_size = self.block_size;
         let mut superblock = RaidSuperblock::new(self.uuid, name, Level::Raid1, block_size, 0, members);
         superblock.raid_size = self.num_blocks;
         superblock
@@ -291,7 +293,9 @@ impl Array {
             slot.uuid = Uuid::nil();
         }
         slot.data_offset = 0;
-        (slot.configured, slot.target, slot.removing) = (false, false, false);
+        slot.configured = false;
+        slot.target = false;
+        slot.removing = false;
     }
 
     /// Records that a member has left an online RAID. Returns whether enough members remain.

@@ -82,7 +82,9 @@ impl CoreRaid {
     }
 
     fn send_to_all(self: &Rc<Self>, core: &Core, io: Io) {
-        let (op, lba, blocks) = (io.op, io.lba, io.blocks);
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
         let mut running = self.running.borrow_mut();
         let key = running.insert(Running {
             io,
@@ -147,7 +149,8 @@ impl CoreRaid {
             return self.read_from(core, key, &other);
         }
         let run = self.running.borrow_mut().remove(key);
-        let (lba, blocks) = (run.io.lba, run.io.blocks);
+        let lba = run.io.lba;
+        let blocks = run.io.blocks;
         if let Some(first) = run.first {
             let id = self.shared.id;
             if !status.is_success() {
@@ -239,14 +242,16 @@ impl CoreRaid {
         if leg.is_some_and(|leg| leg.reported.replace(true)) {
             return;
         }
-        let (id, from) = (self.shared.id, core.id());
+        let id = self.shared.id;
+        let from = core.id();
         core.post(CONTROL, move |core| super::control::member_failed(core, id, member, from));
     }
 }
 
 impl IoSink for Leg {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
-        let (raid, key) = (Rc::clone(&self.raid), tag as usize);
+        let raid = Rc::clone(&self.raid);
+        let key = tag as usize;
         let is_read = raid.running.borrow().get(key).is_some_and(|run| run.io.op == IoOp::Read);
         if is_read { raid.read_done(core, &self, key, status) } else { raid.other_done(core, &self, key, status) }
     }

@@ -302,7 +302,8 @@ impl Channel for RaidChannel {
 pub async fn apply_everywhere(core: &Core, shared: &Arc<Shared>, hold: Option<Held>) -> Result<(), BdevError> {
     let everywhere = core.peers().iter().map(|peer| peer.id).collect::<Vec<CoreId>>();
     let answers = everywhere.into_iter().map(|id| {
-        let (shared, hold) = (Arc::clone(shared), hold.clone());
+        let shared = Arc::clone(shared);
+        let hold = hold.clone();
         core.call_async(id, move |core| CoreRaid::apply(core.clone(), shared, hold))
     });
     // A core that has stopped has no I/O.

@@ -94,7 +94,8 @@ async fn make(app: &App, superblock: &RaidSuperblock, slot: Option<usize>, entry
     tracing::info!(raid = superblock.name, seq_number = superblock.seq_number, "raid found");
     let outcome = match slot {
         Some(_) => {
-            let (superblock, entry) = (superblock.clone(), Arc::clone(entry));
+            let superblock = superblock.clone();
+            let entry = Arc::clone(entry);
             raid.job(async move |raid| join(raid, superblock, entry).await).await
         }
         None => Err(libc::EINVAL),
@@ -163,7 +164,8 @@ async fn awaited(app: &App, entry: &Arc<Entry>) -> Result<(), i32> {
         if !waits || raid.deleting.get() {
             continue;
         }
-        let (entry, name) = (Arc::clone(entry), info.name.clone());
+        let entry = Arc::clone(entry);
+        let name = info.name.clone();
         let taken = raid.job(async move |raid| {
             let slot = raid.array.borrow().awaits(|name| entry.is_called(name), entry.bdev.info().uuid);
             let Some(slot) = slot else { return Ok(()) };

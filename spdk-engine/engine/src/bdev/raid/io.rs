@@ -32,7 +32,8 @@ pub fn worker(core: &Core) -> CoreId {
 /// # Errors
 /// EIO if the device cannot be read.
 pub async fn load(core: &Core, entry: &Arc<Entry>) -> Result<Option<RaidSuperblock>, i32> {
-    let (entry_there, worker) = (Arc::clone(entry), worker(core));
+    let entry_there = Arc::clone(entry);
+    let worker = worker(core);
     let read = core.call_async(worker, move |core| load_here(core.clone(), entry_there));
     core.timeout(DEADLINE_NS, read).await.flatten().unwrap_or(Err(libc::EIO))
 }

@@ -187,7 +187,9 @@ async fn copy_all(raid: &Rc<Raid>, shared: &Arc<Shared>, process: &Process) -> R
     let block_size = u64::from(shared.block_size);
     let window = (u64::from(options.process_window_size_kb) * 1024).div_ceil(block_size);
     let chunk = window.div_ceil(DEPTH).min((COPY_BYTES_MAX / block_size).max(1));
-    let (id, shared_there, bytes) = (process.id, Arc::clone(shared), chunk * block_size);
+    let id = process.id;
+    let shared_there = Arc::clone(shared);
+    let bytes = chunk * block_size;
     let opened = core.call(io::worker(core), move |core| Copier::open(core, id, &shared_there, bytes as usize));
     opened.await.unwrap_or(Err(libc::ENODEV))?;
     let mut outcome = Ok(());
@@ -231,7 +233,9 @@ async fn copy_window(
     let core = raid.app.core();
     let mut outcome = if held { process.stop.get().map_or(Ok(()), Err) } else { Err(libc::ETIMEDOUT) };
     if outcome.is_ok() {
-        let (id, target, range) = (process.id, process.member, range.clone());
+        let id = process.id;
+        let target = process.member;
+        let range = range.clone();
         let copied =
             core.call_async(io::worker(core), move |core| Copier::copy(core.clone(), id, target, range, chunk));
         outcome = core.timeout(WINDOW_DEADLINE_NS, copied).await.flatten().unwrap_or(Err(libc::ETIMEDOUT));
@@ -329,7 +333,8 @@ pub async fn correct(raid: &Rc<Raid>, member: MemberId, lba: u64, blocks: u64) {
     let (hold, held) = raid.hold(&shared, Held::Range(lba..lba + blocks)).await;
     let mut outcome = None;
     if held {
-        let (core, shared_there) = (raid.app.core(), Arc::clone(&shared));
+        let core = raid.app.core();
+        let shared_there = Arc::clone(&shared);
         let corrected = core.call_async(io::worker(core), move |core| {
             let core = core.clone();
             async move { correct_here(&core, &shared_there, member, lba, blocks).await }

@@ -197,7 +197,8 @@ async fn add_base(app: &App, params: Option<Value>) -> RpcResult {
     let missing = format!("raid bdev {} is not found in config", request.raid_bdev);
     let raid = find(app, &request.raid_bdev).ok_or_else(|| RpcError::new(-i64::from(libc::ENODEV), missing))?;
     let refused = |errno: i32| {
-        let (base, name) = (&request.base_bdev, &request.raid_bdev);
+        let base = &request.base_bdev;
+        let name = &request.raid_bdev;
         let text = format!("Failed to add base bdev {base} to RAID bdev {name}: {}", text(errno));
         RpcError::new(-i64::from(errno), text)
     };

@@ -79,7 +79,8 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
     if name.len() > NAME_BYTES_MAX {
         return Err(RpcError::invalid_params(format!("name {name:?}: at most {NAME_BYTES_MAX} bytes are allowed")));
     }
-    let (there, named) = (app.clone(), NbdExportName { address: address.clone(), name: name.clone() });
+    let there = app.clone();
+    let named = NbdExportName { address: address.clone(), name: name.clone() };
     let listener = move |event| {
         if event == BdevEvent::Removing {
             // The error is ignored because the registry logs descriptors that are not closed in time.

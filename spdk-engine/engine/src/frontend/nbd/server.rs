@@ -125,7 +125,8 @@ impl Server {
             Err(_) if address.starts_with('/') => Box::new(listen_at_path(Path::new(address))?),
             Err(_) => return Err(io::Error::other("an IP address with a port, or an absolute path, is allowed")),
         };
-        let (exports, tls) = (Rc::default(), tls.map(|tls| Rc::new(RefCell::new(Rc::new(tls)))));
+        let exports = Rc::default();
+        let tls = tls.map(|tls| Rc::new(RefCell::new(Rc::new(tls))));
         let (task, handle) = accept(app.clone(), listener, Rc::clone(&exports), tls.clone()).remote_handle();
         app.core().spawn(task);
         Ok(Self { exports, tls, address: address.to_owned(), _accepting: handle })
@@ -162,13 +163,15 @@ async fn connection(
     number: usize,
 ) -> io::Result<()> {
     let core = app.core();
-    let (pending, source) = (app.module(|| Pending(Pool::new(KIND, PENDING_MAX))), stream.source());
+    let pending = app.module(|| Pending(Pool::new(KIND, PENDING_MAX)));
+    let source = stream.source();
     let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(OPTION_PAUSE_NS).await);
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
     let export = export.filter(|export| export.accepts_connection()).ok_or(ErrorKind::ConnectionRefused)?;
-    let (entry, end) = (Arc::clone(export.desc.entry()), export.end.clone());
+    let entry = Arc::clone(export.desc.entry());
+    let end = export.end.clone();
     let (growths, asked) = mpsc::channel(0);
     let cores = core.data_cores();
     let to = entry.bdev.home().unwrap_or(cores[number % cores.len()]);

@@ -14,7 +14,8 @@ fn offer(read_only: bool) -> Offer {
 
 #[test]
 fn required_tls_hides_exports_and_discards_earlier_options() {
-    let (offers, go) = ([offer(false)], fields!(0_u32, 0_u16));
+    let offers = [offer(false)];
+    let go = fields!(0_u32, 0_u16);
     let kind = |haggling: &mut Haggling, option, data: &[u8]| {
         haggling.answer(option, data, &offers).get(12..16).map(|kind| Reader(kind).u32().unwrap())
     };
@@ -54,7 +55,9 @@ proptest! {
             let mut reader = Reader(&answer);
             prop_assert!(!answer.is_empty());
             while reader.u64().is_some() {
-                let (of, kind, _body) = (reader.u32().unwrap(), reader.u32().unwrap(), reader.text().unwrap());
+                let of = reader.u32().unwrap();
+                let kind = reader.u32().unwrap();
+                let _body = reader.text().unwrap();
                 prop_assert_eq!((of, kind == 1 || kind >> 31 == 1), (option, reader.0.is_empty()));
             }
             prop_assert!(haggling.agreed.take().is_none() || option == 7);

@@ -31,7 +31,8 @@ impl Tls {
         let certificates = match (&config.certificate, &config.key, &config.authorities) {
             (Some(certificate), Some(key), authorities) => {
                 let authorities = authorities.as_ref().map(|name| read("authorities", name)).transpose()?;
-                let (chain, key) = (read("certificate", certificate)?, read("key", key)?);
+                let chain = read("certificate", certificate)?;
+                let key = read("key", key)?;
                 let made = Certificates::new(&chain, &key, authorities.as_ref().map(|pem| &pem[..]));
                 Some(made.map_err(|error| RpcError::invalid_params(format!("tls: {error}")))?)
             }

@@ -86,7 +86,10 @@ pub async fn serve(
     growths: ResizeSender,
     end: impl Future,
 ) -> io::Result<()> {
-    let (unanswered, replies, executing, changed) = Default::default();
+    let unanswered = Default::default();
+    let replies = Default::default();
+    let executing = Default::default();
+    let changed = Default::default();
     let known_bytes = Cell::new(agreed.offer.bytes);
     let connection =
         Rc::new(Connection { core, chan, agreed, growths, known_bytes, unanswered, replies, executing, changed });
@@ -214,7 +217,8 @@ impl Connection {
                 Some(_) if one => break,
                 _ => extents.push((bytes, is_hole)),
             }
-            (lba, left) = (lba + blocks, left - blocks);
+            lba += blocks;
+            left -= blocks;
             if left == 0 {
                 break;
             }

@@ -120,8 +120,11 @@ impl Request {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
         reader.u32().filter(|magic| *magic == REQUEST_MAGIC)?;
-        let (flags, kind, cookie, offset, length) =
-            (reader.u16()?, reader.u16()?, reader.u64()?, reader.u64()?, reader.u32()?);
+        let flags = reader.u16()?;
+        let kind = reader.u16()?;
+        let cookie = reader.u64()?;
+        let offset = reader.u64()?;
+        let length = reader.u32()?;
         let command = match kind {
             0 => Command::Io(IoOp::Read),
             1 if length > PAYLOAD_BYTES_MAX => return None,
@@ -145,7 +148,8 @@ impl Request {
     /// Validates the request against a bdev that currently has `blocks` blocks, and returns its first block and block
     /// count.
     pub fn check(&self, Negotiated { offer, allocation, .. }: &Negotiated, blocks: u64) -> Result<(u64, u64), Error> {
-        let (length, block) = (u64::from(self.length), u64::from(offer.block_size));
+        let length = u64::from(self.length);
+        let block = u64::from(offer.block_size);
         let (flags, beyond) = match self.command {
             Command::Io(IoOp::Flush) => return Ok((0, blocks)),
             Command::Resize { bytes } => {

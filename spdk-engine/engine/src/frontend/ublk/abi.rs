@@ -82,7 +82,8 @@ pub struct Info {
 impl Info {
     /// The information for adding a device.
     pub fn new(id: u32, (queues, depth): (u16, u16), uuid: Uuid) -> Self {
-        let (features, io_bytes_max) = (FEATURES_NEEDED | CAN_RESIZE, PIECE_BYTES as u32);
+        let features = FEATURES_NEEDED | CAN_RESIZE;
+        let io_bytes_max = PIECE_BYTES as u32;
         Self { queues, depth, io_bytes_max, id, features, mark: mark(uuid), ..Self::default() }
     }
 }

@@ -193,7 +193,8 @@ fn check_device(start: &UblkAttach, has: Option<u32>, wanted: AttachMode) -> Res
 }
 
 async fn attach(app: &App, target: Rc<Target>, start: &UblkAttach, wanted: AttachMode) -> Result<Rc<Disk>, RpcError> {
-    let (name, queues) = (&start.bdev_name, validate_queues(start)?);
+    let name = &start.bdev_name;
+    let queues = validate_queues(start)?;
     let uuid = app.registry().find(name).ok_or_else(|| frontend::missing(name))?.bdev.info().uuid;
     let attached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
@@ -312,7 +313,8 @@ async fn detach(app: &App, uuid: Uuid) -> RpcResult {
 async fn follow_size(app: App, uuid: Uuid) {
     let follow = async |disk: Option<Rc<Disk>>| {
         let Some(disk) = disk.filter(|disk| disk.sectors.get() != disk.device_handle.sectors()) else { return };
-        let (id, sectors) = (disk.info.id, disk.device_handle.sectors());
+        let id = disk.info.id;
+        let sectors = disk.device_handle.sectors();
         if disk.info.features & abi::CAN_RESIZE == 0 {
             return tracing::warn!(id, "before Linux 6.16 a ublk device keeps its size until it is restarted");
         }

@@ -40,8 +40,8 @@ impl Control {
         let mut ring = IoUring::<squeue::Entry128>::builder().build(1)?;
         // Freed only after the completion, because an abandoned command may still write to it.
         let mut payload = ManuallyDrop::new(Box::new(payload));
-        let (address, bytes) =
-            (if size_of::<T>() == 0 { 0 } else { (&raw mut **payload) as u64 }, size_of::<T>() as u16);
+        let address = if size_of::<T>() == 0 { 0 } else { (&raw mut **payload) as u64 };
+        let bytes = size_of::<T>() as u16;
         let mut command = [0; 80];
         let fields = ControlCommand { id, queue: u16::MAX, bytes, address, data, reserved: 0 };
         command[..size_of::<ControlCommand>()].copy_from_slice(fields.as_bytes());
@@ -121,7 +121,8 @@ impl Queues {
 
     fn descriptor(&self, (queue, tag): (u16, u16)) -> io::Result<Descriptor> {
         let mut bytes = [0; size_of::<Descriptor>()];
-        let (table, at) = (self.tables[usize::from(queue)].as_volatile_slice(), usize::from(tag) * bytes.len());
+        let table = self.tables[usize::from(queue)].as_volatile_slice();
+        let at = usize::from(tag) * bytes.len();
         table.read_slice(&mut bytes, at).map_err(io::Error::other)?;
         Ok(zerocopy::transmute!(bytes))
     }

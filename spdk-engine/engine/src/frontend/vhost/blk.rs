@@ -167,13 +167,19 @@ impl Chain {
         size: u16,
         head: u16,
     ) -> Result<Self, &'static str> {
-        let (mut table, mut size, mut index, mut is_indirect) = (table, u32::from(size), head, false);
-        let (mut readable, mut writable, mut is_writing) = (Segments::default(), Segments::default(), false);
+        let mut table = table;
+        let mut size = u32::from(size);
+        let mut index = head;
+        let mut is_indirect = false;
+        let mut readable = Segments::default();
+        let mut writable = Segments::default();
+        let mut is_writing = false;
         for _ in 0..DESCRIPTORS_MAX {
             let at = table.checked_add(u64::from(index) * u64::from(DESCRIPTOR_BYTES));
             let at = at.filter(|_| u32::from(index) < size).ok_or("a descriptor beyond its table")?;
             let descriptor: Descriptor = memory.read_obj(at).map_err(|_| "a descriptor outside of memory")?;
-            let (address, bytes) = (descriptor.addr(), descriptor.len());
+            let address = descriptor.addr();
+            let bytes = descriptor.len();
             if address.checked_add(bytes.into()).is_none() || !memory.check_range(address, bytes as usize) {
                 return Err("a buffer outside of memory");
             }
@@ -181,7 +187,10 @@ impl Chain {
                 if is_indirect || descriptor.has_next() || !bytes.is_multiple_of(DESCRIPTOR_BYTES) {
                     return Err("an indirect table that is nested, chained or of an odd size");
                 }
-                (table, size, index, is_indirect) = (address, bytes / DESCRIPTOR_BYTES, 0, true);
+                table = address;
+                size = bytes / DESCRIPTOR_BYTES;
+                index = 0;
+                is_indirect = true;
                 continue;
             }
             if is_writing && !descriptor.is_write_only() {
@@ -205,7 +214,8 @@ impl Chain {
     /// Parses the request header. Set `durable` for a driver that cannot flush.
     pub fn parsed_request(&self, memory: &GuestMemoryMmap, durable: bool) -> ChainRequest {
         const MAY_UNMAP: u32 = 1;
-        let (mut header, mut range) = (Header::default(), Range::default());
+        let mut header = Header::default();
+        let mut range = Range::default();
         if !self.readable.read(memory, 0, header.as_mut_bytes()) {
             return ChainRequest::Refused(Answer::Failed);
         }

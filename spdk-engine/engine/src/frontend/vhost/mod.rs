@@ -134,7 +134,8 @@ async fn attach(app: &App, config: VhostAttach) -> RpcResult {
     };
     let uuid =
         app.registry().find(&config.dev_name).ok_or_else(|| frontend::missing(&config.dev_name))?.bdev.info().uuid;
-    let (has, ctrlr) = (&controller.config, &config.ctrlr);
+    let has = &controller.config;
+    let ctrlr = &config.ctrlr;
     if controller.is_ending.get() {
         return Err(refusal(libc::EBUSY, format!("ctrlr {ctrlr:?} is being deleted")));
     }
@@ -170,7 +171,10 @@ async fn create(app: &App, config: VhostAttach) -> Result<Rc<Controller>, RpcErr
         Ok(listener) => listener,
         Err(error) => return device_handle.close().await.and(Err(error)),
     };
-    let (session, is_ending, has_ended, changed) = Default::default();
+    let session = Default::default();
+    let is_ending = Default::default();
+    let has_ended = Default::default();
+    let changed = Default::default();
     let controller = Rc::new(Controller { config, socket, device_handle, session, is_ending, has_ended, changed });
     let told = Rc::downgrade(&controller);
     controller.device_handle.on_resize(move || {
@@ -244,7 +248,8 @@ async fn get(app: &App, Get { name }: Get) -> RpcResult {
     };
     let mut told = Vec::new();
     for controller in chosen {
-        let (Controller { config, device_handle, .. }, port) = (&*controller, controller.device_handle.port);
+        let Controller { config, device_handle, .. } = &*controller;
+        let port = controller.device_handle.port;
         let requests = app.core().call(device_handle.core, move |core| port.on(core).requests()).await;
         let session = controller.session.borrow().as_ref().map(|session| {
             json!({ "vid": 0, "id": 0, "name": format!("{}s0", config.ctrlr), "started": session.queues() > 0,

@@ -153,7 +153,8 @@ impl Ring {
     }
 
     fn begin(self: &Rc<Self>, core: &Core, head: u16) -> Result<(), Fault> {
-        let (table, size) = (GuestAddress(self.queue.borrow().desc_table()), self.queue.borrow().size());
+        let table = GuestAddress(self.queue.borrow().desc_table());
+        let size = self.queue.borrow().size();
         let chain = Chain::walk(&self.memory, table, size, head)?;
         let parsed_request = chain.parsed_request(&self.memory, self.durable);
         let written = match parsed_request {
@@ -179,7 +180,8 @@ impl Ring {
         let Some((chain, written)) = self.open.borrow_mut()[usize::from(head)].take() else { return Ok(()) };
         self.answers.wake();
         self.memory.write_obj(answer as u8, chain.status)?;
-        let (mut queue, notes) = (self.queue.borrow_mut(), self.inflight.as_ref().map(RefCell::borrow));
+        let mut queue = self.queue.borrow_mut();
+        let notes = self.inflight.as_ref().map(RefCell::borrow);
         notes.iter().try_for_each(|notes| notes.answering(head))?;
         queue.add_used(&self.memory, head, if answer == Answer::Done { written + 1 } else { 1 })?;
         notes.iter().try_for_each(|notes| notes.answered(head, queue.next_used()))?;

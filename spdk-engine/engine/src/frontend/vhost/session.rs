@@ -113,7 +113,9 @@ pub struct Session {
 
 impl Session {
     pub fn new(core: Core, device_handle: Rc<DeviceHandle>, serial: [u8; SERIAL_BYTES]) -> Self {
-        let (running, channel, sectors_announced) = Default::default();
+        let running = Default::default();
+        let channel = Default::default();
+        let sectors_announced = Default::default();
         Self { core, device_handle, serial, running, channel, sectors_announced }
     }
 
@@ -137,7 +139,8 @@ impl Session {
     /// Serves a peer until it disconnects or `end` resolves.
     pub async fn serve(&self, socket: UnixStream, end: impl Future) -> io::Result<()> {
         let watched = Watched::new(&self.core, socket.as_raw_fd());
-        let (mut device, mut end) = (Device::default(), pin!(end));
+        let mut device = Device::default();
+        let mut end = pin!(end);
         let conversation = async {
             loop {
                 for _ in 0..BURST {
@@ -162,7 +165,8 @@ impl Session {
 
     /// Receives one message. Returns `None` at the end of the stream.
     async fn receive(&self, watched: &Watched, socket: &UnixStream) -> io::Result<Option<(Header, Message)>> {
-        let (mut header, mut files) = (Header::default(), Vec::new());
+        let mut header = Header::default();
+        let mut files = Vec::new();
         let first = watched.read(|| sys::receive(socket, header.as_mut_bytes(), &mut files)).await?;
         if first == 0 {
             return Ok(None);
@@ -196,7 +200,8 @@ impl Session {
                 return answer(&part.map_or(Vec::new(), |part| [[offset, size, flags].as_bytes(), part].concat()));
             }
             Message::GetInflight(mut area) => {
-                (area.bytes, area.file_offset) = (u64::from(area.queues.min(QUEUES_MAX)) * inflight::RING_BYTES, 0);
+                area.bytes = u64::from(area.queues.min(QUEUES_MAX)) * inflight::RING_BYTES;
+                area.file_offset = 0;
                 return Ok(Some((area.as_bytes().to_vec(), Some(sys::sealed_memory(area.bytes)?))));
             }
             Message::SetChannel(file) => {
@@ -242,7 +247,8 @@ impl Session {
 
     /// Stops one ring, or all.
     async fn stop(&self, device: &mut Device, only: Option<u32>) {
-        let (port, chosen) = (self.device_handle.port, |index: &mut u32| only.is_none_or(|only| only == *index));
+        let port = self.device_handle.port;
+        let chosen = |index: &mut u32| only.is_none_or(|only| only == *index);
         let stop = |index| {
             (index, self.core.call_async(self.device_handle.core, move |on| ring::stop(on.clone(), port, index)))
         };

@@ -18,7 +18,8 @@ const FILES_MAX: usize = 253;
 
 /// Receives bytes without blocking, and adds the descriptors that came with them to `files`.
 pub fn receive(socket: &UnixStream, into: &mut [u8], files: &mut Vec<File>) -> io::Result<usize> {
-    let (mut parts, mut room) = ([IoSliceMut::new(into)], nix::cmsg_space!([RawFd; FILES_MAX]));
+    let mut parts = [IoSliceMut::new(into)];
+    let mut room = nix::cmsg_space!([RawFd; FILES_MAX]);
     let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut room), flags)?;
     for control in message.cmsgs()? {

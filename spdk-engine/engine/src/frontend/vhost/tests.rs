@@ -69,7 +69,8 @@ fn requests_are_understood_however_they_are_framed() {
     let with = |bytes| vec![(HEADER, bytes, NEXT, 1), status];
     let split = vec![(HEADER, 3, NEXT, 2), (DATA, 8193, WRITE, 0), (HEADER + 3, 13, NEXT, 3), (0, 0, NEXT, 1)];
     let indirect = vec![(16, 32, INDIRECT, 0), (HEADER, 16 + 512, NEXT, 1), status];
-    let (failed, unsupported) = (ChainRequest::Refused(Answer::Failed), ChainRequest::Refused(Answer::Unsupported));
+    let failed = ChainRequest::Refused(Answer::Failed);
+    let unsupported = ChainRequest::Refused(Answer::Unsupported);
     for (table, words, parsed_request) in [
         (split.clone(), [0, 9, 0, 0], io(IoOp::Read, 9, 8192)),
         (indirect, [1, 9, 0, 0], io(IoOp::Write { fua: false }, 9, 512)),
@@ -141,7 +142,9 @@ proptest! {
     /// then crashes.
     #[test]
     fn the_inflight_log_is_exact_after_a_crash_at_any_step(events in prop::collection::vec((0..SIZE, 0..4_u8), 0..80)) {
-        let (area, mut open, mut used) = (area(), Vec::new(), u16::MAX - 5);
+        let area = area();
+        let mut open = Vec::new();
+        let mut used = u16::MAX - 5;
         prop_assert_eq!(Inflight::new(area.clone(), 0).recover(SIZE, used).unwrap(), None);
         for (head, steps) in events {
             let mut notes = Inflight::new(area.clone(), 0);
@@ -186,7 +189,8 @@ impl Rig {
         // QEMU does the same after its back end crashes.
         queue.set_next_avail(used(memory).len() as u16);
         let kick = Arc::new(File::from(OwnedFd::from(EventFd::from_flags(EfdFlags::EFD_NONBLOCK).unwrap())));
-        let (memory, inflight) = (memory.clone(), area.map(|area| Inflight::new(area.clone(), 0)));
+        let memory = memory.clone();
+        let inflight = area.map(|area| Inflight::new(area.clone(), 0));
         let setup = Setup { memory, queue, kick, call: None, inflight, features: FLUSH | EVENT_IDX, serial: [0; 20] };
         ring::start(&world.core(1), device_handle.port, 0, setup);
         Self { world, device_handle }
@@ -205,7 +209,8 @@ impl Rig {
 /// or header.
 fn offer(memory: &GuestMemoryMmap, requests: &[(u64, u64)], heads: &[u16]) {
     for (number, (kind, lba)) in (0_u16..).zip(requests.iter().copied()) {
-        let (at, head) = (DATA + 0x2000 * u64::from(number), 2 * number);
+        let at = DATA + 0x2000 * u64::from(number);
+        let head = 2 * number;
         put_header(memory, at, [kind, lba * 8, 0, 0]);
         memory.write_slice(&[number as u8 + 1; 4097], GuestAddress(at + 16)).unwrap();
         let readable = if kind == 1 { 16 + 4096 } else { 16 };
@@ -227,7 +232,9 @@ fn used(memory: &GuestMemoryMmap) -> Vec<[u32; 2]> {
 
 #[test]
 fn out_of_order_completions_are_neither_lost_nor_repeated_after_a_restart() {
-    let (medium, memory, area) = (Medium::new(uuid(1), 4096, 8), memory(), area());
+    let medium = Medium::new(uuid(1), 4096, 8);
+    let memory = memory();
+    let area = area();
     medium.put(7, &[9; 4096]);
     offer(&memory, &[(0, 7), (1, 0), (1, 1), (1, 2), (0, 7)], &[2, 4, 6, 0, 8]);
     let mut first = Rig::start(&medium, &memory, Some(&area));
@@ -249,7 +256,8 @@ fn out_of_order_completions_are_neither_lost_nor_repeated_after_a_restart() {
 #[test]
 fn a_stop_leaves_logged_requests_and_completes_unlogged_ones() {
     for (area, answered) in [(Some(area()), 1), (None, 3)] {
-        let (medium, memory) = (Medium::new(uuid(1), 4096, 8), memory());
+        let medium = Medium::new(uuid(1), 4096, 8);
+        let memory = memory();
         offer(&memory, &[(1, 0), (1, 1), (1, 2)], &[0, 2, 4]);
         let mut rig = Rig::start(&medium, &memory, area.as_ref());
         rig.world.until(|| !used(&memory).is_empty());
@@ -262,7 +270,8 @@ fn a_stop_leaves_logged_requests_and_completes_unlogged_ones() {
 #[test]
 fn a_ring_that_breaks_the_rules_takes_no_more() {
     for heads in [&[0, 0, 2][..], &[0, SIZE, 2], &[0, 5, 2], &[0; 17]] {
-        let (medium, memory) = (Medium::new(uuid(1), 4096, 8), memory());
+        let medium = Medium::new(uuid(1), 4096, 8);
+        let memory = memory();
         offer(&memory, &[(0, 0), (0, 1)], heads);
         let mut rig = Rig::start(&medium, &memory, Some(&area()));
         rig.world.rounds(100);

@@ -66,7 +66,9 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
         // The data of Register has the same layout.
         _ => AcquireData::parse(&data.to_vec()).map(|data| [data.crkey, data.prkey]),
     };
-    let (keys, key, host) = (keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?, queue.key, queue.host);
+    let keys = keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
+    let key = queue.key;
+    let host = queue.host;
     let decide = move |core: Core| async move {
         let subsystem = &queues::controller(&core, key).ok_or(Status::ABORTED_SQ_DELETION)?.subsystem;
         let reservation_manager = subsystem.reservation_manager(nsid).ok_or(Status::INVALID_OPCODE.with_dnr())?;
@@ -270,7 +272,8 @@ impl ReservationManager {
         // The NSID may belong to another namespace by now.
         subsystem.reservation_manager(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
         let tell = |to| {
-            let (id, state) = (subsystem.id, self.in_force());
+            let id = subsystem.id;
+            let state = self.in_force();
             core.call(to, move |core| poll_group::set_reservations(core, id, nsid, state))
         };
         core.timeout(WAIT_NS, join_all(core.data_cores().into_iter().map(tell)))

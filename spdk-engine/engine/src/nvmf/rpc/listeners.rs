@@ -165,7 +165,8 @@ fn register_referrals(methods: &mut Methods) {
     methods.add("nvmf_discovery_remove_referral", When::Runtime, |app, params| async move {
         let refer: RemoveReferral = decode(params, invalid_parameters)?;
         let target = named_target(&app, refer.tgt_name.as_deref())?;
-        let (address, subnqn) = (address(&refer.address)?, referral_nqn(refer.subnqn.as_deref())?);
+        let address = address(&refer.address)?;
+        let subnqn = referral_nqn(refer.subnqn.as_deref())?;
         match target.remove_referral(address, &subnqn) {
             true => Ok(json!(true)),
             false => Err(RpcError::internal("Unable to remove a referral.")),

@@ -133,7 +133,8 @@ fn check(create: &Create) -> Result<(), RpcError> {
     {
         return Err(RpcError::invalid_params("Invalid admin_label"));
     }
-    let (min, max) = (create.min_cntlid, create.max_cntlid);
+    let min = create.min_cntlid;
+    let max = create.max_cntlid;
     if min == 0 || max > nvme_wire::fabrics::CNTLID_MAX || min > max {
         return Err(RpcError::invalid_params(format!("Invalid cntlid range [{min}-{max}]")));
     }

@@ -40,7 +40,9 @@ impl Session {
             }
         };
         let slot = self.slots.get_mut(index);
-        (slot.early_status, slot.partner, slot.waited_s) = (Some(early_status), first, 0);
+        slot.early_status = Some(early_status);
+        slot.partner = first;
+        slot.waited_s = 0;
     }
 
     /// Handles a command with a predetermined status, once its data has arrived or is no longer needed.

@@ -376,7 +376,8 @@ impl Session {
             && self.input.unread().is_empty()
             && let Some(data) = &self.slots.get(payload.slot).data
         {
-            let (from, to) = (payload.start + payload.got, payload.start + payload.len);
+            let from = payload.start + payload.got;
+            let to = payload.start + payload.len;
             let rest = data.slice(from as usize..to as usize);
             self.direct = rest.len();
             let space = self.input.space();
@@ -542,7 +543,8 @@ impl Session {
     }
 
     fn take_in_capsule(&mut self, index: u16, layout: &Layout) {
-        let (from, to) = (layout.data_offset as usize, (layout.data_offset + layout.data_len) as usize);
+        let from = layout.data_offset as usize;
+        let to = (layout.data_offset + layout.data_len) as usize;
         let data = self.input.part(from, to, &self.pool);
         let digest = self.input.unread().first_chunk::<DIGEST_SIZE>().copied();
         let intact = !layout.data_digest || digest.is_some_and(|received| digest_of(&data).matches(received));
@@ -755,7 +757,9 @@ impl Session {
 
     fn complete_with(&mut self, index: u16, completion: Completion, sqhd: u16) {
         let slot = self.slots.get_mut(index);
-        let (cid, direction, data) = (slot.sqe.cid.get(), slot.direction, slot.data.take());
+        let cid = slot.sqe.cid.get();
+        let direction = slot.direction;
+        let data = slot.data.take();
         self.slots.release(index);
         if self.muted {
             return;

@@ -57,7 +57,8 @@ impl Input {
     /// copied if too many buffers are already pinned. The bytes must be consumed here because [`Self::unread`] cannot
     /// borrow shared bytes.
     pub fn part(&mut self, from: usize, to: usize, pool: &BufPool) -> BufSlice {
-        let (from, to) = (self.head + from, self.head + to);
+        let from = self.head + from;
+        let to = self.head + to;
         self.head = to;
         if self.has_spare() {
             return self.buffer.share(from, to);
@@ -127,7 +128,9 @@ mod tests {
             let pool = pool();
             let mut input = Input::with_room();
             let stream: Vec<u8> = (0..records.iter().map(|r| r.0).sum()).map(|i: usize| (i / 3 + i % 251) as u8).collect();
-            let (mut fed, mut at, mut held) = (0, 0, Vec::new());
+            let mut fed = 0;
+            let mut at = 0;
+            let mut held = Vec::new();
             for (index, (len, hold)) in records.into_iter().enumerate() {
                 while input.unread().len() < len {
                     let space = input.space();

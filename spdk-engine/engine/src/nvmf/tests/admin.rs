@@ -106,7 +106,8 @@ fn changed_namespaces_are_announced() {
     assert_eq!(parse_namespace_list(&changed).collect::<Vec<_>>(), [1]);
     let victim = controller.admin.send(request, &[]);
     let abort = controller.admin.send(AdminCommand::Abort { sqid: 0, cid: victim }.to_sqe(0, 0, Sgl::NONE), &[]);
-    let (first, second) = (controller.admin.wait().unwrap().0, controller.admin.wait().unwrap().0);
+    let first = controller.admin.wait().unwrap().0;
+    let second = controller.admin.wait().unwrap().0;
     assert_eq!((first.cid.get(), first.status()), (victim, Status::ABORTED_BY_REQUEST));
     assert_eq!((second.cid.get(), second.dw0.get()), (abort, 0));
     let nothing = controller.admin.admin(AdminCommand::Abort { sqid: 3, cid: 9 }, 0, 0).0;

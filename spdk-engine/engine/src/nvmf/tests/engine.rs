@@ -191,7 +191,8 @@ impl Engine {
     pub fn begin_unregister(&self, name: &'static str) -> mpsc::Receiver<()> {
         let (send, receive) = mpsc::channel();
         self.on_control(move |app| {
-            let (core, registry) = (app.core().clone(), Rc::clone(app.registry()));
+            let core = app.core().clone();
+            let registry = Rc::clone(app.registry());
             app.core().spawn(async move {
                 registry.unregister(&core, name).await.unwrap();
                 let _ = send.send(());

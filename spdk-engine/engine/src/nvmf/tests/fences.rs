@@ -64,7 +64,8 @@ fn rule_16_the_idle_time_never_includes_a_completion() {
         let clock = || engine.on_control(|app| app.core().clock());
         let idle = || engine.ok("addax_nvmf_get_idle_ns", json!({ "nqn": SUBSYSTEM })).as_u64().unwrap();
         let controller = Controller::connect(engine.addr);
-        let (mut queue, _unused) = (controller.io_queue(1), controller.io_queue(2));
+        let mut queue = controller.io_queue(1);
+        let _unused = controller.io_queue(2);
         let mut sent = 0;
         for _ in 0..2 {
             sent = clock();

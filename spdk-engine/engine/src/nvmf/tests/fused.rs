@@ -42,9 +42,11 @@ fn only_a_whole_pair_writes() {
     let controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
     assert!(swap(&mut queue, &[0; 512], &[1; 512]) && !swap(&mut queue, &[0; 512], &[2; 512]));
-    let (missing, failed) = (Status::ABORTED_MISSING_FUSED, Status::ABORTED_FAILED_FUSED);
+    let missing = Status::ABORTED_MISSING_FUSED;
+    let failed = Status::ABORTED_FAILED_FUSED;
     for sgl in [Sgl::transport(512), Sgl::in_capsule(512)] {
-        let (first, second) = ((half(Fuse::First, sgl), &[1; 512][..]), (half(Fuse::Second, sgl), &[3; 512][..]));
+        let first = (half(Fuse::First, sgl), &[1; 512][..]);
+        let second = (half(Fuse::Second, sgl), &[3; 512][..]);
         let flush = (IoCommand::Flush.to_sqe(0, 1, Sgl::NONE), &[][..]);
         assert_eq!(statuses(&mut queue, [second]), [missing]);
         assert_eq!(statuses(&mut queue, [first, flush, second]), [missing, Status::SUCCESS, missing]);
@@ -87,7 +89,8 @@ fn no_write_comes_between_the_two_not_even_by_a_queue_that_is_new() {
     let mut queue = controller.io_queue(1);
     for (qid, write) in [(1, IoCommand::Write(BLOCK)), (2, IoCommand::WriteZeroes { range: BLOCK, deallocate: false })]
     {
-        let (old, last) = (read(&mut queue), [if qid == 1 { 9 } else { 0 }; 512]);
+        let old = read(&mut queue);
+        let last = [if qid == 1 { 9 } else { 0 }; 512];
         let reads = engine.reads("M0");
         std::thread::scope(|scope| {
             scope.spawn(|| assert!(swap(&mut queue, &old, &[1; 512])));

@@ -73,7 +73,8 @@ impl Fuzzer {
 
     fn mutate(&mut self, bytes: &mut [u8]) {
         for _ in 0..self.rng.u8(1..4) {
-            let (at, any) = (self.rng.usize(..bytes.len()), self.rng.u8(..));
+            let at = self.rng.usize(..bytes.len());
+            let any = self.rng.u8(..);
             bytes[at] = self.pick(&[0, 1, 0xFF, any, bytes[at] ^ 1 << (any % 8), bytes[at].wrapping_add(1)]);
         }
     }
@@ -97,7 +98,8 @@ impl Fuzzer {
     }
 
     fn command(&mut self, peer: &mut Peer, mut sqe: Sqe, data: &[u8]) {
-        (peer.cid, peer.open) = (peer.cid.wrapping_add(1), peer.open + 1);
+        peer.cid = peer.cid.wrapping_add(1);
+        peer.open += 1;
         sqe.cid = peer.cid.into();
         self.send(peer, &Pdu::CapsuleCmd(sqe), data);
     }
@@ -137,7 +139,8 @@ impl Fuzzer {
                 Pdu::C2hData(data) => peer.open = peer.open.saturating_sub(data.success.into()),
                 Pdu::CapsuleResp(cqe) => {
                     *self.tally.statuses.entry((cqe.status().sct(), cqe.status().sc())).or_default() += 1;
-                    (peer.open, peer.last) = (peer.open.saturating_sub(1), Some(cqe));
+                    peer.open = peer.open.saturating_sub(1);
+                    peer.last = Some(cqe);
                 }
                 other => panic!("the target sent {other:?}"),
             }
@@ -156,9 +159,13 @@ impl Fuzzer {
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         stream.set_write_timeout(Some(SHORT_WAIT * 10)).unwrap();
-        let (hpda, header_digest, data_digest) = (self.pick(&[0, 0, 3, 31]), self.chance(3), self.chance(3));
+        let hpda = self.pick(&[0, 0, 3, 31]);
+        let header_digest = self.chance(3);
+        let data_digest = self.chance(3);
         let request = IcReq { hpda, header_digest, data_digest, ..IcReq::default() };
-        let (link, inbox, asked) = (Link::new(Role::Host), Vec::new(), VecDeque::new());
+        let link = Link::new(Role::Host);
+        let inbox = Vec::new();
+        let asked = VecDeque::new();
         let mut peer = Peer { stream, link, request, inbox, qid, cid: 0, open: 0, asked, last: None, is_over: false };
         self.send(&mut peer, &Pdu::IcReq(request), &[]);
         self.await_that(&mut peer, |peer| peer.link.is_ready())?;
@@ -177,9 +184,12 @@ impl Fuzzer {
     }
 
     fn admin_command(&mut self, victim: (u16, u16)) -> (Sqe, u32) {
-        let (small, nsid, cdw11) = (self.rng.u8(..0x14), self.pick(&[0, 0, 1, 2, 3, u32::MAX]), self.rng.u32(..));
+        let small = self.rng.u8(..0x14);
+        let nsid = self.pick(&[0, 0, 1, 2, 3, u32::MAX]);
+        let cdw11 = self.rng.u32(..);
         let id = self.pick(&[small, small, small, 0x1C, 0x70, 0x80, 0x81, 0x82, 0x83]);
-        let (size, at) = (self.pick(&[PropertySize::Four, PropertySize::Eight]), self.rng.u32(..16) * 4);
+        let size = self.pick(&[PropertySize::Four, PropertySize::Eight]);
+        let at = self.rng.u32(..16) * 4;
         let fabrics = |command: FabricsCommand, len| (command.to_sqe(0, Sgl::NONE), len);
         let bytes = self.pick(&[4, 512, 4096, 16384]);
         let (command, len) = match self.rng.u8(..40) {
@@ -204,7 +214,8 @@ impl Fuzzer {
     fn io_commands(&mut self) -> Vec<(Sqe, u32)> {
         let blocks = self.pick(&[1, 1, 1, 8, 8, 16, 17, 256]);
         let range = BlockRange::new(self.pick(&[0, 0, 4, 300, BLOCKS - 8]), blocks);
-        let (nsid, ranges) = (self.pick(&[1, 1, 2, 2, 2, 3]), self.rng.u16(1..4));
+        let nsid = self.pick(&[1, 1, 2, 2, 2, 3]);
+        let ranges = self.rng.u16(1..4);
         let sqe = |command: IoCommand, len| (command.to_sqe(0, nsid, Sgl::NONE), len);
         let [compare, write] = [IoCommand::Compare(range), IoCommand::Write(range)].map(|one| sqe(one, blocks * 512));
         vec![match self.rng.u8(..20) {
@@ -263,7 +274,8 @@ impl Fuzzer {
         let header = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal, last: datal == r2t.r2tl };
         let data = self.data(datal);
         self.send(peer, &Pdu::H2cData(header), &data);
-        (r2t.r2to, r2t.r2tl) = (r2t.r2to + datal, r2t.r2tl - datal);
+        r2t.r2to += datal;
+        r2t.r2tl -= datal;
         peer.asked.extend((r2t.r2tl > 0).then_some(r2t));
         Some(())
     }
@@ -296,7 +308,8 @@ impl Fuzzer {
         let enable = FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value };
         self.command(&mut admin, enable.to_sqe(0, Sgl::NONE), &[]);
         self.await_that(&mut admin, |peer| peer.last.is_some())?;
-        let (mut queues, mut qids) = (Vec::<Peer>::new(), 1..12);
+        let mut queues = Vec::<Peer>::new();
+        let mut qids = 1..12;
         while !admin.is_over && self.tally.pdus < end {
             queues.retain(|queue| !queue.is_over);
             if queues.len() < 3
@@ -325,7 +338,8 @@ fn bystander(addr: SocketAddr, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
         let blocks = [1, 8, 256][count as usize % 3];
-        let (range, data) = (BlockRange::new(count % 1000, blocks), vec![count as u8 | 1; blocks as usize * 512]);
+        let range = BlockRange::new(count % 1000, blocks);
+        let data = vec![count as u8 | 1; blocks as usize * 512];
         queues.rotate_left(1);
         assert_eq!(queues[0].io(IoCommand::Write(range), blocks * 512, &data).0.status(), Status::SUCCESS);
         assert!(queues[1].io(IoCommand::Read(range), blocks * 512, &[]).1 == data, "another host's data has changed");
@@ -365,14 +379,19 @@ impl Drop for Stop<'_> {
 #[test]
 fn a_hostile_host_leaves_nothing_behind_and_harms_no_other() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let (pdus, first_seed) = (number("ADDAX_FUZZ_PDUS", 40_000), number("ADDAX_FUZZ_SEED", 0));
-    let (engine, key) = (Engine::with_namespace(), tempfile::NamedTempFile::new().unwrap());
+    let pdus = number("ADDAX_FUZZ_PDUS", 40_000);
+    let first_seed = number("ADDAX_FUZZ_SEED", 0);
+    let engine = Engine::with_namespace();
+    let key = tempfile::NamedTempFile::new().unwrap();
     add_fuzzed_subsystem(&engine, key.path());
     let free = || engine.on_control(|app| [4096, 128 << 10].map(|bytes| app.core().pool().free(bytes)));
-    let (before, addr, stop) = (free(), engine.addr, AtomicBool::new(false));
+    let before = free();
+    let addr = engine.addr;
+    let stop = AtomicBool::new(false);
     let mut fuzzer = Fuzzer { rng: Rng::with_seed(0), addr, tally: Tally::default() };
     let (seeds, verified) = std::thread::scope(|scope| {
-        let (other, stop) = (scope.spawn(|| bystander(addr, &stop)), Stop(&stop));
+        let other = scope.spawn(|| bystander(addr, &stop));
+        let stop = Stop(&stop);
         let mut seed = first_seed;
         while fuzzer.tally.pdus < pdus {
             assert!(!other.is_finished(), "the other host has failed before seed {seed}");

@@ -53,7 +53,8 @@ fn only_authorized_connections_count_against_host_and_listener_limits() {
 fn a_host_that_withholds_data_is_limited_to_a_quarter_of_the_buffers_and_loses_them() {
     let engine = open_to_all();
     let free = || engine.on_control(|app| app.core().pool().free(128 << 10));
-    let (all, write) = (free(), IoCommand::Write(BlockRange::new(0, 256)));
+    let all = free();
+    let write = IoCommand::Write(BlockRange::new(0, 256));
     let hoarders = [(); 2].map(|()| Controller::connect_as(ONE, engine.addr, false, 0));
     let mut queues = hoarders.each_ref().map(|controller| controller.io_queue(1));
     for queue in &mut queues {

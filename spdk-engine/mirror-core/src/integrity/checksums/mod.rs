@@ -181,7 +181,8 @@ impl Sums {
             self.cold -= u32::from(!was);
             return;
         }
-        let (values, base) = (Values::Same(UNTOUCHED), Some(before));
+        let values = Values::Same(UNTOUCHED);
+        let base = Some(before);
         self.insert(Page { region, values, base, live: true, queued: false, used: true });
     }
 
@@ -189,7 +190,8 @@ impl Sums {
     pub(crate) fn heat_unknown(&mut self, region: u32) {
         self.heat(region, Stamp::UNKNOWN, Stamp::UNKNOWN);
         if let Some(page) = self.page_mut(region) {
-            (page.values, page.base) = (Values::Same(UNKNOWN), None);
+            page.values = Values::Same(UNKNOWN);
+            page.base = None;
         }
     }
 
@@ -205,7 +207,8 @@ impl Sums {
     /// Requests the checksums of a region with the given generation.
     pub(crate) fn want(&mut self, region: u32, stamp: Stamp) {
         if self.page(region).is_none() {
-            let (values, base) = (Values::Same(UNTOUCHED), Some(stamp));
+            let values = Values::Same(UNTOUCHED);
+            let base = Some(stamp);
             self.insert(Page { region, values, base, live: false, queued: true, used: true });
             self.wanted.push_back(region);
         } else if let Some(page) = self.page_mut(region) {
@@ -322,7 +325,8 @@ impl Sums {
             let left = u64::from(self.area.per_region);
             if i == 0 && end - at >= left {
                 if let Some(page) = self.page_mut(region) {
-                    (page.values, page.base) = (Values::Same(value), None);
+                    page.values = Values::Same(value);
+                    page.base = None;
                 }
                 at += left;
             } else {

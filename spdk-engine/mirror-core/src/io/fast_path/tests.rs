@@ -143,7 +143,8 @@ impl Three {
         cores[1].fast_path_disabled = true;
         cores[2].fast_path_disabled = true;
         let record = params(bits).config;
-        let (asked, updates) = (Vec::new(), Vec::new());
+        let asked = Vec::new();
+        let updates = Vec::new();
         let mut three = Self { cores, now: 1, asked, updates, record, commands: 0 };
         three.input(&Input::Tick);
         three
@@ -243,7 +244,8 @@ impl Three {
                 }
             }
             Step::Add(number) => {
-                let (leg, replica) = (LegId(u32::from(number)), replica(u32::from(number)));
+                let leg = LegId(u32::from(number));
+                let replica = replica(u32::from(number));
                 self.input(&Input::AddLeg { leg, replica, local: false, meta: true });
             }
             Step::Remove(leg) => self.input(&Input::RemoveLeg { leg: LegId(leg) }),

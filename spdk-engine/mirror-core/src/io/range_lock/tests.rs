@@ -79,7 +79,8 @@ proptest! {
                 }
                 Step::Release(at) if !model.is_empty() => {
                     let at = at % model.len();
-                    let (key, gone) = (keys.remove(at), model.remove(at));
+                    let key = keys.remove(at);
+                    let gone = model.remove(at);
                     model.iter_mut().for_each(|n| n.waits_for.retain(|o| *o != gone.owner));
                     granted.retain(|o| *o != gone.owner);
                     locks.release(key, &mut fresh);

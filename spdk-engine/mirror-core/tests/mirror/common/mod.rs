@@ -282,7 +282,8 @@ impl Bench {
     /// Completes one metadata I/O.
     pub fn finish_meta(&mut self, meta: &Meta, result: Result<(), LegError>) {
         self.metas.retain(|other| other.io != meta.io);
-        let (leg, io) = (meta.leg, meta.io);
+        let leg = meta.leg;
+        let io = meta.io;
         let disk = self.disks.entry(leg).or_insert_with(|| vec![0; 64 * META_BLOCK_BYTES]);
         match (&meta.op, result) {
             (MetaOp::Read { block, blocks }, Ok(())) => {

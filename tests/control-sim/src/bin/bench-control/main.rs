@@ -78,7 +78,8 @@ fn main() -> Result<()> {
 async fn measure(args: &Args, volumes: usize) -> Result<Results> {
     let say = |what: &str| eprintln!("{volumes} volumes: {what}");
     let server = Server::start(ServerConfig { crds: addax_api::crds(), ..ServerConfig::default() }).await?;
-    let (directory, tls) = (tempfile::tempdir()?, control_sim::pki::certificates()?);
+    let directory = tempfile::tempdir()?;
+    let tls = control_sim::pki::certificates()?;
     let kubeconfig = json!({
         "current-context": "c", "clusters": [{"name": "c", "cluster": {"server": format!("http://{}", server.address())}}],
         "contexts": [{"name": "c", "context": {"cluster": "c"}}],
@@ -116,14 +117,17 @@ async fn measure(args: &Args, volumes: usize) -> Result<Results> {
     rest(&model, &managers).await?;
 
     say("all are attached");
-    let (began, before) = (Instant::now(), cpu(&managers)?);
+    let began = Instant::now();
+    let before = cpu(&managers)?;
     model.attach_all().await?;
     until("all are attached", || model.serves(1)).await?;
     figures.attach_seconds = (rest(&model, &managers).await? - began).as_secs_f64();
     figures.attach_cpu_seconds = max_cpu_since(&before, &managers)?;
 
     say("at rest");
-    let (began, before, revision) = (Instant::now(), cpu(&managers)?, model.store.revision());
+    let began = Instant::now();
+    let before = cpu(&managers)?;
+    let revision = model.store.revision();
     tokio::time::sleep(Duration::from_secs(args.idle)).await;
     figures.idle_cpu_percent = 100.0 * max_cpu_since(&before, &managers)? / began.elapsed().as_secs_f64();
     figures.idle_writes = model.writes_since(revision)? as f64;
@@ -139,7 +143,8 @@ async fn measure(args: &Args, volumes: usize) -> Result<Results> {
             machine.replicas.values_mut().for_each(|replica| replica.set_state(addax_proto::engine_v1::State::Stopped));
         });
     }
-    let (began, _managers) = (Instant::now(), start()?);
+    let began = Instant::now();
+    let _managers = start()?;
     until("all are served again", || model.serves(2)).await?;
     figures.cold_start_seconds = began.elapsed().as_secs_f64();
     Ok(figures)
@@ -184,7 +189,9 @@ async fn until(what: &str, holds: impl Fn() -> bool) -> Result<()> {
 async fn rest(model: &Model, managers: &[Child]) -> Result<Instant> {
     let began = Instant::now();
     loop {
-        let (at, before, revision) = (Instant::now(), cpu(managers)?, model.store.revision());
+        let at = Instant::now();
+        let before = cpu(managers)?;
+        let revision = model.store.revision();
         tokio::time::sleep(Duration::from_secs(2)).await;
         if model.writes_since(revision)? == 0 && max_cpu_since(&before, managers)? < 0.4 {
             return Ok(at);
@@ -196,7 +203,9 @@ async fn rest(model: &Model, managers: &[Child]) -> Result<Instant> {
 /// Measures how many replicas of new volumes one thread schedules per second.
 fn placements(observed: &Observed) -> Result<f64> {
     const VOLUMES: usize = 2000;
-    let (settings, spec, began) = (observed.settings_in_force(), VolumeSpec::with_size(model::SIZE), Instant::now());
+    let settings = observed.settings_in_force();
+    let spec = VolumeSpec::with_size(model::SIZE);
+    let began = Instant::now();
     for name in (0..VOLUMES).map(volume_name) {
         let mut scheduler = Scheduler::new(observed, &settings, jiff::Timestamp::UNIX_EPOCH);
         scheduler.place_all(Request::new(&name, &spec, &settings), 3).map_err(|no_place| anyhow!("{no_place}"))?;

@@ -104,7 +104,9 @@ impl Model {
     pub async fn populate(&self, fleet: &Fleet) -> Result<()> {
         let mut held = vec![Vec::new(); self.nodes];
         for index in 0..self.volumes {
-            let (volume, owner, copies) = (volume_name(index), node_name(index % self.nodes), self.copies(index));
+            let volume = volume_name(index);
+            let owner = node_name(index % self.nodes);
+            let copies = self.copies(index);
             let in_sync = copies.clone().map(|(name, _)| name);
             let status = json!({
                 "ownerID": owner, "state": "detached", "robustness": "healthy",
@@ -134,7 +136,8 @@ impl Model {
     }
 
     async fn replica(&self, fleet: &Fleet, volume: &str, name: &str, node: usize) -> Result<()> {
-        let (on, nqn) = (node_name(node), nqn::replica_nqn(name));
+        let on = node_name(node);
+        let nqn = nqn::replica_nqn(name);
         if node < REAL {
             let replica = pb::Replica {
                 name: name.to_owned(),
@@ -201,7 +204,8 @@ impl Model {
         let mut turn = tokio::time::interval(ATTACH_INTERVAL);
         for index in 0..self.volumes {
             turn.tick().await;
-            let (volume, node) = (volume_name(index), node_name(index % self.nodes));
+            let volume = volume_name(index);
+            let node = node_name(index % self.nodes);
             let ticket = json!({"type": "api", "nodeID": node, "parameters": {"allowedHosts": [HOST]}});
             self.put("volumeattachments", &volume, json!({"spec": {"tickets": {"t": ticket}}})).await?;
             if index % self.nodes >= REAL {
@@ -218,8 +222,9 @@ impl Model {
         let reached = each(
             &|name| json!({"agent": "127.0.0.1:1", "traddr": "127.0.0.1", "trsvcid": 4420, "nqn": nqn::replica_nqn(name)}),
         );
-        let (engine, id, mut endpoint) =
-            (addax_api::name::engine_name(volume), uuid(&[volume]), place(nqn::volume_nqn(volume)));
+        let engine = addax_api::name::engine_name(volume);
+        let id = uuid(&[volume]);
+        let mut endpoint = place(nqn::volume_nqn(volume));
         let spec = json!({"volumeName": volume, "nodeID": node, "size": SIZE, "desireState": "running",
             "replicaAddresses": reached, "allowedHosts": [HOST], "uuid": id});
         let runs = json!({"currentState": "running", "endpoint": endpoint, "epoch": 1, "allowedHosts": [HOST],

@@ -103,7 +103,8 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     scene.log_step("the old engine still reads");
 
     std::thread::scope(|scope| {
-        let (scene, begin) = (&scene, Instant::now());
+        let scene = &scene;
+        let begin = Instant::now();
         let old = scope.spawn(move || {
             // Use copies of the log, which must not include the later writes through the new engine.
             let log = scene.log.with_extension("old");
@@ -152,7 +153,8 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
 fn else_rule_02_overlapping_writes_leave_equal_copies() {
     let cluster = turn();
     let scene = Scene::new(cluster, "rule02");
-    let (net, target) = (scene.cluster.net().unwrap(), &scene.target);
+    let net = scene.cluster.net().unwrap();
+    let target = &scene.target;
     let mut run = command_in(Some(&net.file(HOST_PLACE)), &program("addax-perf").unwrap());
     run.args(["run", "--target", &target.address, "--nqn", &target.nqn, "--host-nqn", HOST, "--no-pin", "--quiet"]);
     run.args(["-o", "json", "--rw", "randwrite", "--bs", "8k", "--range", "64k", "--connections", "4", "--time", "3s"]);

@@ -130,7 +130,8 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     let cluster = turn();
     let scene = Scene::new(cluster, "row08");
     let load = scene.load(&MIXED);
-    let (old, new) = (scene.log.with_extension("old"), scene.log.with_extension("new"));
+    let old = scene.log.with_extension("old");
+    let new = scene.log.with_extension("new");
     back_up(&scene.cluster, &old);
     scene.log_step("backed up");
     scene.kill_node("node-2");
@@ -161,7 +162,8 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
 fn else_rule_22_copies_without_a_record_are_kept() {
     let cluster = turn();
     let directory = tempfile::tempdir().unwrap();
-    let (old, new) = (directory.path().join("old"), directory.path().join("new"));
+    let old = directory.path().join("old");
+    let new = directory.path().join("new");
     back_up(&cluster, &old);
     let scene = Scene::new(cluster, "rule22");
     let load = scene.load(&MIXED);

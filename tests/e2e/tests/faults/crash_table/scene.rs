@@ -133,7 +133,8 @@ impl Scene {
         cluster.wait_healthy(volume, copies).unwrap();
         let logs = tempfile::tempdir().unwrap();
         let disabled = not.iter().map(|(node, disk)| ((*node).to_owned(), (*disk).to_owned())).collect();
-        let (volume, log) = (volume.to_owned(), logs.path().join("writes.wlog"));
+        let volume = volume.to_owned();
+        let log = logs.path().join("writes.wlog");
         let scene = Self { cluster, volume, target, log, copies, disabled, more_disks: Vec::new(), began, _logs: logs };
         scene.log_step("healthy");
         scene
@@ -170,12 +171,14 @@ impl Scene {
     /// Waits until no write has been acknowledged for `length`.
     pub fn wait_silence(&self, length: Duration) {
         let until = Instant::now() + WAIT_TIMEOUT;
-        let (mut seen, mut since) = (self.acknowledged(), Instant::now());
+        let mut seen = self.acknowledged();
+        let mut since = Instant::now();
         while since.elapsed() < length {
             std::thread::sleep(Duration::from_millis(10));
             let now = self.acknowledged();
             if now != seen {
-                (seen, since) = (now, Instant::now());
+                seen = now;
+                since = Instant::now();
             }
             assert!(Instant::now() < until, "acknowledgements go on");
         }

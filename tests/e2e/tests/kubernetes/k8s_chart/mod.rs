@@ -60,7 +60,8 @@ struct Site {
 impl Site {
     fn begin() -> Self {
         let api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start_strict(None)).unwrap();
-        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
+        let objects = Objects::of(&api.kubeconfig()).unwrap();
+        let kubectl = Kubectl::new(&api.kubeconfig()).unwrap();
         let site = Self { programs: Vec::new(), objects, kubectl, api, directory: tempfile::tempdir().unwrap() };
         site.kubectl("apply -f ../../deploy/namespace.yaml");
         site
@@ -92,7 +93,8 @@ impl Site {
 
     /// Creates the tokens of a role's pod on a node, as a kubelet would. Returns the path of a kubeconfig.
     fn credentials(&self, node: &str, role: &str) -> PathBuf {
-        let (root, pod) = (self.root(node), format!("{role}-{node}"));
+        let root = self.root(node);
+        let pod = format!("{role}-{node}");
         if self.objects.get(&format!("pods/{pod}")).is_null() {
             // A drain ignores the pods of a DaemonSet.
             let uid = self.kubectl("get daemonset/addax-agent -o jsonpath={.metadata.uid}");
@@ -115,8 +117,10 @@ impl Site {
     /// Starts the first container of a workload as a kubelet would, without the container.
     fn start(&mut self, (node, address): (&str, &str), kind: &str, role: &str) -> u32 {
         let workload: Value = serde_json::from_str(&self.kubectl(&format!("get {kind}/addax-{role} -o json"))).unwrap();
-        let (pod, root) = (&workload["spec"]["template"]["spec"], self.root(node));
-        let (kubeconfig, token) = (self.credentials(node, role), root.join(format!("{role}.token")));
+        let pod = &workload["spec"]["template"]["spec"];
+        let root = self.root(node);
+        let kubeconfig = self.credentials(node, role);
+        let token = root.join(format!("{role}.token"));
         let args = pod["containers"][0]["args"].as_array().unwrap().iter().map(|arg| {
             let arg = arg.as_str().unwrap().replace("-dir=/", &format!("-dir={}/", root.display()));
             let arg = arg.replace("/etc/addax/token/token", token.to_str().unwrap());
@@ -258,7 +262,8 @@ fn credentials_are_limited(site: &Site) {
         site.objects.runtime.block_on(async {
             let files = TlsFiles::issued(&site.root(node).join("etc/addax/tls"));
             let agent = channel(&format!("{}:7450", NODES[0].1), Some(&files), Duration::from_secs(60)).unwrap();
-            let (name, path) = ("disk-1".to_owned(), site.root("a").join("undeclared").display().to_string());
+            let name = "disk-1".to_owned();
+            let path = site.root("a").join("undeclared").display().to_string();
             let image = pb::PutImageRequest { name: name.clone(), binary: path.clone(), sha256: "a".repeat(64) };
             let disk = pb::PutDiskRequest { name, path, size_bytes: 1 << 30, create: true, ..Default::default() };
             let disk = pb::disks_client::DisksClient::new(agent.clone()).put_disk(disk).await.unwrap_err();
@@ -296,7 +301,8 @@ fn recovery_without_the_cluster_controller(site: &mut Site) -> u32 {
 /// Nodes renew their certificates after a rotation of the CA, while every port is flooded. No data plane restarts.
 fn rotation(site: &Site) {
     let _floods = [7450, 7452, 9808].map(|port| e2e::flood::tcp(&format!("{}:{port}", NODES[0].1)).unwrap());
-    let (before, planes) = (site.objects.get(SECRET)["data"].take(), NODES.map(|(node, _)| site.data_plane(node)));
+    let before = site.objects.get(SECRET)["data"].take();
+    let planes = NODES.map(|(node, _)| site.data_plane(node));
     let top =
         format!("top -n 1 --interval 1 --metrics-ca {}", site.root("a").join("etc/addax/metrics/ca.crt").display());
     assert!(site.cli(&top).contains("\nvol "), "metrics are not served over TLS");
@@ -329,7 +335,8 @@ fn agent_crash(site: &Site, keeper: u32) {
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .find(is_child)
     };
-    let (agent, plane) = (child().unwrap(), site.data_plane("b"));
+    let agent = child().unwrap();
+    let plane = site.data_plane("b");
     kill(Pid::from_raw(agent), Signal::SIGKILL).unwrap();
     wait(child, |now| now.is_some_and(|now| now != agent));
     site.serves("b");
@@ -338,8 +345,8 @@ fn agent_crash(site: &Site, keeper: u32) {
 
 /// A PodDisruptionBudget's guard pod exists, is recreated, and cannot be evicted until its node can be drained.
 fn drain(site: &Site) {
-    let (guard, ready) =
-        ("pods/addax-guard-b", json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));
+    let guard = "pods/addax-guard-b";
+    let ready = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
     let first = site.objects.until(guard, json!({"spec": {"nodeName": "b"}}));
     site.objects.patch(&format!("{guard}/status"), json!({"status": {"phase": "Failed"}}));
     wait(

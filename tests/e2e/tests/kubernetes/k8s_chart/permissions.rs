@@ -34,7 +34,8 @@ fn violations(site: &Site, clients: &[Objects], has_node_down_settings: bool) ->
         .replace("VERSION", env!("CARGO_PKG_VERSION"))
         .replace("GUARD", &guard)
         .replace("CA_BUNDLE", &ca);
-    let (mut violations, mut created) = (Vec::new(), Vec::new());
+    let mut violations = Vec::new();
+    let mut created = Vec::new();
     for row in table.lines().filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let mut fields = row.splitn(4, ' ');
         let [allowed, method, path] = [(); 3].map(|()| fields.next().unwrap());

@@ -20,7 +20,8 @@ pub fn restores_a_bound_claim(site: &Site) {
     std::fs::create_dir(&store).unwrap();
     site.cli(&format!("backup-target create default vfs://{}", store.display()));
     site.cli("volume create claimed --size 16MiB --replicas 1");
-    let (modes, size) = (["ReadWriteOnce"], json!({"storage": "16Mi"}));
+    let modes = ["ReadWriteOnce"];
+    let size = json!({"storage": "16Mi"});
     let items = json!([
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "app"}},
         {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "fast"}, "provisioner": "csi.addax.io"},

@@ -26,9 +26,11 @@ struct Site {
 
 impl Site {
     fn install() -> Self {
-        let (_turn, directory) = (e2e::cluster::turn().unwrap(), tempfile::tempdir().unwrap());
+        let _turn = e2e::cluster::turn().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap();
-        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
+        let objects = Objects::of(&api.kubeconfig()).unwrap();
+        let kubectl = Kubectl::new(&api.kubeconfig()).unwrap();
         objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
         api.start_controllers().unwrap();
         // Services are not routed here.
@@ -119,7 +121,8 @@ fn refusal(server: &Objects, line: &str) -> Option<String> {
     const UNCHECKED: &str = ", <nil>: Invalid value: null: some validation rules were not checked because the object was invalid; \
         correct the existing errors to complete validation]";
     let mut parts = line.splitn(3, ' ');
-    let (method, path) = (parts.next().unwrap(), parts.next().unwrap());
+    let method = parts.next().unwrap();
+    let path = parts.next().unwrap();
     let path = format!("{path}{}fieldValidation=Strict", if path.contains('?') { '&' } else { '?' });
     let (_, message) = server
         .send(method, &path, parts.next().map_or(Value::Null, |body| serde_saphyr::from_str(body).unwrap()))
@@ -132,11 +135,13 @@ fn refusal(server: &Objects, line: &str) -> Option<String> {
 }
 
 fn the_table_holds(real: &Objects, embedded: &Objects) {
-    let (table, mut answered) = (std::fs::read_to_string(TABLE).unwrap(), Vec::new());
+    let table = std::fs::read_to_string(TABLE).unwrap();
+    let mut answered = Vec::new();
     for line in table.lines().filter(|line| !line.starts_with(' ')) {
         answered.push(line.to_owned());
         if line.starts_with(char::is_uppercase) {
-            let (real, embedded) = (refusal(real, line), refusal(embedded, line));
+            let real = refusal(real, line);
+            let embedded = refusal(embedded, line);
             assert_eq!(real.is_some(), embedded.is_some(), "{line}: {real:?} {embedded:?}");
             answered.extend(real.iter().map(|why| format!("    {why}")));
             answered.extend(embedded.iter().filter(|_| embedded != real).map(|why| format!("    embedded: {why}")));
@@ -223,7 +228,8 @@ fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled(
     for role in ["agent", "manager --metrics off"] {
         site.start(&format!("{role} --node n.example --address 127.0.0.1:19450 --data-port 19460 --tls-dir ."));
     }
-    let (objects, disk) = (&site.objects, site.directory.path().join("disk"));
+    let objects = &site.objects;
+    let disk = site.directory.path().join("disk");
     objects.create("kubenodes/n.example", json!({}));
     objects.until("budgets/addax-agent-n.example", json!({}));
     objects.edit("nodes/n.example", json!({"disks": {"d": {"path": disk, "size": 1_073_741_824, "create": true}}}));

@@ -192,7 +192,8 @@ impl World {
     /// Ends and drains the older session, and persists the epoch and instance (rule 13). Returns false if a newer
     /// engine has fenced the replica.
     fn admit(&mut self, e: usize, r: usize) -> bool {
-        let (epoch, instance) = (self.process(e).epoch, self.process(e).instance.clone());
+        let epoch = self.process(e).epoch;
+        let instance = self.process(e).instance.clone();
         let replica = &mut self.replicas[r];
         if replica.epoch > epoch || (replica.epoch == epoch && replica.instance.as_ref() != Some(&instance)) {
             return false;
@@ -322,7 +323,8 @@ impl World {
         if !self.requests[i].executed {
             self.unheard += 1;
         }
-        let (update, waits) = (self.requests[i].update, self.requests[i].waits.take());
+        let update = self.requests[i].update;
+        let waits = self.requests[i].waits.take();
         let copy =
             |r: &Request| (r.waits, &r.expect, &r.next) == (None, &self.requests[i].expect, &self.requests[i].next);
         if self.requests.iter().enumerate().any(|(other, r)| other != i && copy(r)) {

@@ -90,7 +90,8 @@ async fn start(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 async fn run(lvols: Rc<Lvols>, store: Rc<LvolStore>, blob: BlobId, desc: Desc, copy: Rc<Copy>) {
-    let (entry, progress) = (Arc::clone(desc.entry()), Arc::clone(&copy.progress));
+    let entry = Arc::clone(desc.entry());
+    let progress = Arc::clone(&copy.progress);
     let copied = lvols.on_owner(&store, move |core, owned| async move {
         let target = owned.open_device(&core, &entry)?;
         let tell = move |p: CopyProgress| {

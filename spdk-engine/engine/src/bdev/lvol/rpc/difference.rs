@@ -50,7 +50,8 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
-    let (blob, part) = (volume.blob(), CopyPart { first: request.first_cluster, most: request.max_clusters });
+    let blob = volume.blob();
+    let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let found = lvols.on_owner(&store, move |_, owned| async move {
         let base = base.map(|base| owned.lvol(base)).transpose()?;
         owned.lvol(blob)?.difference(base.as_ref(), part)
@@ -66,7 +67,8 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
     let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
     let desc = app.registry().open(&request.bdev_name, Access::WriteOne(MODULE), |_| {});
     let desc = desc.map_err(|e| RpcError::errno(e.errno()))?;
-    let (blob, entry) = (volume.blob(), std::sync::Arc::clone(desc.entry()));
+    let blob = volume.blob();
+    let entry = std::sync::Arc::clone(desc.entry());
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let began = app.core().now();
     let copied = lvols.on_owner(&store, move |core, owned| async move {
@@ -86,7 +88,8 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     let request: Rebase = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let (blob, parent) = (volume.blob(), find_in_same_store(&lvols, &store, &request.parent_name)?);
+    let blob = volume.blob();
+    let parent = find_in_same_store(&lvols, &store, &request.parent_name)?;
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;
@@ -113,7 +116,8 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
     let request: Flatten = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let (blob, part) = (volume.blob(), CopyPart { first: request.first_cluster, most: request.max_clusters });
+    let blob = volume.blob();
+    let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;

@@ -73,7 +73,8 @@ async fn set_parent(app: &App, params: Option<Value>) -> RpcResult {
     if !Rc::ptr_eq(&store, &parent_store) {
         return Err(late(libc::EINVAL));
     }
-    let (blob, parent) = (volume.blob(), parent.blob());
+    let blob = volume.blob();
+    let parent = parent.blob();
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;

@@ -74,7 +74,8 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
         if lvols.refresh(&store, None).await.is_err() {
             continue;
         }
-        let (name, uuid) = (store.name(), store.shared.uuid.to_string());
+        let name = store.name();
+        let uuid = store.shared.uuid.to_string();
         list.extend(store.volumes().iter().map(|volume| {
             let info = volume.report().info;
             json!({ "alias": format!("{name}/{}", info.name), "uuid": info.uuid.unwrap_or_default().to_string(),

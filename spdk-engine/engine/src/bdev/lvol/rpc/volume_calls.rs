@@ -48,7 +48,8 @@ async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
         if lvol.info().allocated_clusters > 0 {
             return Err(Error::NotPermitted(format!("{name} holds data already")));
         }
-        let (_change, zeroes) = (owned.shared.durability.change(), vec![0; MIB as usize]);
+        let _change = owned.shared.durability.change();
+        let zeroes = vec![0; MIB as usize];
         for (offset, len) in awaited::pieces((0, bytes), MIB) {
             lvol.write(offset, &zeroes[..len as usize]).await?;
         }
@@ -198,13 +199,15 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
     let reject: fn(i32) -> RpcError = if snapshot { RpcError::errno } else { late };
     check_name(&request.new_name).map_err(reject)?;
     let alias = |lvol: &str| format!("{}/{lvol}", store.name());
-    let (from, to) = (alias(&volume.report().info.name), alias(&request.new_name));
+    let from = alias(&volume.report().info.name);
+    let to = alias(&request.new_name);
     if app.registry().find(&to).is_some() {
         return Err(reject(libc::EEXIST));
     }
     let blob = volume.blob();
     let renamed = lvols.on_owner(&store, move |_, owned| async move {
-        let (lvol, name) = (owned.lvol(blob)?, &request.new_name);
+        let lvol = owned.lvol(blob)?;
+        let name = &request.new_name;
         if snapshot {
             lvol.rename_snapshot(name).await?
         } else {

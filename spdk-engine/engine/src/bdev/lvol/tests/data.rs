@@ -39,7 +39,8 @@ fn a_thick_volume_has_its_clusters_and_reads_as_zeroes() {
         let bytes = pattern(3, MIB);
         assert_eq!(e.write(DATA[1], "v", 100, bytes.clone()).await, Status::SUCCESS);
         assert_eq!(e.read(DATA[0], "v", 100, MIB).await, bytes);
-        let (end, after) = (4 * MIB as u64 / 512 - 1, pattern(4, 1024));
+        let end = 4 * MIB as u64 / 512 - 1;
+        let after = pattern(4, 1024);
         assert!(e.write(DATA[0], "v", end, after).await.is(Status::LBA_OUT_OF_RANGE));
     });
 }
@@ -49,7 +50,9 @@ fn snapshots_and_clones_keep_what_they_show() {
     engine(|e| async move {
         e.store(32).await;
         e.create("v", 4, true).await;
-        let (one, two, three) = (pattern(1, MIB), pattern(2, CLUSTER), pattern(3, 4096));
+        let one = pattern(1, MIB);
+        let two = pattern(2, CLUSTER);
+        let three = pattern(3, 4096);
         assert_eq!(e.write(DATA[0], "v", 0, one.clone()).await, Status::SUCCESS);
         e.snapshot("v", "s1").await;
         assert_eq!(e.lvol("v").await["num_allocated_clusters"], 0);
@@ -95,7 +98,8 @@ fn unmapped_and_zeroed_ranges_read_as_zeroes_and_give_clusters_back() {
             assert_eq!(e.write(DATA[0], "v", 0, bytes.clone()).await, Status::SUCCESS);
             assert_eq!(e.lvol("v").await["num_allocated_clusters"], 32);
             // From the middle of a cluster to the middle of another.
-            let (lba, blocks) = (CLUSTER_BLOCKS / 2, 3 * CLUSTER_BLOCKS);
+            let lba = CLUSTER_BLOCKS / 2;
+            let blocks = 3 * CLUSTER_BLOCKS;
             assert_eq!(e.plain(DATA[1], "v", op, lba, blocks).await, Status::SUCCESS);
             let mut expected = bytes;
             expected[CLUSTER / 2..CLUSTER / 2 + 3 * CLUSTER].fill(0);

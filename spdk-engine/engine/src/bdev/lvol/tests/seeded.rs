@@ -106,7 +106,8 @@ impl Scenario {
     }
 
     fn begin_io(&mut self) {
-        let (lba, blocks) = (self.random.below(BLOCKS), 1 + self.random.below(9));
+        let lba = self.random.below(BLOCKS);
+        let blocks = 1 + self.random.below(9);
         let blocks = blocks.min(BLOCKS - lba);
         let is_read = self.random.below(3) == 0;
         let meets = |f: &InFlightIo| f.lba < lba + blocks && lba < f.lba + f.blocks && (!is_read || f.byte.is_some());

@@ -30,7 +30,8 @@ impl Random {
 async fn work(core: Core, chan: Chan, clusters: u64, lane: u64, seed: u64, stop: Arc<AtomicBool>) -> u64 {
     let units = clusters / 2 * (CLUSTER_BLOCKS / UNIT_BLOCKS);
     let lba_of = |unit: u64| {
-        let (cluster, within) = (unit / (CLUSTER_BLOCKS / UNIT_BLOCKS), unit % (CLUSTER_BLOCKS / UNIT_BLOCKS));
+        let cluster = unit / (CLUSTER_BLOCKS / UNIT_BLOCKS);
+        let within = unit % (CLUSTER_BLOCKS / UNIT_BLOCKS);
         (cluster * 2 + lane) * CLUSTER_BLOCKS + within * UNIT_BLOCKS
     };
     let mut model: Vec<Option<u64>> = vec![None; units as usize];
@@ -116,7 +117,8 @@ fn operations_concurrent_with_io_lose_no_data() {
         let stop = Arc::new(AtomicBool::new(false));
         let mut workers = Vec::new();
         for (lane, core) in DATA.into_iter().enumerate() {
-            let (entry, stop) = (e.entry("lvs/v"), Arc::clone(&stop));
+            let entry = e.entry("lvs/v");
+            let stop = Arc::clone(&stop);
             workers.push(e.app.core().call_async(core, move |core| {
                 let chan = entry.open(core).unwrap();
                 work(core.clone(), chan, clusters, lane as u64, 0x5eed + lane as u64, stop)
@@ -128,7 +130,8 @@ fn operations_concurrent_with_io_lose_no_data() {
             assert!(worker.await.expect("a worker failed") > 0);
         }
         let store = e.lvstore().await;
-        let (total, free) = (store["total_data_clusters"].as_u64().unwrap(), store["free_clusters"].as_u64().unwrap());
+        let total = store["total_data_clusters"].as_u64().unwrap();
+        let free = store["free_clusters"].as_u64().unwrap();
         let used = e.lvol("v").await["num_allocated_clusters"].as_u64().unwrap();
         assert_eq!(total - free, used, "clusters are lost");
     });

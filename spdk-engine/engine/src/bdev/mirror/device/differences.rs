@@ -21,7 +21,8 @@ use crate::reactor::Core;
 impl Device {
     /// Repeats the copy of `data` to `lba`, and completes `run` with the outcome.
     pub(super) fn copy_differences(self: &Rc<Self>, core: &Core, run: LegRun, data: BufSlice, lba: u64) {
-        let (device, reactor) = (Rc::clone(self), core.clone());
+        let device = Rc::clone(self);
+        let reactor = core.clone();
         core.spawn(async move {
             let written = device.write_differences(&reactor, run.target(), &data, lba).await;
             device.run_done(&reactor, LegRun { part: Part::Data, ..run }, written.err().unwrap_or(Status::SUCCESS));
@@ -44,7 +45,9 @@ impl Device {
         let range = (lba, (data.len() / size) as u64);
         awaited::try_run(core, &channel()?, IoOp::Read, range, smallvec::smallvec![present.clone()]).await?;
 
-        let (wanted, present, channel) = (data.to_vec(), present.to_vec(), channel()?);
+        let wanted = data.to_vec();
+        let present = present.to_vec();
+        let channel = channel()?;
         let blocks = wanted.chunks(size).zip(present.chunks(size)).enumerate();
         let writes = blocks.filter(|(_, (wanted, present))| wanted != present).map(|(index, _)| {
             let block = smallvec::smallvec![data.slice(index * size..(index + 1) * size)];

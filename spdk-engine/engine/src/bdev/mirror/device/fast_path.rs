@@ -94,7 +94,8 @@ impl Device {
 
     /// Sends a host's I/O to several legs.
     fn send_host(self: &Rc<Self>, core: &Core, id: HostId, op: Op, sent: Sent) {
-        let (hosts, ports) = (self.hosts.borrow(), self.ports.borrow());
+        let hosts = self.hosts.borrow();
+        let ports = self.ports.borrow();
         let Some(host) = hosts.get(id.0 as usize) else { return };
         let op = leg_op(op);
         let has_data = matches!(op, IoOp::Read | IoOp::Write { .. });
@@ -145,7 +146,8 @@ impl IoSink for Port {
     }
 
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
-        let (device, io) = (&self.device, IoId(tag));
+        let device = &self.device;
+        let io = IoId(tag);
         if status.is_success() && (!device.checksums_enabled || device.is_verified(self.leg, io)) {
             let now = device.advance(core.completion_clock());
             let answered = device.machine.borrow_mut().complete_fast(now, self.leg, io, LATE_NS);

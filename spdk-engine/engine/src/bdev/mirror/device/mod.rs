@@ -732,7 +732,8 @@ impl Device {
         self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung);
         let replica = dropped.replica.clone();
         self.event(core, |name| RpcEvent::Leg { name, replica, state: LegState::Out, reason: Some((&reason).into()) });
-        let (name, replica) = (self.name.clone(), dropped.replica);
+        let name = self.name.clone();
+        let replica = dropped.replica;
         core.post(CONTROL, move |core| super::leg_dropped(core, &name, &replica));
     }
 
@@ -787,7 +788,8 @@ impl Device {
             other => {
                 tracing::info!(mirror = self.name, event = ?other, "mirror event");
                 drop(legs);
-                let (state, reason) = (self.state.get(), (&other).into());
+                let state = self.state.get();
+                let reason = (&other).into();
                 return self.event(core, |name| RpcEvent::MirrorState { name, state, reason });
             }
         };
@@ -866,7 +868,8 @@ impl Device {
             return;
         }
         if let (true, Part::Copy(data, lba)) = (status.is(Status::CAPACITY_EXCEEDED), &run.part) {
-            let (data, lba) = (data.clone(), *lba);
+            let data = data.clone();
+            let lba = *lba;
             return self.copy_differences(core, run, data, lba);
         }
         // Do not use the poll iteration's cached time: the read lease is checked against this value, and the process
@@ -876,7 +879,9 @@ impl Device {
         if status.is_success() && late && run.asked < LATE_PROBES_MAX {
             return self.probe_session(core, run);
         }
-        let (leg, io, result) = (run.leg, run.io, leg_result(status));
+        let leg = run.leg;
+        let io = run.io;
+        let result = leg_result(status);
         if result == Err(LegError::Gone) && !status.is(Status::HOST_PATHING_ERROR) {
             // The target returned this error on a live session. The state machine now treats the leg as gone and waits
             // for it to reconnect, so reset the session to make that happen.

@@ -48,7 +48,9 @@ impl Device {
     /// Takes a deallocation or a Write Zeroes command whose range lies within the volume.
     pub(super) fn submit_zeroes(self: &Rc<Self>, core: &Core, io: Io) {
         let step = child_blocks(self.machine.borrow().config().size_blocks, self.block_size);
-        let (op, lba, blocks) = (io.op, io.lba, io.blocks);
+        let op = io.op;
+        let lba = io.lba;
+        let blocks = io.blocks;
         if blocks <= step {
             return self.submit_whole(core, io);
         }

@@ -92,7 +92,8 @@ fn checksums_of(bufs: &[BufSlice], start: u64) -> Sums {
         while at < buf.len() {
             let count = (UNIT - filled).min(buf.len() - at);
             buf.copy_to(at, &mut unit[filled..filled + count]);
-            (filled, at) = (filled + count, at + count);
+            filled += count;
+            at += count;
             if filled == UNIT {
                 sums.push(checksum(&unit));
                 filled = 0;
@@ -161,7 +162,9 @@ impl Device {
     /// Starts a scrub at the byte offset `from_bytes`.
     pub fn scrub_begin(self: &Rc<Self>, core: &Core, scrub: String, from_bytes: u64, bytes_per_s: u64) {
         let mut findings = self.findings.borrow_mut();
-        (findings.scrub, findings.finished, findings.last_reported) = (scrub, false, 0);
+        findings.scrub = scrub;
+        findings.finished = false;
+        findings.last_reported = 0;
         drop(findings);
         self.input(core, Input::ScrubBegin { from: from_bytes / u64::from(self.block_size), bytes_per_s });
         self.count_rebuilds();
@@ -202,7 +205,8 @@ impl Device {
         result: CorruptionOutcome,
     ) {
         let replica = self.legs.borrow().get(&leg).map(|l| l.replica.clone()).unwrap_or_default();
-        let (offset, length) = (lba * u64::from(self.block_size), u64::from(blocks) * u64::from(self.block_size));
+        let offset = lba * u64::from(self.block_size);
+        let length = u64::from(blocks) * u64::from(self.block_size);
         let outcome = rpc_outcome(result);
         tracing::error!(mirror = self.name, replica, offset, length, %outcome, "data corruption detected on a replica");
         let place = CorruptedRange { replica, offset, length, outcome };
@@ -221,7 +225,8 @@ impl Device {
         };
         let legs = self.legs.borrow();
         let without = status.without_sums.iter().filter_map(|l| legs.get(l)).map(|l| l.replica.clone()).collect();
-        let (scrub, findings) = (&status.scrub, self.findings.borrow());
+        let scrub = &status.scrub;
+        let findings = self.findings.borrow();
         MirrorIntegrity {
             checksums: status.keeps_sums,
             without_checksums: without,

@@ -58,7 +58,9 @@ struct Lock {
 /// Opens a channel that is addressed in sectors. `shared` must be the same for all channels of a mirror.
 pub(super) fn open(shared: &RefCell<Weak<Sectors>>, mirror: Rc<dyn Channel>) -> Rc<dyn Channel> {
     let sectors = shared.borrow().upgrade().unwrap_or_else(|| {
-        let (direct, locks, backlog) = Default::default();
+        let direct = Default::default();
+        let locks = Default::default();
+        let backlog = Default::default();
         Rc::new(Sectors { mirror, direct, locks, backlog })
     });
     shared.replace(Rc::downgrade(&sectors));
@@ -135,7 +137,9 @@ impl Sectors {
 
     fn start_if_granted(self: &Rc<Self>, core: &Core, lock: &mut Lock) {
         let Some(io) = lock.waiting.take_if(|_| lock.earlier == 0) else { return };
-        let (this, home, blocks) = (Rc::clone(self), core.clone(), lock.blocks.clone());
+        let this = Rc::clone(self);
+        let home = core.clone();
+        let blocks = lock.blocks.clone();
         core.spawn(async move {
             let result = match io.op {
                 IoOp::Write { .. } => this.write(&home, &io).await,
@@ -153,7 +157,8 @@ impl Sectors {
     }
 
     fn start_read(self: &Rc<Self>, core: &Core, io: Io) {
-        let (this, home) = (Rc::clone(self), core.clone());
+        let this = Rc::clone(self);
+        let home = core.clone();
         core.spawn(async move {
             let result = this.read(&home, io.lba..io.lba + io.blocks).await.map(|mut data| {
                 for buf in &io.bufs {
@@ -188,7 +193,8 @@ impl Sectors {
     /// Pads the payload with the sectors before and after it, and writes the result as one command.
     async fn write(&self, core: &Core, io: &Io) -> Result<(), IoStatus> {
         let blocks = blocks_of(io);
-        let (before, after) = (blocks.start * PER_BLOCK..io.lba, io.lba + io.blocks..blocks.end * PER_BLOCK);
+        let before = blocks.start * PER_BLOCK..io.lba;
+        let after = io.lba + io.blocks..blocks.end * PER_BLOCK;
         let (head, tail) = if blocks.end - blocks.start <= 2 && !before.is_empty() && !after.is_empty() {
             let old = self.read(core, before.start..after.end).await?;
             (Some(old.slice(..bytes(before.end - before.start))), Some(old.slice(bytes(after.start - before.start)..)))
@@ -202,7 +208,8 @@ impl Sectors {
 
     /// Performs an unmap or a write-zeroes. The whole blocks come first, because they may free space.
     async fn zero(&self, core: &Core, io: &Io) -> Result<(), IoStatus> {
-        let (start, end) = (io.lba, io.lba + io.blocks);
+        let start = io.lba;
+        let end = io.lba + io.blocks;
         let head_end = start.next_multiple_of(PER_BLOCK).min(end);
         let tail_start = (end - end % PER_BLOCK).max(head_end);
         if head_end < tail_start {

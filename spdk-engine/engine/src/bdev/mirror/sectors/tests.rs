@@ -44,7 +44,8 @@ fn succeeds(world: &mut World, io: &Pending) -> bool {
 
 #[test]
 fn rule_17_overlapping_writes_take_effect_in_the_order_of_their_arrival() {
-    let ((mut world, media), mut rng) = (mirror(), fastrand::Rng::with_seed(1));
+    let (mut world, media) = mirror();
+    let mut rng = fastrand::Rng::with_seed(1);
     media.iter().for_each(|medium| medium.late_ns.store(600_000, Relaxed));
     let mut expected = vec![0; bytes(SECTORS)];
     for depth in [8; 60].into_iter().chain([3 * LOCKS_MAX]) {
@@ -54,7 +55,8 @@ fn rule_17_overlapping_writes_take_effect_in_the_order_of_their_arrival() {
             let lba = rng.u64(..SECTORS / unit) * unit;
             let count = (rng.u64(1..=24 / unit) * unit).min(SECTORS - lba);
             // Each write has its own channel, which is closed like that of a lost connection.
-            let (host, byte) = (world.open("m", 1), rng.u8(1..));
+            let host = world.open("m", 1);
+            let byte = rng.u8(1..);
             let (io, byte) = match rng.u8(..6) {
                 0 => (host.begin(IoOp::Unmap, lba, count, Bufs::new()), 0),
                 1 => (host.begin(IoOp::WriteZeroes, lba, count, Bufs::new()), 0),
@@ -67,7 +69,8 @@ fn rule_17_overlapping_writes_take_effect_in_the_order_of_their_arrival() {
         }
         assert!(pending.iter().all(|io| succeeds(&mut world, io)));
         assert!(media[0].blocks(0..SECTORS / PER_BLOCK) == expected && media[1].blocks(0..SECTORS) == expected);
-        let (lba, count) = (rng.u64(..SECTORS - 24), rng.u64(1..=24));
+        let lba = rng.u64(..SECTORS - 24);
+        let count = rng.u64(1..=24);
         let read = world.open("m", 2).read(lba, count);
         assert!(succeeds(&mut world, &read) && read.bytes() == expected[bytes(lba)..bytes(lba + count)]);
     }

@@ -52,7 +52,8 @@ impl Ctrl {
     /// # Errors
     /// Fails if the address is unreachable or lacks a namespace of this controller.
     pub async fn add_address(&self, address: SocketAddr) -> Result<(), HostError> {
-        let (core, net) = (self.core(), Rc::clone(self.app.net()));
+        let core = self.core();
+        let net = Rc::clone(self.app.net());
         let there = Controller::connect(core, &*net, ControllerParams { address, ..self.params.clone() }).await?;
         let found = there.namespaces(core).await;
         there.shutdown(core).await;

@@ -117,7 +117,8 @@ impl Ctrl {
         if limit == 0 {
             return;
         }
-        let (ctrl, lost) = (Rc::downgrade(self), self.session.get());
+        let ctrl = Rc::downgrade(self);
+        let lost = self.session.get();
         let fail = move |ctrl: &Rc<Self>| {
             let never_back = !matches!(ctrl.state.get(), State::Enabled | State::Deleting) && ctrl.recovering(lost);
             if never_back {

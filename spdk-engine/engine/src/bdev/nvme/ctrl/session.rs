@@ -67,12 +67,14 @@ impl Ctrl {
                 return Ok(());
             }
             let core = self.core().clone();
-            let (mut opening, mut placements) = (Vec::new(), Vec::new());
+            let mut opening = Vec::new();
+            let mut placements = Vec::new();
             for (seat, instance, qid) in wanting {
                 let stream = connect_socket(&**self.app.net(), controller.params())?;
                 let address = stream.local_addr().ok().filter(|_| self.shared.no_replay && seat != CONTROL);
                 placements.extend(address.map(|address| Placement::new(&core, address, seat)));
-                let (id, spec) = (self.shared.id, controller.queue(qid));
+                let id = self.shared.id;
+                let spec = controller.queue(qid);
                 opening.push(
                     core.call_async(seat, move |core| {
                         queue::connect(core.clone(), id, instance, session, stream, spec)
@@ -116,7 +118,8 @@ impl Ctrl {
     }
 
     pub(super) fn post_down(&self, seat: &CoreQueue, why: Down) {
-        let (id, instance) = (self.shared.id, seat.instance);
+        let id = self.shared.id;
+        let instance = seat.instance;
         self.core().post(seat.core, move |core| queue::down(core, id, instance, why));
     }
 
@@ -131,7 +134,8 @@ impl Ctrl {
         let mut closing = Vec::new();
         for seat in self.core_queues.borrow_mut().iter_mut() {
             seat.qid = None;
-            let (id, instance) = (self.shared.id, seat.instance);
+            let id = self.shared.id;
+            let instance = seat.instance;
             closing.push(core.call(seat.core, move |core| queue::down(core, id, instance, why)));
         }
         let controller = self.controller.borrow_mut().take();

@@ -254,8 +254,10 @@ struct Relay {
 impl Relay {
     fn start(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (port, still) = (listener.local_addr().unwrap().port(), Arc::new(AtomicBool::new(false)));
-        let (stop, fault) = (Arc::clone(&still), Garble::default());
+        let port = listener.local_addr().unwrap().port();
+        let still = Arc::new(AtomicBool::new(false));
+        let stop = Arc::clone(&still);
+        let fault = Garble::default();
         let garble = Arc::clone(&fault);
         std::thread::spawn(move || {
             for host in listener.incoming() {
@@ -278,7 +280,8 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, still: &AtomicBool, fault: &G
         while still.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(5));
         }
-        let (mut passed, mut fault) = (bytes[..count].to_vec(), fault.lock().unwrap());
+        let mut passed = bytes[..count].to_vec();
+        let mut fault = fault.lock().unwrap();
         match fault.take() {
             None => {}
             Some((kind, at)) if at >= count => *fault = Some((kind, at - count)),
@@ -303,7 +306,8 @@ fn stalled_io_triggers_a_liveness_probe() {
         let more = json!({ "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true,
             "trsvcid": relay.port.to_string() });
         engine.attach(more).await;
-        let (still, begun) = (Arc::clone(&relay.still), engine.app.core().now());
+        let still = Arc::clone(&relay.still);
+        let begun = engine.app.core().now();
         let status = engine
             .on_channel("Nn1", move |core, chan| async move {
                 assert_eq!(put(&core, &chan, 0, &pattern(1, 512), 512).await, Status::SUCCESS);

@@ -30,8 +30,11 @@ struct Load {
 
 impl Load {
     fn start(engine: &Engine) -> Self {
-        let (rounds, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (entry, count, stopped) = (engine.entry("Pn1"), Arc::clone(&rounds), Arc::clone(&stop));
+        let rounds = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let entry = engine.entry("Pn1");
+        let count = Arc::clone(&rounds);
+        let stopped = Arc::clone(&stop);
         let done = engine.app.core().call_async(DATA, move |core| {
             let (core, chan) = (core.clone(), entry.open(core).unwrap());
             async move {
@@ -241,7 +244,9 @@ fn io_waits_while_its_only_path_is_inaccessible_but_a_mirrors_leg_fails() {
         let paths = engine.own_paths().await;
         paths.attach(0, "multipath").await;
         let mut leg = paths.params(0, "multipath");
-        (leg["name"], leg["hostnqn"], leg["addax_no_replay"]) = (json!("L"), json!(HOST), json!(true));
+        leg["name"] = json!("L");
+        leg["hostnqn"] = json!(HOST);
+        leg["addax_no_replay"] = json!(true);
         engine.ok("bdev_nvme_attach_controller", leg).await;
         paths.ana(["inaccessible"; 2]).await;
         let write = |core, chan| async move { put(&core, &chan, 0, &[1; 512], 512).await };

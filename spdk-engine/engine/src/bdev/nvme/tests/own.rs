@@ -131,7 +131,8 @@ fn without_replay_io_fails_at_once_and_watchers_hear_why() {
         let more = json!({ "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true });
         engine.attach(more).await;
         let heard: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (hears, entry) = (Arc::clone(&heard), engine.entry("Nn1"));
+        let hears = Arc::clone(&heard);
+        let entry = engine.entry("Nn1");
         let (sender, begun) = oneshot::channel();
         let (down_sender, down) = oneshot::channel();
         let (up_sender, up) = oneshot::channel::<()>();

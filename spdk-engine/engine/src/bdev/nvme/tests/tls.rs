@@ -62,7 +62,8 @@ impl Engine {
 
     /// Connects to a controller as `host`, over a socket whose TLS handshake used `key`.
     async fn connect_by(&self, key: Key, host: &str, subnqn: &str) -> Result<(), HostError> {
-        let (core, params) = (self.app.core(), self.params());
+        let core = self.app.core();
+        let params = self.params();
         let socket = Socket::new(core, self.app.net().connect(params.address, None).unwrap());
         let net = Prepared(Some(tls::connect(socket, key).await.unwrap()).into());
         let params =
@@ -162,7 +163,8 @@ fn handshake_authenticates_one_host_to_one_subsystem() {
 
         // A host that is not on the allow list gets the same rejection as without TLS. A wrong key causes a different
         // error.
-        let (core, net) = (engine.app.core(), engine.app.net());
+        let core = engine.app.core();
+        let net = engine.app.net();
         let unauthenticated =
             ControllerParams { hostnqn: "nqn.2026-11.io.addax:host:stranger".into(), ..engine.params() };
         assert!(Controller::connect(core, &**net, unauthenticated).await.unwrap_err().is_host_rejected());
@@ -208,13 +210,16 @@ fn keys_are_replaced_at_both_ends_while_the_session_stays() {
 #[test]
 fn a_stream_gives_what_it_took_however_full_its_socket_is() {
     engine(|engine| async move {
-        let (core, (near, far)) = (engine.app.core(), pair().unwrap());
+        let core = engine.app.core();
+        let (near, far) = pair().unwrap();
         let key = tls_key(psk("sha256").offer(HOST, NQN).unwrap());
         let accepting = tls::accept(Socket::new(core, far), Vec::new(), None, |_| Some(vec![key.clone()]));
         let (mut near, mut far) =
             futures::try_join!(tls::connect(Socket::new(core, near), key.clone()), accepting).unwrap();
         let data = super::pattern(1, 3 << 20);
-        let (mut sent, mut got, mut blocked) = (0, Vec::<u8>::new(), 0);
+        let mut sent = 0;
+        let mut got = Vec::<u8>::new();
+        let mut blocked = 0;
         for turn in 0.. {
             // Send chunks of varying size, down to one byte, until the socket is full.
             while sent < data.len() {

@@ -135,7 +135,8 @@ fn life(members: usize, steps: &[(usize, bool)]) -> (Vec<RaidSuperblock>, RaidSu
     let entry = |n: usize| Member::new(uuid(n as u128), 256, 64, MemberState::Configured, n as u8);
     let list = (0..members).map(entry).collect();
     let mut newest = RaidSuperblock::new(uuid(100), "r".into(), Level::Raid1, 4096, 0, list);
-    (newest.raid_size, newest.seq_number) = (64, 1);
+    newest.raid_size = 64;
+    newest.seq_number = 1;
     let mut disks = vec![newest.clone(); members];
     for (who, there) in steps {
         let whole = newest.members.iter().filter(|m| m.state == MemberState::Configured).count();

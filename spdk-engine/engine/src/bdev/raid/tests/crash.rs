@@ -58,7 +58,8 @@ fn live(disks: &[Arc<Medium>], steps: u64, at: u64, event: impl Fn(&mut World)) 
         if step == 160 {
             world.begin("bdev_raid_add_base_bdev", json!({ "raid_bdev": "r", "base_bdev": "d3" }));
         }
-        let (block, byte) = (step * 7 % DATA, 1 + (step % 251) as u8);
+        let block = step * 7 % DATA;
+        let byte = 1 + (step % 251) as u8;
         if !writes.running.iter().any(|(_, b, _)| *b == block) {
             writes.begun.push((block, byte));
             writes.running.push((handles[step as usize % 2].write(block, 1, byte), block, byte));
@@ -111,7 +112,8 @@ fn no_acknowledged_write_is_lost_when_a_member_is_pulled_at_any_step() {
         for victim in ["d1", "d2", "d3"] {
             let disks = media(4);
             let (mut world, mut writes) = live(&disks, 420, at, |world| {
-                let (app, name) = (world.app.clone(), victim.to_owned());
+                let app = world.app.clone();
+                let name = victim.to_owned();
                 world.start(async move { app.registry().unregister(app.core(), &name).await });
             });
             world.until(|| {

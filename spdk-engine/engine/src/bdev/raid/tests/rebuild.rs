@@ -169,7 +169,8 @@ struct Host {
 
 impl Host {
     fn step(&mut self, choice: u64, byte: u8) {
-        let (lba, blocks) = (choice % DATA, 1 + choice / DATA % 7);
+        let lba = choice % DATA;
+        let blocks = 1 + choice / DATA % 7;
         let blocks = blocks.min(DATA - lba);
         let busy = |r: &(Rc<Pending>, u64, u64, Option<u8>)| r.1 < lba + blocks && lba < r.1 + r.2;
         if self.running.iter().any(busy) {
