@@ -271,20 +271,6 @@ spec:
                 items:
                   type: string
                 type: array
-              consistency:
-                description: Consistency guarantee that an engine gives for acknowledged writes.
-                enum:
-                - guaranteed
-                - bestEffort
-                nullable: true
-                type: string
-              consistencyReason:
-                description: Why a volume has best-effort consistency.
-                enum:
-                - Raid1Engine
-                - FlushesIgnored
-                nullable: true
-                type: string
               currentState:
                 default: stopped
                 description: Current state of the engine.

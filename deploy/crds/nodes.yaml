@@ -326,11 +326,6 @@ spec:
                     lvstore:
                       description: Name of the disk's lvstore.
                       type: string
-                    noOvercommit:
-                      description: |-
-                        Whether over-provisioning is disabled because the node's data plane cannot distinguish a full disk from a failed
-                        one.
-                      type: boolean
                     scheduledReplicas:
                       additionalProperties:
                         format: int64

@@ -57,8 +57,8 @@ spec:
                   - uuid
                   type: object
                 description: |-
-                  Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` sets
-                  it. After the contents were replaced, the host is not admitted until it has removed that device.
+                  Version of the volume's contents to which a host's block device was connected, by host NQN. `addax connect` and
+                  the CSI driver set it. After the contents were replaced, the host is not admitted until it has removed that device.
                 maxProperties: 128
                 type: object
               tickets:

@@ -858,20 +858,6 @@ spec:
                 items:
                   type: string
                 type: array
-              consistency:
-                description: Consistency guarantee that an engine gives for acknowledged writes.
-                enum:
-                - guaranteed
-                - bestEffort
-                nullable: true
-                type: string
-              consistencyReason:
-                description: Why a volume has best-effort consistency.
-                enum:
-                - Raid1Engine
-                - FlushesIgnored
-                nullable: true
-                type: string
               currentNodeID:
                 description: Node on which the engine runs, or last ran if the volume is not yet detached.
                 type: string
@@ -1119,7 +1105,6 @@ spec:
                         enum:
                         - verifying
                         - verified
-                        - rejected
                         type: string
                       position:
                         description: Number of bytes verified so far, from the start of the volume.
