@@ -153,9 +153,10 @@ bench-backup: ## Compare backup and restore with Longhorn's library in target/be
 	cd tests/longhorn && go build -mod=readonly -buildvcs=false -o $(TARGET)/bench/longhorn .
 	$(OPTIMIZED)/bench-backup $(TARGET)/bench/longhorn $(TARGET)/bench $(or $(RUNS),5)
 
-lint: ## Check formatting, Clippy, licenses, dependency sources and the generated CRDs
+lint: ## Check formatting, code guidelines, Clippy, licenses, dependency sources and the generated CRDs
 	$(CARGO) fmt --all -- --check
 	tests/typed-errors.sh
+	tests/bindings.py
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources
