@@ -548,9 +548,16 @@ impl Device {
     /// Checks the state machine after an input, if the checks are enabled.
     #[inline(always)]
     fn check_invariants(&self) {
-        if self.checks_invariants
-            && let Err(violation) = self.machine.borrow().check_invariants()
-        {
+        if self.checks_invariants {
+            self.assert_invariants();
+        }
+    }
+
+    // Kept out of line, so that the fast path pays only for the test of the flag.
+    #[cold]
+    #[inline(never)]
+    fn assert_invariants(&self) {
+        if let Err(violation) = self.machine.borrow().check_invariants() {
             panic!("mirror {}: {violation}", self.name);
         }
     }
