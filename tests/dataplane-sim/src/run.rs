@@ -215,11 +215,11 @@ impl Run {
             self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
         }
         let updates = Rc::clone(&self.volume);
-        let mends = Rc::clone(&self.volume);
+        let maintained = Rc::clone(&self.volume);
         let for_updates = serving.clone();
-        let for_mends = serving.clone();
+        let maintenance_serving = serving.clone();
         self.core.spawn(async move { updates.serve_updates(for_updates).await });
-        self.core.spawn(async move { mends.maintain_replicas(for_mends).await });
+        self.core.spawn(async move { maintained.maintain_replicas(maintenance_serving).await });
         match self.hosts.attach(&self.core, &self.site, &serving).await {
             Ok(()) => *self.serving.borrow_mut() = Some(serving),
             Err(error) => self.site.log_event(|| format!("hosts cannot attach {}: {error:?}", serving.instance)),

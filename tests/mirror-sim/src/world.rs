@@ -879,7 +879,7 @@ impl World {
 
     fn membership_store_event(&mut self, from: EngineRef, body: ToMembershipStore, due: u64) {
         if self.now > due {
-            return self.fail(format!("what {from:?} asks of the arbiter waited for somebody else"));
+            return self.fail(format!("the membership update of {from:?} waited for another writer"));
         }
         // A partition drops either the request or the response. The engine cannot tell which (unknown outcome, rule 7).
         let cut = self.now < self.membership_store_cut_until[from.node];
@@ -903,7 +903,7 @@ impl World {
                         self.snapshot_recorded(&next);
                     }
                     self.trace(|| {
-                        format!("arbiter: {from:?} updates to {next:?}: {}", if done { "yes" } else { "no" })
+                        format!("API server: {from:?} updates to {next:?}: {}", if done { "yes" } else { "no" })
                     });
                     ToEngine::Updated { update, outcome }
                 }

@@ -222,10 +222,10 @@ fn a_host_comes_with_the_secret_of_the_volume_or_else_with_that_of_its_ticket() 
     let mut seen = attached().with(engine("v").on("n1").replicas(&["a"])).with(tickets);
     let mut tickets = seen.attachments.get("v").unwrap().clone();
     tickets.spec.tickets.get_mut("cli").unwrap().parameters.host_secrets =
-        ["nqn.a", "nqn.b", "nqn.stranger"].map(|host| (host.to_owned(), "ticket".to_owned())).into();
+        ["nqn.a", "nqn.b", "nqn.unlisted"].map(|host| (host.to_owned(), "ticket".to_owned())).into();
     let mut volume = seen.volumes.get("v").unwrap().clone();
     volume.spec.host_secrets =
-        [("nqn.a", "own"), ("nqn.stranger", "own")].map(|(host, name)| (host.to_owned(), name.to_owned())).into();
+        [("nqn.a", "own"), ("nqn.unlisted", "own")].map(|(host, name)| (host.to_owned(), name.to_owned())).into();
     seen.attachments.put(tickets.into());
     seen.volumes.put(volume.into());
     let (_, after) = step(seen, 0);

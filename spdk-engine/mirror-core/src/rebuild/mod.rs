@@ -332,7 +332,7 @@ impl Mirror {
         let in_use = || windows.iter().filter(|window| !matches!(window.stage, Stage::Free | Stage::Draining));
         for window in in_use() {
             let is_locked = window.lock.is_some_and(|key| window.stage == Stage::Locking || self.locks.is_granted(key));
-            ensure(is_locked, "a copy holds its range lock from its read until its write (rule 10)")?;
+            ensure(is_locked, "a rebuild holds its range lock from its read until its write (rule 10)")?;
         }
         for (at, run) in runs.iter().enumerate() {
             let count = in_use().filter(|window| window.run == at).count();

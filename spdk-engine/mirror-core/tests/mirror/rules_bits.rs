@@ -342,7 +342,7 @@ fn rule_18_a_full_member_becomes_the_source() {
     let back = b.copies()[0];
     assert_eq!(back.leg, read.leg);
     b.finish(back, Ok(()));
-    assert!(b.updates.is_empty() && b.core.status().inherited_regions == 0, "lack of space ejects nobody");
+    assert!(b.updates.is_empty() && b.core.status().inherited_regions == 0, "lack of space ejects no replica");
 }
 
 #[test]

@@ -163,7 +163,7 @@ fn a_read_that_fails_is_tried_on_every_other_member() {
     assert_eq!(b.legs_of(r), [1 - first]);
     b.reply(r, 1 - first, Err(LegError::Media));
     assert_eq!(b.result_of(r), Some(Err(HostError::Media)));
-    assert!(b.updates.is_empty(), "a read error ejects nobody");
+    assert!(b.updates.is_empty(), "a read error ejects no replica");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_e
         writes.into_iter().for_each(|io| b.finish(io, Ok(())));
     }
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
-    assert!(b.updates.is_empty(), "lack of space ejects nobody");
+    assert!(b.updates.is_empty(), "lack of space ejects no replica");
     assert_eq!(b.ios_of(r).len(), 1);
 }
 
@@ -237,7 +237,7 @@ fn full_replicas_are_resynced_from_the_one_with_least_space() {
     assert_eq!(writes.iter().map(|c| c.leg).collect::<Vec<_>>(), [LegId(0), first]);
     writes.into_iter().for_each(|io| b.finish(io, Ok(())));
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
-    assert!(b.updates.is_empty(), "lack of space ejects nobody");
+    assert!(b.updates.is_empty(), "lack of space ejects no replica");
 }
 
 /// Repairs a range of 20 blocks without a lost replica, whose removal is delayed by a pending membership update.

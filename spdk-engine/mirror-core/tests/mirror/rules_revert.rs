@@ -39,7 +39,7 @@ fn rule_19_members_prepare_then_the_record_names_the_head_and_the_core_stops() {
     let mut b = opened(&["a", "b"], &[]);
     begin(&mut b, "h");
     assert_eq!(b.ready, [(head("h").id, vec![replica("a"), replica("b")])]);
-    assert!(b.updates.is_empty(), "nobody has prepared anything");
+    assert!(b.updates.is_empty(), "no replica has prepared anything");
     let w = b.write(0, 1);
     assert_eq!(b.result_of(w), Some(Err(HostError::PathGone)), "no host is attached");
     prepared(&mut b, "h", &["a", "b"]);

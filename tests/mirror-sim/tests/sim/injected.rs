@@ -347,7 +347,7 @@ fn rule_22_deleting_what_is_still_needed_is_found() {
 
 #[test]
 fn rule_23_updates_by_a_manager_are_found() {
-    is_found(ModelBug::Rule23ManagerUpdates, &["waited for somebody else"]);
+    is_found(ModelBug::Rule23ManagerUpdates, &["waited for another writer"]);
 }
 
 /// Every injected bug must have a test that detects it.
