@@ -137,12 +137,12 @@ fn state(cluster: &LocalCluster, api: &Api) -> Value {
 fn remove_volatile(value: &mut Value) {
     const SPACE: [&str; 6] =
         ["display", "storageAvailable", "storageUsed", "fileSystem", "usedBytes", "allocatedBytes"];
+    // The load connects once to identify the namespace and once more to write, and the status may show the gap late.
+    const OTHERS: [&str; 3] = ["connectedHosts", "checkpoints", "resourceVersion"];
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_volatile),
         Value::Object(fields) => {
-            fields.retain(|name, _| {
-                !SPACE.contains(&name.as_str()) && name != "checkpoints" && name != "resourceVersion"
-            });
+            fields.retain(|name, _| !SPACE.contains(&name.as_str()) && !OTHERS.contains(&name.as_str()));
             fields.values_mut().for_each(remove_volatile);
         }
         _ => {}
@@ -170,7 +170,9 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
     // The attachment's controller updates the ticket after the volume has become attached.
     let attachment = format!("{}/volumeattachments/{VOLUME}", manifests::ROOT);
     wait_for(|| (api.get(&attachment)["status"]["tickets"]["cli"]["satisfied"] == true).then_some(()));
-    cluster.wait(VOLUME, "connected", |volume| volume["status"]["connectedHosts"].is_array()).unwrap();
+    let hosts = json!([e2e::cluster::HOST]);
+    let wait_connected = || cluster.wait(VOLUME, "connected", |volume| volume["status"]["connectedHosts"] == hosts);
+    wait_connected().unwrap();
     let before = state(&cluster, &api);
 
     for (args, words) in COMMANDS {
@@ -196,6 +198,7 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
 
     let after = state(&cluster, &api);
     assert!(before == after, "something has changed:\n{before:#}\nis now\n{after:#}");
+    wait_connected().unwrap();
     assert!(load.is_running(), "the load has ended");
     load.signal(Signal::SIGTERM).unwrap();
     let done = load.finish().unwrap();
