@@ -540,7 +540,8 @@ fn outcome(status: &DiskStatus, before: Option<&Rejection>, is_fresh: bool) -> O
         return Some(Ok(()));
     }
     let refused = refusal(status)?;
-    (!is_fresh || before != Some(&refused)).then_some(Err(refused))
+    let is_unchanged = before.is_some_and(|old| old.reason == refused.reason && old.fingerprint == refused.fingerprint);
+    (!is_fresh || !is_unchanged).then_some(Err(refused))
 }
 
 async fn wait_ready(

@@ -12,7 +12,9 @@ use anyhow::{Context, Result, bail};
 use kube::Client;
 use serde_json::{Value, json};
 
-use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready};
+use super::{
+    Disk, DiskName, RECHECK_INTERVAL, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready,
+};
 use crate::commands::{api, list, merge_spec, reason_and_message, wait_until};
 
 /// Condition reasons that mean that a disk is missing from its location.
@@ -138,12 +140,15 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
         merge_spec::<Node>(client, &disk.node, json!({"disks": disks})).await
     };
     assign(place, &old).await?;
-    let before = reason_and_message(&found.status.conditions, CONDITION_CHANGE_REJECTED).1;
+    // A rejection that the status already reported may belong to an earlier change, until the node has checked again.
+    let mut is_stale = condition::is_true(&found.status.conditions, CONDITION_CHANGE_REJECTED);
+    let since = tokio::time::Instant::now();
     let accepted = wait_until(&nodes, &disk.node, limit, "updated by its agent", |node| {
         let status = disk_of(node?, &disk.name)?.status;
         let message = reason_and_message(&status.conditions, CONDITION_CHANGE_REJECTED).1;
-        let is_rejected = message != before && condition::is_true(&status.conditions, CONDITION_CHANGE_REJECTED);
-        (status.location == place.place()).then_some(Ok(())).or(is_rejected.then_some(Err(message)))
+        let is_rejected = condition::is_true(&status.conditions, CONDITION_CHANGE_REJECTED);
+        is_stale &= is_rejected && since.elapsed() < RECHECK_INTERVAL;
+        (status.location == place.place()).then_some(Ok(())).or((is_rejected && !is_stale).then_some(Err(message)))
     });
     if let Err(why) = accepted.await? {
         assign(&old, place).await?;
