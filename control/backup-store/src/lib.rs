@@ -32,7 +32,7 @@ mod image;
 mod layout;
 mod lock;
 pub mod nbd;
-mod ranges;
+pub mod ranges;
 mod restore;
 mod store;
 mod system;

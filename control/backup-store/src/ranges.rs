@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 /// Sorts ranges and merges those that overlap or touch.
-pub(crate) fn normalize(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+#[must_use]
+pub fn normalize(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.retain(|range| range.start < range.end);
     ranges.sort_unstable_by_key(|range| range.start);
     ranges.dedup_by(|next, previous| {

@@ -6,10 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use addax_proto::backup_v1 as pb;
+use addax_proto::engine_v1::CompareSnapshotsResponse;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::local_error;
+use crate::error::AgentError;
 use crate::server::Services;
 
 /// Size and alignment of one read or write.
@@ -28,6 +30,40 @@ pub(crate) fn chunks(extents: Vec<Range<u64>>, size: u64) -> impl Iterator<Item 
     indices.map(move |index| (index * CHUNK_BYTES, CHUNK_BYTES.min(size - index * CHUNK_BYTES) as usize))
 }
 
+/// Returns the byte ranges in which two snapshots may differ, up to `size` or to their end. `compare` returns the batch
+/// that starts at a byte offset.
+pub(crate) async fn collect_extents<F: Future<Output = Result<CompareSnapshotsResponse, AgentError>>>(
+    size: Option<u64>,
+    compare: impl Fn(u64) -> F,
+) -> Result<Vec<Range<u64>>, AgentError> {
+    let mut extents = Vec::new();
+    let mut next = 0;
+    loop {
+        let batch = compare(next).await?;
+        if batch.next_byte <= next {
+            return Err(AgentError::Internal(format!("the comparison ends unexpectedly at byte {next}")));
+        }
+        let end = size.unwrap_or(batch.size_bytes);
+        append_clusters(&mut extents, &batch.clusters, batch.cluster_bytes, end);
+        next = batch.next_byte;
+        if next >= end {
+            return Ok(extents);
+        }
+    }
+}
+
+/// Appends ascending clusters as byte ranges. Adjacent ranges are merged, and everything from `size` on is dropped.
+fn append_clusters(extents: &mut Vec<Range<u64>>, clusters: &[u64], cluster_bytes: u64, size: u64) {
+    for start in clusters.iter().map(|cluster| cluster.saturating_mul(cluster_bytes)).take_while(|start| *start < size)
+    {
+        let end = size.min(start.saturating_add(cluster_bytes));
+        match extents.last_mut() {
+            Some(last) if last.end == start => last.end = end,
+            _ => extents.push(start..end),
+        }
+    }
+}
+
 pub(super) fn is_zero(data: &[u8]) -> bool {
     data.chunks(4096).all(|block| block == &[0; 4096][..block.len()])
 }
@@ -40,7 +76,10 @@ pub(super) async fn send_snapshot(
     let uuid = snapshot.parse().map_err(|_| Status::invalid_argument("snapshot must be a UUID"))?;
     let verifier = services.replicas.verifier(&replica, uuid).await.map_err(local_error)?;
     let export = || services.replicas.export_for_job(&replica, Some(uuid));
-    let extents = export().await.map_err(local_error)?.allocated_extents().await.map_err(local_error)?;
+    let mut extents = export().await.map_err(local_error)?.allocated_extents().await.map_err(local_error)?;
+    if let Some(verifier) = &verifier {
+        extents = verifier.widen(extents, None).await;
+    }
     let connection = export().await.map_err(local_error)?.connect().await.map_err(local_error)?;
     let failed = |why: String| Status::unavailable(format!("cannot read snapshot {uuid} of replica {replica}: {why}"));
     if connection.size() < size {
@@ -68,5 +107,13 @@ mod tests {
         const C: u64 = CHUNK_BYTES;
         let found: Vec<_> = chunks(vec![1..2, 9..C + 1, 3 * C..5 * C, 7 * C..8 * C], 3 * C + 512).collect();
         assert_eq!(found, [(0, 1 << 20), (C, 1 << 20), (3 * C, 512)]);
+    }
+
+    #[test]
+    fn clusters_are_merged_across_batches_and_clipped_to_the_volume() {
+        let mut extents = Vec::new();
+        append_clusters(&mut extents, &[0, 2, 3], 10, 75);
+        append_clusters(&mut extents, &[4, 7, 8], 10, 75);
+        assert_eq!(extents, [0..10, 20..50, 70..75]);
     }
 }

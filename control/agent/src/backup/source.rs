@@ -16,7 +16,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::catalog::{describe, parse_time};
-use super::{Job, local_error, store_error};
+use super::{Job, collect_extents, local_error, store_error};
 use crate::error::AgentError;
 use crate::replica::Verifier;
 use crate::server::Services;
@@ -94,15 +94,10 @@ impl<'a> ReplicaSource<'a> {
         {
             return Ok(None);
         }
-        let mut extents = Vec::new();
-        let mut next = 0;
-        while next < self.size {
-            let batch = self.services.replicas.compare_snapshots(self.replica, (snapshot, base), next).await?;
-            if batch.next_byte <= next {
-                return Err(AgentError::Internal(format!("the comparison ends unexpectedly at byte {next}")));
-            }
-            append_clusters(&mut extents, &batch.clusters, batch.cluster_bytes, self.size);
-            next = batch.next_byte;
+        let compare = |first| self.services.replicas.compare_snapshots(self.replica, (snapshot, base), first);
+        let mut extents = collect_extents(Some(self.size), compare).await?;
+        if let Some(verifier) = &self.verifier {
+            extents = verifier.widen(extents, base).await;
         }
         Ok(Some(extents))
     }
@@ -110,17 +105,6 @@ impl<'a> ReplicaSource<'a> {
     fn failed(&self, error: &dyn std::fmt::Display) -> io::Error {
         let lvol = self.snapshot.map_or("the head".to_owned(), |snapshot| format!("snapshot {snapshot}"));
         io::Error::other(format!("{lvol} of replica '{}': {error}", self.replica))
-    }
-}
-
-/// Appends ascending clusters as byte ranges. Adjacent ranges are merged, and everything from `size` on is dropped.
-fn append_clusters(extents: &mut Vec<Range<u64>>, clusters: &[u64], cluster_bytes: u64, size: u64) {
-    for start in clusters.iter().map(|cluster| cluster * cluster_bytes).take_while(|start| *start < size) {
-        let end = size.min(start + cluster_bytes);
-        match extents.last_mut() {
-            Some(last) if last.end == start => last.end = end,
-            _ => extents.push(start..end),
-        }
     }
 }
 
@@ -265,18 +249,5 @@ impl Job<'_> {
         present.sort_by_key(|found| !own.contains(&found.snapshot));
         let snapshots = present.iter().filter_map(|found| found.snapshot.parse().ok()).take(REPAIR_SNAPSHOTS_MAX);
         snapshots.map(Some).chain([None]).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clusters_are_merged_across_batches_and_clipped_to_the_volume() {
-        let mut extents = Vec::new();
-        append_clusters(&mut extents, &[0, 2, 3], 10, 75);
-        append_clusters(&mut extents, &[4, 7, 8], 10, 75);
-        assert_eq!(extents, [0..10, 20..50, 70..75]);
     }
 }

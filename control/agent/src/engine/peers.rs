@@ -39,6 +39,15 @@ pub struct Peers {
     channels: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
+/// Awaits a read-only call to another agent. Every failure is temporary.
+async fn query<T>(call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>) -> Result<T, AgentError> {
+    match tokio::time::timeout(CALL_DEADLINE, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(AgentError::Unavailable(status.message().to_owned())),
+        Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
+    }
+}
+
 impl Peers {
     /// Creates a client from this node's replicas and the certificates for other agents.
     pub fn new(local: Replicas, tls: Option<TlsFiles>) -> Self {
@@ -226,11 +235,25 @@ impl Peers {
         let name = holder.replica.clone();
         let request = pb::HashSnapshotRequest { name, snapshot: snapshot.to_string(), offset, length: length as u32 };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        match tokio::time::timeout(CALL_DEADLINE, client.hash_snapshot(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner().checksums),
-            Ok(Err(status)) => Err(AgentError::Unavailable(status.message().to_owned())),
-            Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
+        Ok(query(client.hash_snapshot(request)).await?.checksums)
+    }
+
+    /// Lists the clusters in which a replica's snapshot may differ from a base or from zeroes. Returns the batch that
+    /// starts at `first_byte`.
+    pub(crate) async fn compare_snapshots(
+        &self,
+        holder: &Holder,
+        (snapshot, base): (Uuid, Option<Uuid>),
+        first_byte: u64,
+    ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
+        if self.is_local(&holder.replica) {
+            return self.local.compare_snapshots(&holder.replica, (snapshot, base), first_byte).await;
         }
+        let name = holder.replica.clone();
+        let base = base.map(|base| base.to_string()).unwrap_or_default();
+        let request = pb::CompareSnapshotsRequest { name, snapshot: snapshot.to_string(), base, first_byte };
+        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        query(client.compare_snapshots(request)).await
     }
 
     fn client(&self, agent: &str) -> Result<ReplicasClient<Channel>, PromoteError> {

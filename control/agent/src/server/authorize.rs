@@ -39,6 +39,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "DeleteReplicaSnapshot"
                 | "SendSnapshot"
                 | "HashSnapshot"
+                | "CompareSnapshots"
         ),
         Identity::CsiController => method == "CompareSnapshots",
         Identity::CsiNode(_) => false,
@@ -82,7 +83,7 @@ mod tests {
             ("Replicas/DeleteReplica", "yyy---"),
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/HashSnapshot", "yyyy--"),
-            ("Replicas/CompareSnapshots", "yyy-y-"),
+            ("Replicas/CompareSnapshots", "yyyyy-"),
             ("Backups/RunJob", "yyy---"),
             ("Backups/UploadImage", "------"),
             ("Backups/ReadSnapshot", "------"),

@@ -7,6 +7,9 @@
 //!    other holders of the snapshot, and is intact if one of them has the same data.
 //! 4. Otherwise the block is rejected if this replica was repaired there, or if it differs from a holder that was not.
 //!
+//! A copy reads only the clusters that the replica lists as allocated or changed, so it would skip a cluster whose
+//! allocation the disk has lost. [`Verifier::widen`] therefore adds the clusters that the other holders list.
+//!
 //! *Invariants.* Verification only reads, and needs no engine. Volumes without checksums are not verified.
 //!
 //! *Failures.* [`AgentError::Damaged`] means that this replica cannot provide the data, and that the caller should use
@@ -24,6 +27,7 @@ use std::time::Duration;
 use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::integrity::CorruptionOutcome;
+use addax_backup_store::ranges::normalize;
 use addax_credentials::tls::TlsFiles;
 use mirror_core::checksum;
 use mirror_core::format::SUM_UNIT;
@@ -35,7 +39,7 @@ use self::page::{Page, Validity};
 use super::chains::Located;
 use super::owner::Command;
 use super::{Holder, Replicas, call_owner, invalid, not_found};
-use crate::backup::{CHUNK_BYTES, chunks};
+use crate::backup::{CHUNK_BYTES, chunks, collect_extents};
 use crate::disk::ReadyDisk;
 use crate::engine::Peers;
 use crate::error::AgentError;
@@ -80,6 +84,8 @@ trait Evidence: std::fmt::Debug + Send + Sync {
     async fn head(&self, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
     /// Computes the checksums of the snapshot on another replica.
     async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
+    /// Lists the ranges in which the snapshot on another replica may differ from `base`, or from zeroes.
+    async fn extents(&self, holder: &Holder, base: Option<Uuid>) -> Result<Vec<Range<u64>>, AgentError>;
 }
 
 /// Verifies one snapshot of one replica. See the module documentation.
@@ -105,6 +111,21 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Verifier {
+    /// Returns the ascending byte ranges that a copy must read: `extents`, in which this replica's snapshot may differ
+    /// from `base`, and the corresponding ranges of the other holders. They can exceed the size of the snapshot.
+    pub(crate) async fn widen(&self, mut extents: Vec<Range<u64>>, base: Option<Uuid>) -> Vec<Range<u64>> {
+        for (holder, _) in &self.holders {
+            match self.evidence.extents(holder, base).await {
+                Ok(theirs) => extents.extend(theirs),
+                // The holder may only lack the base, so it is still asked for checksums.
+                Err(error) => {
+                    tracing::warn!(replica = self.replica, with = holder.replica, %error, "cannot compare cluster maps");
+                }
+            }
+        }
+        normalize(extents)
+    }
+
     /// Verifies data that was read from the snapshot at `offset`, which must be a multiple of 4096.
     pub(crate) async fn verify(&self, mut offset: u64, mut data: &[u8]) -> Result<(), AgentError> {
         while !data.is_empty() {
@@ -232,6 +253,10 @@ impl Evidence for LocalSnapshot {
     async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError> {
         self.peers.hash_snapshot(holder, self.snapshot, offset, length).await
     }
+
+    async fn extents(&self, holder: &Holder, base: Option<Uuid>) -> Result<Vec<Range<u64>>, AgentError> {
+        collect_extents(None, |first| self.peers.compare_snapshots(holder, (self.snapshot, base), first)).await
+    }
 }
 
 fn unreadable(replica: &str, error: &std::io::Error) -> AgentError {
@@ -322,7 +347,7 @@ impl Replicas {
         let _permit = self.verifiers.clone_checks.acquire().await;
         let Some(verifier) = self.verifier(&name, snapshot).await? else { return Ok(()) };
         let extents = self.export_for_job(&name, Some(snapshot)).await?.allocated_extents().await?;
-        self.verify_extents(&verifier, snapshot, extents).await
+        self.verify_extents(&verifier, snapshot, verifier.widen(extents, None).await).await
     }
 
     /// Computes the checksums of a byte range of a snapshot, or of the head.

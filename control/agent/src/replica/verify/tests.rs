@@ -37,6 +37,10 @@ impl Evidence for Fake {
     async fn holder(&self, _: &Holder, _: u64, _: usize) -> Result<Vec<u32>, AgentError> {
         self.other.map(block).ok_or_else(|| AgentError::Unavailable("unreachable".to_owned()))
     }
+
+    async fn extents(&self, holder: &Holder, _: Option<Uuid>) -> Result<Vec<Range<u64>>, AgentError> {
+        self.holder(holder, 0, BLOCK_BYTES).await.map(|_| std::iter::once(0..CHUNK_BYTES).collect())
+    }
 }
 
 fn verifier(pages: &[Page], head: u8, other: Option<u8>) -> Verifier {
@@ -96,4 +100,14 @@ async fn a_verifier_waits_for_active_regions_only_once() {
     let start = Instant::now();
     verifier.verify(0, &vec![WRITTEN; 3 << 20]).await.expect("verify");
     assert!((SETTLE_TIME..SETTLE_TIME * 2).contains(&start.elapsed()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_31_a_cluster_whose_allocation_was_lost_is_read_and_rejected() {
+    let own = || std::iter::once(2 * CHUNK_BYTES..3 * CHUNK_BYTES).collect::<Vec<_>>();
+    let pages = [page(Validity::Current, Some(WRITTEN))];
+    let compared = verifier(&pages, 0, Some(WRITTEN));
+    assert_eq!(compared.widen(own(), None).await, [0..CHUNK_BYTES, 2 * CHUNK_BYTES..3 * CHUNK_BYTES]);
+    assert!(!accepts(&compared, 0).await);
+    assert_eq!(verifier(&pages, 0, None).widen(own(), None).await, own());
 }
