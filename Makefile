@@ -65,13 +65,12 @@ deb-spdk: deb spdk ## Build the Debian packages addax and, from SPDK_DIR, addax-
 generated: programs ## Regenerate deploy/manifests.yaml and docs/reference
 	ADDAX_RECORD=1 $(CARGO) test --workspace --test release generated::
 
-# Only the data plane and the load generator need optimization. The control plane is the debug build, which `make test` reuses.
+# The demo optimizes only the data plane and the load generator. Everything else is the debug build, which `make test` reuses.
 # The programs find each other in the directory of their executable, so symbolic links would not do.
 demo: $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
-	$(DEBUG) --locked --bin addax --test schema
-	$(RELEASE) --bin addax-engine --bin addax-perf
+	$(DEBUG) --locked --config .cargo/demo.toml --bin addax --bin addax-engine --bin addax-perf --test schema
 	mkdir -p $(TARGET)/demo
-	ln -f $(TARGET)/debug/addax $(addprefix $(OPTIMIZED)/addax-,engine perf $(if $^,spdk)) $(TARGET)/demo
+	ln -f $(addprefix $(TARGET)/debug/,addax addax-engine addax-perf) $(if $^,$(OPTIMIZED)/addax-spdk) $(TARGET)/demo
 	$(TARGET)/demo/addax demo $(DATA_PLANE:%=--data-plane %)
 
 test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tests by parts of their names
