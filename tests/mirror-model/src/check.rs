@@ -4,6 +4,7 @@
 //! are in normal form, where replicas may be renamed at each step, so [`format_trace`] replays it without renaming.
 
 use std::fmt::Write as _;
+use std::hash::Hash;
 
 use stateright::{Checker, HasDiscoveries, Model};
 
@@ -43,6 +44,24 @@ pub fn check(model: Mirror) -> Report {
         violations: checker.discoveries().into_iter().map(tell).collect(),
         unseen: coverage.unseen(),
     }
+}
+
+/// Explores every state of a model without a normal form, stopping when `sought` is violated, or at the first violation
+/// if it is `None`. Returns the number of states, and each violated property with the steps that lead to it.
+#[must_use]
+pub fn explore<M>(model: M, sought: Option<&'static str>) -> (usize, Vec<(&'static str, Vec<M::Action>)>)
+where
+    M: Model<State: Hash + Send + Sync + Clone + PartialEq, Action: Clone + PartialEq> + Send + Sync + 'static,
+{
+    let end = sought.map_or(HasDiscoveries::AnyFailures, |property| HasDiscoveries::AnyOf([property].into()));
+    let checker = model.checker().finish_when(end).spawn_bfs().join();
+    let violations = checker.discoveries().into_iter().map(|(name, path)| (name, path.into_actions()));
+    (checker.unique_state_count(), violations.collect())
+}
+
+/// Disables a step unless its condition holds.
+pub(crate) fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
 }
 
 /// Formats a trace of states in normal form, using stable replica names.

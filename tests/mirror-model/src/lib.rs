@@ -31,7 +31,8 @@
 //! step, because a read that starts earlier may return an older value, and one that completes later passes the same
 //! checks later. Time advances in single steps of T plus margin, because nothing depends on how much of T has elapsed.
 //!
-//! Rule 24 has a separate model, whose fault is the restore of an image: [`rollback`].
+//! Rule 24 has a separate model, whose fault is the restore of an image: [`rollback`]. So do rules 33 and 34, which
+//! also check progress: [`majority`] and [`faulty_side`].
 //!
 //! *Not modeled.* Rules 4, 5, 17 and 19 to 23; region generations (every rebuild is a full copy); lost caches; rule 12,
 //! which governs when to eject, whereas here any replica may be ejected at any time; multiple lineages and data loss in
@@ -44,6 +45,8 @@
 
 mod bug;
 mod check;
+pub mod faulty_side;
+pub mod majority;
 mod model;
 mod opening;
 pub mod rollback;
@@ -54,7 +57,7 @@ pub mod state;
 mod steps;
 
 pub use bug::Bug;
-pub use check::{Report, check, format_trace};
+pub use check::{Report, check, explore, format_trace};
 pub use model::{Bounds, Coverage, Mirror, Seen};
 pub use scenarios::{SCENARIOS, Scenario};
 pub use set::{REPLICAS, Set};

@@ -7,7 +7,9 @@
 //! *What is checked.* See [`NO_FALSE_ALARM`], [`NOT_SERVED`] and [`NOT_SILENT`]. A write is *protected* once the record has a
 //! checkpoint that began after it, or the volume has been closed cleanly. The time that this takes is not modeled.
 
-use stateright::{Checker, HasDiscoveries, Model, Property};
+use stateright::{Model, Property};
+
+use crate::check::require;
 
 /// Crashes and unreachable replicas alone are never reported.
 pub const NO_FALSE_ALARM: &str = "no rollback is reported without one";
@@ -167,19 +169,7 @@ impl State {
     }
 }
 
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
-}
-
 impl Rollbacks {
-    /// Explores every state. Returns their number, and each violated property with the steps that lead to it.
-    #[must_use]
-    pub fn check(self) -> (usize, Vec<(&'static str, Vec<Step>)>) {
-        let checker = self.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        let violations = checker.discoveries().into_iter().map(|(name, path)| (name, path.into_actions()));
-        (checker.unique_state_count(), violations.collect())
-    }
-
     fn has(self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }

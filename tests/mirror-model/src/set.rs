@@ -1,6 +1,6 @@
 //! A bit set of replicas, and the permutations that convert states to their normal form.
 //!
-//! *Invariant.* Only the lowest [`REPLICAS`] bits are ever set, so equal sets have equal representations.
+//! *Invariant.* A set has room for eight replicas. The main model and its permutations use only the first [`REPLICAS`].
 
 use std::fmt;
 
@@ -83,7 +83,12 @@ impl Set {
 
     /// Iterates over the replicas in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
-        (0..REPLICAS).filter(move |r| self.has(*r))
+        (0..(u8::BITS - self.0.leading_zeros()) as usize).filter(move |r| self.has(*r))
+    }
+
+    /// Iterates over all subsets, including the empty set and this one.
+    pub fn subsets(self) -> impl Iterator<Item = Self> {
+        (0..=self.0).map(Self).filter(move |set| set.is_in(self))
     }
 
     /// Returns the set with every replica `order[i]` renamed to `i`.
@@ -94,6 +99,12 @@ impl Set {
             bits |= u8::from(self.has(old)) << new;
         }
         Self(bits)
+    }
+}
+
+impl FromIterator<usize> for Set {
+    fn from_iter<I: IntoIterator<Item = usize>>(replicas: I) -> Self {
+        replicas.into_iter().fold(Self::EMPTY, Self::with)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Exhaustive checks of the replication protocol and of its implementation.
 #![allow(clippy::unwrap_used)]
 
+mod availability;
 mod holds;
 mod injected;
 mod product;

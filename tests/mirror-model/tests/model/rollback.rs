@@ -1,11 +1,12 @@
 //! Rule 24 holds in every state of its model, and each injected bug violates the property that it should.
 
+use mirror_model::explore;
 use mirror_model::rollback::{Bug, NO_FALSE_ALARM, NOT_SERVED, NOT_SILENT, Rollbacks};
 
 const SMALL: Rollbacks = Rollbacks { writes: 1, checkpoints: 1, opens: 1, bug: None };
 
 fn holds(model: Rollbacks) {
-    let (states, violations) = model.check();
+    let (states, violations) = explore(model, None);
     println!("{model:?}: {states} states");
     assert_eq!(violations, []);
 }
@@ -36,7 +37,7 @@ fn rule_24_injected_bugs_are_found() {
         (Bug::JoinWithoutCheckpoint, &[NOT_SERVED, NOT_SILENT]),
     ];
     for (bug, properties) in expected {
-        let (states, violations) = Rollbacks { bug: Some(bug), ..SMALL }.check();
+        let (states, violations) = explore(Rollbacks { bug: Some(bug), ..SMALL }, None);
         assert!(!violations.is_empty(), "{bug:?} is not found in {states} states");
         assert!(violations.iter().all(|(property, _)| properties.contains(property)), "{bug:?}: {violations:?}");
     }
