@@ -10,7 +10,6 @@ use std::time::Duration;
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::ownership::{Verdict, verdict};
 use addax_reconcile::queue::Outcome;
-use jiff::Timestamp;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -57,7 +56,7 @@ impl Controllers {
                 Some(_) = reconciles.join_next() => {}
                 key = self.store.queue(kind).next(), if reconciles.len() < CONCURRENT_RECONCILES => {
                     // Most objects belong to other managers. Skip them without a task, a trace or a metric.
-                    if self.store.read(|observed| verdict(observed, &key, Timestamp::now())) == Verdict::NotMine {
+                    if self.store.read_now(|observed, now| verdict(observed, &key, now)) == Verdict::NotMine {
                         self.store.queue(kind).done(&key, Outcome::Done(None));
                         tokio::task::coop::consume_budget().await;
                     } else {
@@ -74,7 +73,7 @@ impl Controllers {
 
     /// Reconciles one object and reports the outcome to the queue.
     async fn reconcile(self: Arc<Self>, key: Key) {
-        let plan = || self.store.read(|observed| addax_plan::plan(observed, &key, Timestamp::now()));
+        let plan = || self.store.read_now(|observed, now| addax_plan::plan(observed, &key, now));
         let reconcile = async { self.actor.execute(&key, plan).await.map(|requeue_at| requeue_at.map(clock::instant)) };
         let outcome = self.store.metrics.observe(key.kind.as_str(), &key.name, reconcile, ActError::is_conflict).await;
         // The key still counts as running during this pause, so changes that arrive meanwhile are merged into one

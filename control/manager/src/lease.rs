@@ -21,9 +21,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::clock;
 use crate::datastore::{Datastore, renew_interval};
 
 /// Deadline of an API call, so that a hung renewal is retried in time.
@@ -40,14 +40,14 @@ pub(crate) struct LeaseKeeper {
     identity: String,
 }
 
-/// The renewal time of another holder's lease, and when it was observed.
+/// The renewal time of another holder's lease, and when that renewal expires.
 #[derive(Debug, Default)]
-struct Seen(Option<(Timestamp, Timestamp)>);
+struct Seen(Option<(Timestamp, Instant)>);
 
 #[derive(Debug)]
 enum Attempt {
     Held { version: String },
-    Wait { until: Timestamp, holder: String },
+    Wait { until: Instant, holder: String },
 }
 
 #[derive(Debug)]
@@ -109,9 +109,10 @@ impl LeaseKeeper {
                     return version;
                 }
                 Ok(Attempt::Wait { until, holder }) => {
-                    tracing::info!(holder, %until, "waiting for the lease of this node");
+                    let left = until.saturating_duration_since(Instant::now());
+                    tracing::info!(holder, ?left, "waiting for the lease of this node");
                     failures = 0;
-                    clock::sleep_until(Some(until)).await;
+                    tokio::time::sleep_until(until).await;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot acquire the lease of this node; retrying");
@@ -124,14 +125,15 @@ impl LeaseKeeper {
 
     async fn attempt(&self, seen: &mut Seen) -> Result<Attempt, LeaseError> {
         let sent = Timestamp::now();
+        let started = Instant::now();
         let lease = match self.read().await? {
             None => ask(self.api.create(&PostParams::default(), &self.fresh(sent))).await?,
             Some(lease) => {
                 let spec = lease.spec.clone().unwrap_or_default();
-                let until = seen.until(&spec, sent);
+                let until = seen.until(&spec, sent, started);
                 let holder = spec.holder_identity.clone().filter(|holder| !holder.is_empty());
                 match holder.filter(|holder| *holder != self.identity) {
-                    Some(holder) if until > sent => return Ok(Attempt::Wait { until, holder }),
+                    Some(holder) if until > started => return Ok(Attempt::Wait { until, holder }),
                     _ => self.take(&lease, sent).await?,
                 }
             }
@@ -185,7 +187,7 @@ impl LeaseKeeper {
                 return End::Shutdown { version };
             }
             // The renewals succeeded, but the watch has not shown them.
-            if failures == 0 && !self.store.is_alive(Timestamp::now()) {
+            if failures == 0 && !self.store.is_alive() {
                 tracing::warn!("the watch does not show the lease renewals; restarting all watches");
                 self.store.watches_stale.notify_waiters();
             }
@@ -265,18 +267,19 @@ impl LeaseKeeper {
 impl Seen {
     /// Returns when the lease expires. A renewal counts from when it is observed, except the first one, which counts
     /// from its own timestamp.
-    fn until(&mut self, spec: &LeaseSpec, now: Timestamp) -> Timestamp {
+    fn until(&mut self, spec: &LeaseSpec, wall: Timestamp, now: Instant) -> Instant {
         let Some(renewed) = spec.renew_time.as_ref().map(|time| time.0) else {
             return now;
         };
-        let at = match self.0 {
-            None => renewed.min(now),
-            Some((before, at)) if before == renewed => at,
-            Some(_) => now,
+        let age = match self.0 {
+            None => wall.duration_since(renewed.min(wall)),
+            Some((before, until)) if before == renewed => return until,
+            Some(_) => SignedDuration::ZERO,
         };
-        self.0 = Some((renewed, at));
         let duration = SignedDuration::from_secs(spec.lease_duration_seconds.unwrap_or(0).into());
-        at.checked_add(duration).unwrap_or(Timestamp::MAX)
+        let until = now + Duration::try_from(duration.saturating_sub(age)).unwrap_or_default();
+        self.0 = Some((renewed, until));
+        until
     }
 }
 

@@ -114,7 +114,7 @@ impl Actor {
     /// Checks the lease just before an action that, unlike writes to our own objects, is not fenced by a resource
     /// version.
     fn check_alive(&self) -> Result<(), ActError> {
-        if self.store.is_alive(Timestamp::now()) { Ok(()) } else { Err(ActError::NotAlive) }
+        if self.store.is_alive() { Ok(()) } else { Err(ActError::NotAlive) }
     }
 
     async fn call_agent(&self, node: &str, call: &AgentCall) -> Result<(), ActError> {

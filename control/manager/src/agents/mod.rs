@@ -86,7 +86,7 @@ impl Agents {
     /// Opens and closes streams as ownership changes, until `shutdown`.
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            let wanted = self.store.read(|observed| wanted(observed, Timestamp::now()));
+            let wanted = self.store.read_now(wanted);
             self.sync_streams(&wanted).await;
             tokio::select! {
                 () = shutdown.cancelled() => break,

@@ -12,53 +12,59 @@ use std::collections::BTreeSet;
 use addax_api::setting::Settings;
 use addax_plan::model::observed::NodeLease;
 use addax_plan::{ownership, related};
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
 use tokio_util::sync::CancellationToken;
 
-use super::Datastore;
+use super::{Datastore, State};
 use crate::clock;
+
+impl State {
+    fn is_alive(&self, node: &str) -> bool {
+        self.observed.is_alive(node, self.now)
+    }
+
+    /// Applies a lease from the watch. Returns whether its node's liveness has changed.
+    fn lease_watched(&mut self, lease: &Lease) -> bool {
+        let name = lease.name_any();
+        let was_alive = self.is_alive(&name);
+        match self.time_lease(&name, &lease.spec.clone().unwrap_or_default()) {
+            Some(timed) => self.observed.leases.insert(name.clone(), timed),
+            None => self.observed.leases.remove(&name),
+        };
+        was_alive != self.is_alive(&name)
+    }
+
+    /// Returns a lease as timed by this manager's clock, or `None` if it cannot make its node count as alive.
+    fn time_lease(&mut self, name: &str, spec: &LeaseSpec) -> Option<NodeLease> {
+        let now = self.now;
+        let renewed = spec.renew_time.as_ref()?.0;
+        let mut duration = SignedDuration::from_secs(spec.lease_duration_seconds?.max(0).into());
+        let is_own = name == self.observed.this_node.name;
+        if is_own {
+            spec.holder_identity.as_deref().filter(|holder| *holder == self.identity && !holder.is_empty())?;
+            duration = duration.saturating_sub(renew_interval(&self.observed.settings_in_force()));
+        }
+        let renewed_at = match self.renewals.insert(name.to_owned(), renewed) {
+            Some(before) if before == renewed => {
+                self.observed.leases.get(name).map_or(renewed.min(now), |lease| lease.renewed_at)
+            }
+            // The timestamp was taken before the renewal was sent.
+            _ if is_own => renewed.min(now),
+            // A lease that is seen for the first time may be old, or come from a clock that is behind. Allow time for
+            // its next renewal.
+            None => renewed.clamp(now.checked_sub(duration / 2).unwrap_or(now), now),
+            Some(_) => now,
+        };
+        Some(NodeLease { renewed_at, duration })
+    }
+}
 
 impl Datastore {
     /// Applies a lease from the watch.
-    pub fn lease_watched(&self, lease: &Lease, now: Timestamp) {
-        let name = lease.name_any();
-        let mut state = self.lock();
-        let spec = lease.spec.clone().unwrap_or_default();
-        if name == state.observed.this_node.name {
-            let own = own_lease(&state.identity, &spec, &state.observed.settings_in_force());
-            let was_alive = state.observed.is_alive(&name, now);
-            match own {
-                Some(own) => state.observed.leases.insert(name.clone(), own),
-                None => state.observed.leases.remove(&name),
-            };
-            if was_alive != state.observed.is_alive(&name, now) {
-                self.leases_changed.notify_one();
-            }
-            return;
-        }
-        let (Some(renewed), Some(seconds)) = (spec.renew_time, spec.lease_duration_seconds) else {
-            state.observed.leases.remove(&name);
-            return;
-        };
-        let renewed_at = match state.renewals.insert(name.clone(), renewed.0) {
-            // A lease that is seen for the first time may be old, or come from a clock that is behind. Allow time for
-            // its next renewal.
-            None => renewed
-                .0
-                .clamp(now.checked_sub(SignedDuration::from_secs(seconds.max(0).into()) / 2).unwrap_or(now), now),
-            Some(before) if before == renewed.0 => {
-                state.observed.leases.get(&name).map_or(renewed.0.min(now), |lease| lease.renewed_at)
-            }
-            Some(_) => now,
-        };
-        let was_alive = state.observed.is_alive(&name, now);
-        let lease = NodeLease { renewed_at, duration: SignedDuration::from_secs(seconds.into()) };
-        state.observed.leases.insert(name.clone(), lease);
-        let is_alive = state.observed.is_alive(&name, now);
-        drop(state);
-        if was_alive != is_alive {
+    pub fn lease_watched(&self, lease: &Lease) {
+        if self.lock().lease_watched(lease) {
             self.leases_changed.notify_one();
         }
     }
@@ -75,10 +81,10 @@ impl Datastore {
     }
 
     /// Applies a complete list of leases.
-    pub fn leases_listed(&self, leases: &[Lease], now: Timestamp) {
+    pub fn leases_listed(&self, leases: &[Lease]) {
         let names: BTreeSet<String> = leases.iter().map(ResourceExt::name_any).collect();
         let here: Vec<String> = self.read(|observed| observed.leases.keys().cloned().collect());
-        leases.iter().for_each(|lease| self.lease_watched(lease, now));
+        leases.iter().for_each(|lease| self.lease_watched(lease));
         here.iter().filter(|name| !names.contains(*name)).for_each(|name| self.lease_ended(name));
     }
 
@@ -97,24 +103,29 @@ impl Datastore {
     }
 
     /// Whether this manager may act.
-    pub fn is_alive(&self, now: Timestamp) -> bool {
-        self.read(|observed| observed.is_alive(&observed.this_node.name, now))
+    pub fn is_alive(&self) -> bool {
+        self.read_now(|observed, now| observed.is_alive(&observed.this_node.name, now))
     }
 
-    /// Queues all objects whenever the set of live nodes changes, until `shutdown`.
+    /// Queues all objects whenever the set of live nodes changes or the clock steps, until `shutdown`.
     pub async fn watch_expiry(&self, shutdown: CancellationToken) {
         let mut known = BTreeSet::new();
+        let mut known_steps = 0;
         loop {
-            let now = Timestamp::now();
-            let (alive, next, keys) = self.read(|observed| {
+            // A step can end this node's lease until the next renewal, and objects may have been skipped meanwhile.
+            let steps = self.lock().steps.count;
+            let has_stepped = std::mem::replace(&mut known_steps, steps) != steps;
+            let (alive, next, keys) = self.read_now(|observed, now| {
                 let alive: BTreeSet<String> = observed.live_nodes(now).map(str::to_owned).collect();
-                let keys = if alive == known { BTreeSet::new() } else { related::everything(observed) };
+                let keys = if alive == known && !has_stepped { BTreeSet::new() } else { related::everything(observed) };
                 (alive, ownership::next_expiry(observed, now), keys)
             });
-            if alive != known {
+            if alive != known || has_stepped {
                 let gone: Vec<_> = known.difference(&alive).collect();
                 let come: Vec<_> = alive.difference(&known).collect();
-                tracing::info!(?come, ?gone, "the set of live nodes changed");
+                if alive != known {
+                    tracing::info!(?come, ?gone, "the set of live nodes changed");
+                }
                 self.wake(keys);
                 self.agents_changed.notify_one();
                 self.is_first.send_replace(self.read(|observed| alive.first() == Some(&observed.this_node.name)));
@@ -129,16 +140,6 @@ impl Datastore {
     }
 }
 
-/// This node's lease with its shortened duration, if this process holds it. Its timestamp was taken before the renewal
-/// was sent.
-fn own_lease(identity: &str, spec: &LeaseSpec, settings: &Settings) -> Option<NodeLease> {
-    spec.holder_identity.as_deref().filter(|holder| *holder == identity && !holder.is_empty())?;
-    let renewed_at = spec.renew_time.as_ref()?.0;
-    let whole = SignedDuration::from_secs(spec.lease_duration_seconds?.into());
-    let duration = whole.saturating_sub(renew_interval(settings));
-    Some(NodeLease { renewed_at, duration })
-}
-
 /// Interval between renewals: as configured, but at most a third of the lease duration.
 pub(crate) fn renew_interval(settings: &Settings) -> SignedDuration {
     let third = SignedDuration::from_secs(settings.node_lease_duration_seconds) / 3;
@@ -148,9 +149,10 @@ pub(crate) fn renew_interval(settings: &Settings) -> SignedDuration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use addax_plan::model::observed::ThisNode;
+    use jiff::Timestamp;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
     use kube::api::ObjectMeta;
+    use std::time::{Duration, Instant};
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1000 + second).unwrap()
@@ -165,32 +167,49 @@ mod tests {
         Lease { metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() }, spec: Some(spec) }
     }
 
-    fn store() -> Datastore {
-        Datastore::new(ThisNode { name: "n1".to_owned(), ..ThisNode::default() })
+    /// The cache of node `n1`, with clocks that the test sets.
+    struct Cache {
+        state: State,
+        start: Instant,
+        /// Seconds by which the wall clock has stepped.
+        step: i64,
     }
 
-    fn alive(store: &Datastore, name: &str, now: i64) -> bool {
-        store.read(|observed| observed.is_alive(name, at(now)))
+    impl Cache {
+        fn new() -> Self {
+            let mut state = State { identity: "me".to_owned(), ..State::default() };
+            state.observed.this_node.name = "n1".to_owned();
+            Self { state, start: Instant::now(), step: 0 }
+        }
+
+        fn at(&mut self, second: i64) -> &mut State {
+            self.state.set_time(at(second + self.step), self.start + Duration::from_secs(second.unsigned_abs()));
+            &mut self.state
+        }
+
+        fn alive(&mut self, name: &str, second: i64) -> bool {
+            self.at(second).is_alive(name)
+        }
     }
 
     #[test]
     fn an_old_lease_lasts_until_a_renewal_is_overdue_and_one_from_the_future_lasts_no_longer() {
-        let store = store();
-        store.lease_watched(&lease("n2", 0), at(100));
-        assert!(alive(&store, "n2", 105) && !alive(&store, "n2", 106));
-        store.lease_watched(&lease("n3", 500), at(100));
-        assert!(alive(&store, "n3", 111) && !alive(&store, "n3", 112));
+        let mut cache = Cache::new();
+        cache.at(100).lease_watched(&lease("n2", 0));
+        assert!(cache.alive("n2", 105) && !cache.alive("n2", 106));
+        cache.at(100).lease_watched(&lease("n3", 500));
+        assert!(cache.alive("n3", 111) && !cache.alive("n3", 112));
     }
 
     #[test]
     fn a_renewal_counts_from_when_it_is_seen_whatever_the_other_clock_says() {
-        let store = store();
-        store.lease_watched(&lease("n2", -500), at(100));
-        store.lease_watched(&lease("n2", -496), at(104));
-        assert!(alive(&store, "n2", 115));
+        let mut cache = Cache::new();
+        cache.at(100).lease_watched(&lease("n2", -500));
+        cache.at(104).lease_watched(&lease("n2", -496));
+        assert!(cache.alive("n2", 115));
         // Seeing the same renewal again, for example in a list, does not extend the lease.
-        store.lease_watched(&lease("n2", -496), at(115));
-        assert!(!alive(&store, "n2", 116));
+        cache.at(115).lease_watched(&lease("n2", -496));
+        assert!(!cache.alive("n2", 116));
     }
 
     fn held_by(holder: &str, renewed: i64) -> Lease {
@@ -201,28 +220,49 @@ mod tests {
 
     #[test]
     fn the_own_lease_counts_from_its_own_time_and_ends_before_others_may_think_so() {
-        let store = store();
+        let mut cache = Cache::new();
+        cache.at(103).lease_watched(&held_by("me", 100));
+        assert!(cache.alive("n1", 107) && !cache.alive("n1", 108));
+        cache.at(104).lease_watched(&held_by("other", 104));
+        assert!(!cache.alive("n1", 104));
+    }
+
+    #[test]
+    fn the_own_lease_ends_when_another_manager_is_found_to_hold_it() {
+        let store = Datastore::new(Cache::new().state.observed.this_node);
         store.set_identity("me");
-        store.lease_watched(&held_by("me", 100), at(103));
-        assert!(alive(&store, "n1", 107) && !alive(&store, "n1", 108));
-        store.lease_watched(&held_by("other", 104), at(104));
-        assert!(!alive(&store, "n1", 104));
-        store.lease_watched(&held_by("me", 108), at(108));
+        store.lease_watched(&held_by("me", Timestamp::now().as_second()));
+        assert!(store.read(|observed| observed.leases.contains_key("n1")));
         store.own_lease_lost();
-        assert!(!alive(&store, "n1", 108));
+        assert!(!store.is_alive());
+    }
+
+    #[test]
+    fn rule_34_a_step_of_the_clock_neither_ends_nor_extends_the_lease_of_another_node() {
+        for step in [60, -60, 86_400, -900] {
+            let mut cache = Cache::new();
+            cache.at(100).lease_watched(&lease("n2", 100));
+            cache.at(100).lease_watched(&held_by("me", 100));
+            cache.step = step;
+            assert!(cache.alive("n2", 101) && cache.alive("n2", 111) && !cache.alive("n2", 112), "{step}");
+            // A new list of the leases does not extend this node's lease either.
+            cache.at(112).lease_watched(&held_by("me", 100));
+            assert!(!cache.alive("n1", 112), "{step}");
+            cache.at(113).lease_watched(&held_by("me", 113 + step));
+            assert!(cache.alive("n1", 113), "{step}");
+        }
     }
 
     #[test]
     fn with_a_watch_that_has_died_no_other_node_dies_before_this_one_stops_acting() {
-        let store = store();
-        store.set_identity("me");
+        let mut cache = Cache::new();
         // All nodes renew every four seconds, and the watch stalls after second 100.
         for (own, other) in [(100, 96), (96, 100), (98, 97)] {
-            store.lease_watched(&lease("n2", other - 4), at(other - 4));
-            store.lease_watched(&lease("n2", other), at(other));
-            store.lease_watched(&held_by("me", own), at(own));
+            cache.at(other - 4).lease_watched(&lease("n2", other - 4));
+            cache.at(other).lease_watched(&lease("n2", other));
+            cache.at(own).lease_watched(&held_by("me", own));
             for second in 100..120 {
-                assert!(alive(&store, "n2", second) || !alive(&store, "n1", second), "{own} {other} {second}");
+                assert!(cache.alive("n2", second) || !cache.alive("n1", second), "{own} {other} {second}");
             }
         }
     }

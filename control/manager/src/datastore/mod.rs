@@ -11,6 +11,7 @@
 //! 1. The mutex is never held across an await or during I/O.
 //! 2. Only the caches of `addax_reconcile` change the API objects, and they provide read-your-writes.
 //! 3. Every change queues the keys that `addax_plan::related` returns for the cache both before and after the change.
+//! 4. The times that this manager has measured follow each step of the wall clock, so their ages are monotonic (rule 34).
 //!
 //! *Failures.* After a watch is lost, the kind is listed again and the cache is replaced by the list. Until then the
 //! cache is stale, which only causes conflicts.
@@ -24,14 +25,17 @@ pub(crate) mod watch;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, ThisNode};
 use addax_plan::related;
 use addax_reconcile::Metrics;
 use addax_reconcile::queue::Queue;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Notify;
+
+use crate::clock::Steps;
 
 pub(crate) use agents::{AgentChange, AgentInstance, Refusal};
 pub(crate) use leases::renew_interval;
@@ -61,6 +65,9 @@ pub struct Datastore {
 #[derive(Debug, Default)]
 struct State {
     observed: Observed,
+    /// The wall clock's time when the mutex was taken.
+    now: Timestamp,
+    steps: Steps,
     /// The holder identity of this manager's lease.
     identity: String,
     /// The latest renewal time of each lease.
@@ -71,6 +78,30 @@ struct State {
     keys: HashMap<String, addax_proto::engine_v1::Keys>,
     /// The number of consecutive failures of each call.
     failures: HashMap<(String, CallTarget), u32>,
+}
+
+impl State {
+    /// Takes a reading of both clocks. Returns the size of the wall clock's step, if there was one.
+    fn set_time(&mut self, wall: Timestamp, monotonic: Instant) -> Option<SignedDuration> {
+        self.now = wall;
+        let step = self.steps.observe(wall, monotonic)?;
+        let shift = |time: &mut Timestamp| *time = time.checked_add(step).unwrap_or(wall);
+        for (node, lease) in &mut self.observed.leases {
+            // A forward step may also mean that this machine was suspended, so its own lease must be renewed first.
+            if *node != self.observed.this_node.name || step.is_negative() {
+                shift(&mut lease.renewed_at);
+            }
+        }
+        for agent in self.observed.agents.values_mut() {
+            agent.failures.values_mut().for_each(|failure| shift(&mut failure.retry_at));
+            agent.replicas.values_mut().for_each(|replica| shift(&mut replica.changed_at));
+            for engine in agent.engines.values_mut() {
+                shift(&mut engine.changed_at);
+                engine.replicas.values_mut().for_each(|member| shift(&mut member.changed_at));
+            }
+        }
+        Some(step)
+    }
 }
 
 impl Datastore {
@@ -95,6 +126,12 @@ impl Datastore {
         look(&self.lock().observed)
     }
 
+    /// Like [`Self::read`], with the time against which the leases in the cache must be compared.
+    pub fn read_now<R>(&self, look: impl FnOnce(&Observed, Timestamp) -> R) -> R {
+        let state = self.lock();
+        look(&state.observed, state.now)
+    }
+
     /// The kind's queue.
     pub fn queue(&self, kind: Kind) -> &Queue<Key> {
         // `new` creates a queue for every kind.
@@ -113,6 +150,11 @@ impl Datastore {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(step) = state.set_time(Timestamp::now(), Instant::now()) {
+            tracing::info!(seconds = step.as_secs_f64(), "the system clock has stepped");
+            self.leases_changed.notify_one();
+        }
+        state
     }
 }

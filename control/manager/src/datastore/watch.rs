@@ -7,7 +7,6 @@ use std::sync::Arc;
 use addax_api::LABEL_NODE;
 use addax_reconcile::{RawObject, Untyped, watch};
 use futures::StreamExt;
-use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::runtime::watcher::{Config, Event};
 use tokio_util::sync::CancellationToken;
@@ -23,12 +22,10 @@ pub(crate) async fn follow_leases(store: Arc<Datastore>, leases: Untyped, listed
             Ok(Event::Init) => list.clear(),
             Ok(Event::InitApply(object)) => list.extend(decode(&object)),
             Ok(Event::InitDone) => {
-                store.leases_listed(&std::mem::take(&mut list), Timestamp::now());
+                store.leases_listed(&std::mem::take(&mut list));
                 listed.cancel();
             }
-            Ok(Event::Apply(object)) => {
-                decode(&object).iter().for_each(|lease| store.lease_watched(lease, Timestamp::now()))
-            }
+            Ok(Event::Apply(object)) => decode(&object).iter().for_each(|lease| store.lease_watched(lease)),
             Ok(Event::Delete(object)) => store.lease_ended(object.name()),
             Err(error) => store.metrics.interrupted(&leases.kind, &error),
         }
