@@ -5,7 +5,7 @@ use addax_api::restore::LABEL_RESTORE_POINT;
 use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
-use addax_api::{Condition, InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
+use addax_api::{Condition, InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
 use super::{Pass, allocated, state_of};
 use crate::model::action::{Action, AgentCall, CallTarget};
@@ -88,8 +88,10 @@ impl<'a> Pass<'a> {
             self.not_ready(new, &why);
             return vec![Action::RequeueAt(retry_at.0)];
         }
-        if let Some(replicas) = self.forget_abandoned(status) {
-            let message = format!("waiting for the replicas {replicas} to delete the data of earlier attempts");
+        if let Some(left) = self.forget_abandoned(status) {
+            let names = left.iter().map(|replica| replica.name_any()).collect::<Vec<_>>().join(", ");
+            let why = left.iter().find_map(|replica| self.deletion_obstacle(replica, status)).unwrap_or_default();
+            let message = format!("waiting for the replicas {names} to delete the data of earlier attempts{why}");
             self.not_ready(new, &wait(SnapshotReason::Waiting, message));
             return Vec::new();
         }
@@ -119,7 +121,7 @@ impl<'a> Pass<'a> {
 
     /// Frees a slot for one more abandoned attempt. A UUID is dropped only when no replica can still have it. Returns
     /// the replicas that prevent this.
-    fn forget_abandoned(&self, status: &mut SnapshotStatus) -> Option<String> {
+    fn forget_abandoned(&self, status: &mut SnapshotStatus) -> Option<Vec<&'a Replica>> {
         if status.abandoned.len() < ABANDONED_MAX {
             return None;
         }
@@ -128,7 +130,7 @@ impl<'a> Pass<'a> {
             let has = status.abandoned.iter().any(|uuid| allocated(replica, uuid).is_some());
             let unheard = state_of(replica) != InstanceState::Running && self.may_have_attempts(replica, status);
             if has || unheard {
-                left.push(replica.reference().name);
+                left.push(replica);
             }
         }
         if left.is_empty() {
@@ -136,7 +138,7 @@ impl<'a> Pass<'a> {
             status.abandoned.drain(..ABANDONED_MAX / 2);
             return None;
         }
-        Some(left.join(", "))
+        Some(left)
     }
 
     /// Checks the outcome of an attempt, and repeats the call while the outcome is unknown.

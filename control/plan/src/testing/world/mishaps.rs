@@ -268,6 +268,11 @@ proptest! {
     }
 }
 
+#[test]
+fn a_snapshot_that_has_run_out_of_attempts_names_the_replica_to_repair() {
+    live_through((0, vec![Mishap::Disk(1, MISSING), Mishap::Usual(Operation::Snapshot), Mishap::RemoveNode(0)]));
+}
+
 /// Asserts that random histories expose the defect by an assertion that names `rule`.
 pub(super) fn assert_found<S: Strategy>(bug: Bug, rule: &str, histories: &S, run: fn(S::Value)) {
     ENABLED.set(Some(bug));
