@@ -83,7 +83,12 @@ impl Set {
 
     /// Iterates over the replicas in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
-        (0..(u8::BITS - self.0.leading_zeros()) as usize).filter(move |r| self.has(*r))
+        let mut rest = self.0;
+        std::iter::from_fn(move || {
+            let replica = (rest != 0).then_some(rest.trailing_zeros() as usize);
+            rest &= rest.wrapping_sub(1);
+            replica
+        })
     }
 
     /// Iterates over all subsets, including the empty set and this one.
