@@ -7,7 +7,7 @@
 //!    other holders of the snapshot, and is intact if one of them has the same data.
 //! 4. Otherwise the block is rejected if this replica was repaired there, or if it differs from a holder that was not.
 //!
-//! A copy reads only the clusters that the replica lists as allocated or changed, so it would skip a cluster whose
+//! A transfer reads only the clusters that the replica lists as allocated or changed, so it would skip a cluster whose
 //! allocation the disk has lost. [`Verifier::widen`] therefore adds the clusters that the other holders list.
 //!
 //! *Invariants.* Verification only reads, and needs no engine. Volumes without checksums are not verified.
@@ -111,7 +111,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Verifier {
-    /// Returns the ascending byte ranges that a copy must read: `extents`, in which this replica's snapshot may differ
+    /// Returns the ascending byte ranges for a transfer: `extents`, in which this replica's snapshot may differ
     /// from `base`, and the corresponding ranges of the other holders. They can exceed the size of the snapshot.
     pub(crate) async fn widen(&self, mut extents: Vec<Range<u64>>, base: Option<Uuid>) -> Vec<Range<u64>> {
         for (holder, _) in &self.holders {
