@@ -320,6 +320,7 @@ impl<'a> Pass<'a> {
             sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             replica_count: self.replica_count(),
+            movable: false,
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
     }

@@ -27,7 +27,8 @@ pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree};
 pub use event::{Event, EventBatch};
 pub use response::{
     Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, MetadataBlocks,
-    MirrorIntegrity, MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults, spdk_socket,
+    MirrorIntegrity, MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults, VerdictWait,
+    spdk_socket,
 };
 pub use states::{
     Capability, CorruptionOutcome, DropReason, FailureCause, LegState, MirrorState, ScrubState, StateReason,

@@ -172,6 +172,38 @@ pub struct SetReplicaCount {
     pub count: NonZeroU32,
 }
 
+/// Parameters of `addax_mirror_set_movable`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetMovable {
+    /// The name of the mirror.
+    pub name: String,
+    /// Whether the attachment can move to another node (consistency rule 34).
+    pub movable: bool,
+}
+
+/// Parameters of `addax_mirror_set_verdict`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetVerdict {
+    /// The name of the mirror.
+    pub name: String,
+    /// The round that is answered. A round that is over ignores the verdict.
+    pub round: u64,
+    /// The answer.
+    pub verdict: Verdict,
+}
+
+/// When a mirror may eject half or more of its in-sync replicas (consistency rule 34).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    /// Now, because no other node can use them.
+    Eject,
+    /// Only when a host's I/O waits for them.
+    EjectWhenAwaited,
+}
+
 /// Parameters of `addax_mirror_complete_update`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -84,6 +84,12 @@ pub struct MirrorStatus {
     /// The requested number of replicas, or 0 if it was not set. An older engine omits it.
     #[serde(default)]
     pub replica_count: Option<u32>,
+    /// Whether the attachment can move to another node. An older engine omits it.
+    #[serde(default)]
+    pub movable: Option<bool>,
+    /// Set while the mirror waits for `addax_mirror_set_verdict`.
+    #[serde(default)]
+    pub verdict_wait: Option<VerdictWait>,
     /// Why replicas that no longer have a leg left.
     #[serde(default)]
     pub departures: Vec<Departure>,
@@ -108,6 +114,20 @@ pub struct MirrorStatus {
     /// The name of the volume.
     #[serde(default)]
     pub volume: String,
+}
+
+/// A mirror has lost half or more of its in-sync replicas, and has not ejected them (consistency rule 34).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerdictWait {
+    /// Identifies this loss within the mirror. It changes with the set of lost replicas.
+    pub round: u64,
+    /// The lost replicas.
+    pub lost: Vec<String>,
+    /// The age of this round.
+    pub waited_ms: u64,
+    /// The verdict that this round has received.
+    #[serde(default)]
+    pub verdict: Option<crate::request::Verdict>,
 }
 
 /// The status of a leg.

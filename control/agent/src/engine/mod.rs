@@ -38,6 +38,7 @@ use addax_api::access::Frontend;
 use addax_api::facts::{Binding, PartialRestore, VolumeFacts};
 use addax_api::name;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::request::Verdict;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -364,6 +365,29 @@ impl Engines {
         self.ask(&handle, |reply| Command::SetReplicaCount { count, reply }).await
     }
 
+    /// Declares whether the attachment of a volume can move to another node (consistency rule 34).
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn set_movable(&self, volume: &str, movable: bool) -> Result<pb::Engine, AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::SetMovable { movable, reply }).await
+    }
+
+    /// Tells an engine when it may eject the replicas that it has lost (consistency rule 34).
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn set_verdict(&self, request: pb::SetVerdictRequest) -> Result<pb::Engine, AgentError> {
+        let verdict = match request.verdict() {
+            pb::Verdict::Eject => Verdict::Eject,
+            pb::Verdict::EjectWhenAwaited => Verdict::EjectWhenAwaited,
+            pb::Verdict::Unspecified => return Err(invalid("verdict", request.verdict, "1 and 2 are allowed")),
+        };
+        let handle = self.handle(&request.volume).ok_or_else(|| not_found(&request.volume))?;
+        self.ask(&handle, |reply| Command::SetVerdict { round: request.round, verdict, reply }).await
+    }
+
     /// Takes a snapshot of a volume on all of its in-sync replicas.
     ///
     /// # Errors
@@ -564,6 +588,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         frontend,
         reservations: request.reservations,
         replica_count: request.replica_count,
+        movable: request.movable,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
         leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
         image: request.image,

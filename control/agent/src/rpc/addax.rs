@@ -145,6 +145,23 @@ impl Client {
         self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await.map(drop)
     }
 
+    /// Declares whether a mirror's attachment can move to another node (rule 34).
+    pub async fn addax_mirror_set_movable(&self, name: &str, movable: bool) -> Result<(), RpcError> {
+        let params = json!(request::SetMovable { name: name.to_owned(), movable });
+        self.call("addax_mirror_set_movable", params, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Tells a mirror when it may eject the replicas that it lost in `round` (rule 34).
+    pub async fn addax_mirror_set_verdict(
+        &self,
+        name: &str,
+        round: u64,
+        verdict: request::Verdict,
+    ) -> Result<(), RpcError> {
+        let params = json!(request::SetVerdict { name: name.to_owned(), round, verdict });
+        self.call("addax_mirror_set_verdict", params, CALL_DEADLINE).await.map(drop)
+    }
+
     /// Starts a scrub of all replicas at byte `position`.
     ///
     /// # Errors

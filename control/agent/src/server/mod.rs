@@ -321,6 +321,15 @@ impl pb::engines_server::Engines for Services {
         answer(self.engines.set_replica_count(&volume, count).await)
     }
 
+    async fn set_movable(&self, request: Request<pb::SetMovableRequest>) -> Answer<pb::Engine> {
+        let pb::SetMovableRequest { volume, movable } = request.into_inner();
+        answer(self.engines.set_movable(&volume, movable).await)
+    }
+
+    async fn set_verdict(&self, request: Request<pb::SetVerdictRequest>) -> Answer<pb::Engine> {
+        answer(self.engines.set_verdict(request.into_inner()).await)
+    }
+
     async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::Snapshot> {
         let request = request.into_inner();
         match parse_snapshot(&request.snapshot) {

@@ -69,6 +69,9 @@ pub struct DesiredEngine {
     /// The number of replicas that the volume should have; 0 if no manager has reported it.
     #[serde(default)]
     pub replica_count: u32,
+    /// Whether the attachment can move to another node (rule 34).
+    #[serde(default)]
+    pub movable: bool,
     /// Keys with which all engines of this attachment and their replicas authenticate each other.
     #[serde(default)]
     pub leg_keys: Keys,

@@ -6,7 +6,7 @@ use addax_api::access::{AccessPolicy, Frontend, Qos};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
-use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying};
+use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying, Verdict};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;
@@ -59,6 +59,8 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
         | AgentCall::SetReplicaCount { .. }
+        | AgentCall::SetMovable { .. }
+        | AgentCall::SetVerdict { .. }
         | AgentCall::RemoveImage(_)
         | AgentCall::UseImage(_)
         | AgentCall::TrimVolume { .. }
@@ -134,6 +136,7 @@ async fn send(
             sector_size,
             encrypt_replica_traffic,
             replica_count,
+            movable,
             own_process,
         } => {
             let isolated = own_process.is_some();
@@ -154,6 +157,7 @@ async fn send(
                 sector_size,
                 encrypt_replica_traffic,
                 replica_count,
+                movable,
                 isolated,
                 image,
             };
@@ -177,6 +181,16 @@ async fn send(
         }
         AgentCall::SetReplicaCount { volume, count } => {
             engine(ask!(EnginesClient.set_replica_count, pb::SetReplicaCountRequest { volume, count }))
+        }
+        AgentCall::SetMovable { volume, movable } => {
+            engine(ask!(EnginesClient.set_movable, pb::SetMovableRequest { volume, movable }))
+        }
+        AgentCall::SetVerdict { volume, round, verdict } => {
+            let verdict = match verdict {
+                Verdict::Eject => pb::Verdict::Eject,
+                Verdict::EjectWhenAwaited => pb::Verdict::EjectWhenAwaited,
+            };
+            engine(ask!(EnginesClient.set_verdict, pb::SetVerdictRequest { volume, round, verdict: verdict.into() }))
         }
         AgentCall::TrimVolume { volume, id } => {
             engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))

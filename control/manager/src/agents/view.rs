@@ -11,9 +11,10 @@ use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, Rollback};
 use addax_api::{Address, InstanceState};
+use addax_plan::model::action::Verdict;
 use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
-    Program, Software,
+    Program, Software, VerdictWait,
 };
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
@@ -119,6 +120,8 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,
+        movable: engine.movable,
+        verdict_wait: engine.verdict_wait.map(|wait| verdict_wait(wait, now)),
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
         access: AgentAccess {
@@ -132,6 +135,16 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         changed_at: now,
     };
     AgentChange::Engine(engine.volume, Some(seen))
+}
+
+fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
+    let verdict = match wait.verdict() {
+        pb::Verdict::Unspecified => None,
+        pb::Verdict::Eject => Some(Verdict::Eject),
+        pb::Verdict::EjectWhenAwaited => Some(Verdict::EjectWhenAwaited),
+    };
+    let since = now.checked_sub(std::time::Duration::from_millis(wait.waited_ms)).unwrap_or(now);
+    VerdictWait { round: wait.round, lost: wait.lost.into_iter().collect(), since, verdict }
 }
 
 fn access(pb::AccessPolicy { secrets, limits }: pb::AccessPolicy, problem: String, path: String) -> AgentAccess {

@@ -50,7 +50,9 @@ impl AgentInstance {
             CallTarget::Recovery(volume, _) | CallTarget::Revert(volume, _) | CallTarget::Expansion(volume, _) => {
                 Self::Record(volume.clone())
             }
-            CallTarget::Verify(volume, _) | CallTarget::Trim(volume) => Self::Engine(volume.clone()),
+            CallTarget::Verify(volume, _) | CallTarget::Trim(volume) | CallTarget::Verdict(volume) => {
+                Self::Engine(volume.clone())
+            }
             CallTarget::Snapshot(name, _) => Self::Snapshot(name.clone()),
         }
     }
@@ -186,6 +188,11 @@ fn keep_replica_time(old: &AgentReplica, new: &mut AgentReplica) {
 fn keep_engine_time(old: &AgentEngine, new: &mut AgentEngine) {
     if old.state == new.state && old.engine_incarnation == new.engine_incarnation {
         new.changed_at = old.changed_at;
+    }
+    if let (Some(old), Some(new)) = (&old.verdict_wait, &mut new.verdict_wait)
+        && old.round == new.round
+    {
+        new.since = old.since;
     }
     for (name, member) in &mut new.replicas {
         if let Some(old) = old.replicas.get(name).filter(|old| old.mode == member.mode) {

@@ -97,6 +97,7 @@ impl State {
             agent.replicas.values_mut().for_each(|replica| shift(&mut replica.changed_at));
             for engine in agent.engines.values_mut() {
                 shift(&mut engine.changed_at);
+                engine.verdict_wait.iter_mut().for_each(|wait| shift(&mut wait.since));
                 engine.replicas.values_mut().for_each(|member| shift(&mut member.changed_at));
             }
         }

@@ -133,7 +133,8 @@ impl State {
             (Kind::Engine, CallTarget::Member(of, _)) => of == volume,
             (Kind::Volume, CallTarget::Recovery(of, _) | CallTarget::Revert(of, _)) => of == name,
             (Kind::Volume, CallTarget::Expansion(of, _) | CallTarget::Verify(of, _)) => of == name,
-            (Kind::Volume, CallTarget::Trim(of)) | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
+            (Kind::Volume, CallTarget::Trim(of) | CallTarget::Verdict(of))
+            | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
             _ => false,
         };
         let State { observed: Observed { agents, .. }, failures, .. } = self;

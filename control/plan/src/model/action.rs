@@ -355,6 +355,8 @@ pub enum AgentCall {
         encrypt_replica_traffic: bool,
         /// The number of replicas that the volume should have.
         replica_count: u32,
+        /// See [`AgentCall::SetMovable`].
+        movable: bool,
         /// Engine image of a dedicated process (empty for the installed binary). `None` uses the node's shared process.
         own_process: Option<String>,
     },
@@ -395,6 +397,23 @@ pub enum AgentCall {
         volume: String,
         /// The requested number.
         count: u32,
+    },
+    /// Declare whether the attachment can move to another node. If it cannot, the engine does not keep a host's I/O
+    /// waiting for a verdict (rule 34).
+    SetMovable {
+        /// The volume.
+        volume: String,
+        /// Whether the attachment can move.
+        movable: bool,
+    },
+    /// Answer an engine's [`VerdictWait`](crate::model::observed::VerdictWait). A round that is over ignores it.
+    SetVerdict {
+        /// The volume.
+        volume: String,
+        /// The round that is answered.
+        round: u64,
+        /// The answer.
+        verdict: Verdict,
     },
     /// Store a copy of a binary as an engine image.
     PutImage {
@@ -462,6 +481,15 @@ pub enum AgentCall {
         /// UUID of the snapshot, which is that of the attempt that created it.
         uuid: String,
     },
+}
+
+/// When an engine may eject half or more of its in-sync replicas (rule 34).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Now, because no other node can use them.
+    Eject,
+    /// Only when a host's I/O waits for them.
+    EjectWhenAwaited,
 }
 
 /// Parameters for copying a snapshot to a replica.
@@ -542,6 +570,8 @@ pub enum CallTarget {
     Program,
     /// A trim, by the volume's name.
     Trim(String),
+    /// A verdict or a declaration of mobility, by the volume's name.
+    Verdict(String),
     /// A disk, by its name on the node.
     Disk(String),
     /// A replica, by its name.
@@ -591,6 +621,9 @@ impl AgentCall {
             }
             AgentCall::PutImage { name, .. } | AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
             AgentCall::UseImage(_) => CallTarget::Program,
+            AgentCall::SetMovable { volume, .. } | AgentCall::SetVerdict { volume, .. } => {
+                CallTarget::Verdict(volume.clone())
+            }
             AgentCall::TrimVolume { volume, .. } => CallTarget::Trim(volume.clone()),
             AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,
             AgentCall::RecoverVolume(recovery) => CallTarget::Recovery(recovery.volume.clone(), recovery.id.clone()),

@@ -28,7 +28,7 @@ use addax_api::{
 };
 use jiff::{SignedDuration, Timestamp};
 
-use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef};
+use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef, Verdict};
 use crate::model::kubernetes::Kubernetes;
 
 /// The observed state from which plans are computed.
@@ -330,6 +330,10 @@ pub struct AgentEngine {
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The replica count that it was given last; `None` if its agent does not support one.
     pub replica_count: Option<u32>,
+    /// Whether it was told that its attachment can move; `None` if its agent does not support that.
+    pub movable: Option<bool>,
+    /// Set while it waits for a verdict on its lost replicas.
+    pub verdict_wait: Option<VerdictWait>,
     /// The replicas that it uses or has ejected.
     pub replicas: BTreeMap<String, AgentMember>,
     /// The hosts that may connect.
@@ -344,6 +348,19 @@ pub struct AgentEngine {
     pub trim: Option<AgentTrim>,
     /// When this manager saw its state change last (progress of a rebuild does not count).
     pub changed_at: Timestamp,
+}
+
+/// An engine has lost half or more of its in-sync replicas, and has not ejected them (rule 34).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VerdictWait {
+    /// Identifies this loss. It changes with the set of lost replicas, and has no order.
+    pub round: u64,
+    /// The lost replicas.
+    pub lost: BTreeSet<String>,
+    /// A time on this manager's clock at which the round had begun.
+    pub since: Timestamp,
+    /// The verdict that this round has received.
+    pub verdict: Option<Verdict>,
 }
 
 /// How an engine serves its hosts.

@@ -298,6 +298,8 @@ impl AgentBuilder {
             unsupported: false,
             rollbacks: Default::default(),
             replica_count: None,
+            movable: None,
+            verdict_wait: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
             allowed_hosts: Vec::new(),
             access: Default::default(),

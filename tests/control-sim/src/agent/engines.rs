@@ -147,6 +147,7 @@ impl Agent {
             allowed_hosts: request.allowed_hosts,
             access_policy: request.access_policy,
             image_state: program,
+            movable: Some(request.movable),
             integrity: Some(pb::Integrity::default()),
             ..pb::Engine::default()
         };
@@ -188,6 +189,18 @@ impl Agent {
         self.engine(&request.volume, |engine| {
             engine.allowed_hosts = request.allowed_hosts;
             engine.access_policy = request.access_policy;
+        })
+    }
+
+    pub(super) async fn set_movable(self, request: pb::SetMovableRequest) -> RpcResult<pb::Engine> {
+        self.engine(&request.volume, |engine| engine.movable = Some(request.movable))
+    }
+
+    pub(super) async fn set_verdict(self, request: pb::SetVerdictRequest) -> RpcResult<pb::Engine> {
+        self.engine(&request.volume, |engine| {
+            if let Some(wait) = engine.verdict_wait.as_mut().filter(|wait| wait.round == request.round) {
+                wait.verdict = request.verdict;
+            }
         })
     }
 

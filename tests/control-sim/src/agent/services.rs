@@ -107,6 +107,8 @@ service! {
         recover_volume(RecoverVolumeRequest) -> RecoverVolumeResponse;
         set_rebuild_limit(SetRebuildLimitRequest) -> SetRebuildLimitResponse;
         trim_volume(TrimVolumeRequest) -> Engine;
+        set_movable(SetMovableRequest) -> Engine;
+        set_verdict(SetVerdictRequest) -> Engine;
     } not modelled {
         get_engine(GetEngineRequest) -> Engine;
         set_replica_count(SetReplicaCountRequest) -> Engine;

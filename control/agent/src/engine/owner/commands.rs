@@ -47,6 +47,15 @@ impl Owner {
                 self.settle_replica_count().await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
+            Command::SetMovable { movable, reply } => {
+                let result = self.keep(DesiredEngine { movable, ..self.desired.clone() }).await;
+                self.refresh(true).await;
+                let _ = reply.send(result.map(|()| self.describe()));
+            }
+            Command::SetVerdict { round, verdict, reply } => {
+                let result = self.set_verdict(round, verdict).await;
+                let _ = reply.send(result.map(|()| self.describe()));
+            }
             Command::Snapshot { snapshot, reply } => {
                 let _ = reply.send(self.snapshot(snapshot).await);
             }
@@ -123,6 +132,7 @@ impl Owner {
         let policy_changed = desired.access_policy != self.desired.access_policy;
         self.keep(desired).await?;
         self.settle_replica_count().await;
+        self.settle_movable().await;
         if policy_changed && !hosts_changed {
             self.allow_hosts().await?;
         }

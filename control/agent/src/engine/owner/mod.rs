@@ -37,6 +37,7 @@ mod reverts;
 mod running;
 mod snapshots;
 mod status;
+mod verdicts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use std::time::Duration;
 use addax_api::facts::{Binding, PartialRestore};
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::request::Verdict;
 use mirror_core::Config;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -86,6 +88,8 @@ pub(super) enum Command {
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
     SetReplicaCount { count: u32, reply: Reply<pb::Engine> },
+    SetMovable { movable: bool, reply: Reply<pb::Engine> },
+    SetVerdict { round: u64, verdict: Verdict, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<FailedDeletions> },
@@ -130,6 +134,8 @@ struct Open {
     integrity: Option<MirrorIntegrity>,
     /// The replica count set in the mirror, if the mirror reports one.
     replica_count: Option<u32>,
+    /// The mirror's state under rule 34.
+    verdicts: verdicts::Verdicts,
     /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
     /// Since when a replica has failed to store the facts.

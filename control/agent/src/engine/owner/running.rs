@@ -63,6 +63,7 @@ impl Owner {
         open.resyncing = mirror.resyncing;
         open.integrity = mirror.integrity;
         open.replica_count = mirror.replica_count;
+        open.verdicts.observe(mirror.movable, mirror.verdict_wait);
         open.departures = mirror.departures;
         for (replica, found) in mirror.rollbacks {
             let rollback = Rollback {
@@ -97,6 +98,7 @@ impl Owner {
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
             tracing::warn!(volume = %self.desired.volume, %error, "cannot detach the legs that the mirror has dropped");
         }
+        self.settle_movable().await;
         if self.needs_repair() {
             self.repair_backoff = REPAIR_BACKOFF_MIN;
             self.schedule_repair();
@@ -114,6 +116,7 @@ impl Owner {
         open.unexported.is_some()
             || (!self.desired.facts_recorded && !open.closing)
             || self.unsent_replica_count().is_some()
+            || open.verdicts.differs(self.desired.movable)
             || !self.lost_legs().is_empty()
             || !self.unconnected_targets().is_empty()
     }

@@ -96,6 +96,8 @@ impl Owner {
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
             replica_count: Some(self.desired.replica_count),
+            movable: Some(self.desired.movable),
+            verdict_wait: open.and_then(|open| open.verdicts.describe()),
             image_state: self.desired.own_port.map(|_| {
                 let reported = self.context.plane.borrow().program.clone().unwrap_or_default();
                 let error = if reported.desired == self.desired.image { reported.error } else { String::new() };

@@ -271,6 +271,17 @@ impl World {
                 self.agent(node).engines.get_mut(volume).unwrap().replica_count = Some(*count);
                 Ok(())
             }
+            AgentCall::SetMovable { volume, movable } => {
+                self.agent(node).engines.get_mut(volume).unwrap().movable = Some(*movable);
+                Ok(())
+            }
+            AgentCall::SetVerdict { volume, round, verdict } => {
+                let wait = self.agent(node).engines.get_mut(volume).unwrap().verdict_wait.as_mut();
+                if let Some(wait) = wait.filter(|wait| wait.round == *round) {
+                    wait.verdict = Some(*verdict);
+                }
+                Ok(())
+            }
             AgentCall::SetRebuildLimit { bytes_per_second } => {
                 self.agent(node).rebuild_limit = *bytes_per_second;
                 Ok(())

@@ -471,6 +471,8 @@ impl Device {
             hosts_must_detach: status.hosts_must_detach,
             integrity: Some(self.describe_integrity(&status)),
             replica_count: Some(status.replica_count.unwrap_or(0)),
+            movable: None,
+            verdict_wait: None,
             departures: self.departures.borrow().describe(),
             inherited_regions: status.inherited_regions,
             live_regions: status.live_regions,

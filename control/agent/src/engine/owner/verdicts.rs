@@ -1,0 +1,79 @@
+//! Reports that a mirror has lost half or more of its replicas, and passes the planner's verdict to it (rule 34).
+//!
+//! *Invariants.* Every mirror counts its rounds from the start, so the rounds that managers see have a random offset.
+//! A verdict that was meant for an earlier mirror of the volume therefore has no effect.
+//!
+//! *Failures.* A declaration of mobility that does not reach the mirror is retried. Managers repeat their verdicts.
+
+use addax_proto::engine_v1 as pb;
+use engine_rpc::VerdictWait;
+use engine_rpc::request::Verdict;
+use uuid::Uuid;
+
+use super::{Owner, Phase};
+use crate::error::AgentError;
+
+/// What the owner last read from one mirror.
+pub(super) struct Verdicts {
+    round_offset: u64,
+    movable: Option<bool>,
+    wait: Option<VerdictWait>,
+}
+
+impl Verdicts {
+    pub(super) fn new() -> Self {
+        Self { round_offset: Uuid::new_v4().as_u64_pair().1, movable: None, wait: None }
+    }
+
+    pub(super) fn observe(&mut self, movable: Option<bool>, wait: Option<VerdictWait>) {
+        self.movable = movable;
+        self.wait = wait;
+    }
+
+    /// Returns whether the mirror has another declaration than `movable`.
+    pub(super) fn differs(&self, movable: bool) -> bool {
+        self.movable == Some(!movable)
+    }
+
+    pub(super) fn describe(&self) -> Option<pb::VerdictWait> {
+        let wait = self.wait.as_ref()?;
+        let verdict = match wait.verdict {
+            None => pb::Verdict::Unspecified,
+            Some(Verdict::Eject) => pb::Verdict::Eject,
+            Some(Verdict::EjectWhenAwaited) => pb::Verdict::EjectWhenAwaited,
+        };
+        Some(pb::VerdictWait {
+            round: wait.round.wrapping_add(self.round_offset),
+            lost: wait.lost.clone(),
+            waited_ms: wait.waited_ms,
+            verdict: verdict.into(),
+        })
+    }
+}
+
+impl Owner {
+    /// Tells the mirror whether the attachment can move, if it has another declaration.
+    pub(super) async fn settle_movable(&mut self) {
+        let movable = self.desired.movable;
+        let Phase::Open(open) = &mut self.phase else { return };
+        if !open.verdicts.differs(movable) {
+            return;
+        }
+        match open.device.client.addax_mirror_set_movable(&open.device.name, movable).await {
+            Ok(()) => open.verdicts.movable = Some(movable),
+            Err(error) => {
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot tell the mirror whether it can move yet");
+                self.schedule_repair();
+            }
+        }
+    }
+
+    pub(super) async fn set_verdict(&mut self, round: u64, verdict: Verdict) -> Result<(), AgentError> {
+        let Phase::Open(open) = &self.phase else { return Ok(()) };
+        let round = round.wrapping_sub(open.verdicts.round_offset);
+        tracing::info!(volume = %self.desired.volume, round, ?verdict, "verdict on the lost replicas");
+        open.device.client.addax_mirror_set_verdict(&open.device.name, round, verdict).await?;
+        self.refresh(true).await;
+        Ok(())
+    }
+}
