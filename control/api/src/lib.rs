@@ -60,6 +60,7 @@ pub mod nqn;
 pub mod orphan;
 pub mod placement;
 pub mod quantity;
+pub mod reach;
 pub mod reason;
 pub mod recovery;
 pub mod recurring_job;

@@ -10,6 +10,7 @@ use crate::access::Frontend;
 use crate::condition::{self, Condition, ConditionStatus};
 use crate::kubernetes::KubernetesNode;
 use crate::quantity;
+use crate::reach::StorageNetwork;
 use crate::reason::DiskReason;
 use crate::types::is_default;
 
@@ -348,6 +349,9 @@ pub struct NodeStatus {
     /// State of the Kubernetes Node with the same name. Unset if there has never been one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesNode>,
+    /// Other nodes that this node reaches on the storage network. Unset while the node's agent is down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_network: Option<StorageNetwork>,
     /// Conditions of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

@@ -6,3 +6,4 @@ pub mod kubernetes;
 pub mod observed;
 pub mod patch;
 pub mod predicates;
+pub mod reach;

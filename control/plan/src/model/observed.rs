@@ -30,6 +30,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef, Verdict};
 use crate::model::kubernetes::Kubernetes;
+use crate::model::reach::{AgentReach, Reach};
 
 /// The observed state from which plans are computed.
 #[derive(Clone, Debug, Default)]
@@ -68,6 +69,8 @@ pub struct Observed {
     pub leases: BTreeMap<String, NodeLease>,
     /// The state that each agent reports, by node name.
     pub agents: BTreeMap<String, AgentView>,
+    /// The nodes' reports of whom they reach on the storage network.
+    pub reach: Reach,
 }
 
 /// The local configuration of a manager's own node.
@@ -124,6 +127,8 @@ pub struct AgentView {
     pub replicas: BTreeMap<String, AgentReplica>,
     /// Engines, by the volumes' names.
     pub engines: BTreeMap<String, AgentEngine>,
+    /// Its probes of other nodes; `None` if the agent is too old to probe.
+    pub reach: Option<AgentReach>,
     /// Failed calls, by target.
     pub failures: BTreeMap<CallTarget, CallFailure>,
 }
