@@ -207,7 +207,8 @@ pub struct ReplicaMode {
     /// Human-readable explanation of the mode.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Reason why the replica left the in-sync set, or why its rebuild ended.
+    /// Reason why the replica left the in-sync set, or why its rebuild ended. `Slow` also marks a replica that stays in
+    /// use because the volume needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<FailureCause>,
 }
@@ -229,6 +230,8 @@ pub enum FailureCause {
     NoSource,
     /// The replica did not take part in a snapshot or a revert.
     OperationMissed,
+    /// The replica is persistently slower than its peers.
+    Slow,
 }
 
 /// I/O mode of a replica in an engine.

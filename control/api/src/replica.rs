@@ -136,6 +136,9 @@ pub struct ReplicaFailure {
     /// Whether the replica's disk ran out of space.
     #[serde(default, skip_serializing_if = "is_default")]
     pub out_of_space: bool,
+    /// Whether the replica was persistently slower than its peers.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub slow: bool,
 }
 
 /// Bytes of data for which a replica of `size` bytes reserves space. A standby volume keeps its restore point while it

@@ -158,6 +158,9 @@ pub struct LegStatus {
     /// The number of blocks that were not copied because their hashes matched.
     #[serde(default)]
     pub equal_blocks: u64,
+    /// How much slower than its peers the replica is, if it is persistently slow (consistency rule 34).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow: Option<String>,
 }
 
 /// Totals of a mirror's rebuilds.

@@ -43,6 +43,8 @@ wire_enum! {
         Rebuilding = "rebuilding",
         Lost = "lost",
         Hung = "hung",
+        Slow = "slow",
+        Fast = "fast",
         Back = "back",
         RolledBack = "rolled_back",
         Out = "out",
@@ -67,6 +69,7 @@ wire_enum! {
         DataLost = "data_lost",
         NoSource = "no_source",
         OperationMissed = "operation_missed",
+        Slow = "slow",
     }
 }
 
@@ -122,6 +125,7 @@ wire_enum! {
         NoSource = "no_source",
         SnapshotMissed = "snapshot_missed",
         RevertMissed = "revert_missed",
+        Slow = "slow",
         Removed = "removed",
         Stopped = "stopped",
         Rejected = "rejected",
@@ -142,6 +146,7 @@ impl From<&mirror_core::DropReason> for DropReason {
             Core::NoSource => Self::NoSource,
             Core::SnapshotMissed => Self::SnapshotMissed,
             Core::RevertMissed => Self::RevertMissed,
+            Core::Slow => Self::Slow,
             Core::Removed => Self::Removed,
             Core::Stopped => Self::Stopped,
             Core::Refused => Self::Rejected,
@@ -162,6 +167,8 @@ wire_enum! {
         Reverted = "reverted",
         LegLost = "leg_lost",
         LegHung = "leg_hung",
+        LegSlow = "leg_slow",
+        LegFast = "leg_fast",
         LegBack = "leg_back",
         Suspect = "suspect",
         Frozen = "frozen",
@@ -202,6 +209,8 @@ impl From<&mirror_core::Event> for StateReason {
         match event {
             Core::LegLost { .. } => Self::LegLost,
             Core::LegHung { .. } => Self::LegHung,
+            Core::LegSlow { .. } => Self::LegSlow,
+            Core::LegFast { .. } => Self::LegFast,
             Core::LegBack { .. } => Self::LegBack,
             Core::Suspect => Self::Suspect,
             Core::Frozen => Self::Frozen,

@@ -258,6 +258,8 @@ pub enum DropReason {
     SnapshotMissed,
     /// The replica could not create the new head of a revert (rule 19).
     RevertMissed,
+    /// The replica is persistently slower than its peers (rule 34).
+    Slow,
     /// The driver requested the removal.
     Removed,
     /// The engine stopped or closed.
@@ -281,6 +283,7 @@ impl DropReason {
             Self::NoSource => "no_source",
             Self::SnapshotMissed => "snapshot_missed",
             Self::RevertMissed => "revert_missed",
+            Self::Slow => "slow",
             Self::Removed => "removed",
             Self::Stopped => "stopped",
             Self::Refused => "rejected",
@@ -542,6 +545,20 @@ pub enum Event {
         /// The leg.
         leg: LegId,
     },
+    /// A leg is persistently slower than its peers (rule 34). It is ejected if the volume can do without it.
+    LegSlow {
+        /// The leg.
+        leg: LegId,
+        /// Its mean latency.
+        latency_ns: Nanos,
+        /// The mean latency with which it was compared.
+        peers_ns: Nanos,
+    },
+    /// A slow leg that had to stay is no longer slow.
+    LegFast {
+        /// The leg.
+        leg: LegId,
+    },
     /// A leg has reconnected, and its I/O is being replayed.
     LegBack {
         /// The leg.
@@ -652,6 +669,8 @@ impl Event {
         match self {
             Self::LegLost { .. } => "leg_lost",
             Self::LegHung { .. } => "leg_hung",
+            Self::LegSlow { .. } => "leg_slow",
+            Self::LegFast { .. } => "leg_fast",
             Self::LegBack { .. } => "leg_back",
             Self::Suspect => "suspect",
             Self::Frozen => "frozen",

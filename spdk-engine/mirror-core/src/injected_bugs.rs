@@ -132,6 +132,14 @@ pub enum InjectedBug {
     Rule27NeverLeaves,
     /// A write fails for lack of space, and its range is left different on the replicas.
     Rule27NotResynchronized,
+    /// A slow replica is ejected although the fast ones are not a majority of the requested count.
+    Rule34SlowBelowMajority,
+    /// A replica is compared with its fastest peer, even if that is the local one.
+    Rule34SlowAgainstFastest,
+    /// A replica that left as slow is rebuilt without a test of its speed.
+    Rule34SlowRejoins,
+    /// A slow replica is never ejected.
+    Rule34SlowStays,
     /// The bit of a region is cleared before its checksum page is durable.
     SumsClearedBeforeSaved,
     /// A checksum page is trusted although its region has changed since.

@@ -64,6 +64,8 @@
 //!   that later reads are consistent. The host then gets the error. A replica that fails this copy too is ejected.
 //! - *A replica is out of space*: it is ejected if enough others have the write. Otherwise the write fails as above
 //!   ([`io::space`]).
+//! - *A replica is persistently slower than its peers*: reads avoid it, and it is ejected if enough others are fast
+//!   ([`slow`]).
 //! - *A read fails*: it is retried on another replica. The host gets an error only if all fail.
 //! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the same update is resent
 //!   until the outcome is known.
@@ -91,6 +93,7 @@ pub mod opener;
 pub mod ops;
 mod rebuild;
 pub mod rollback;
+mod slow;
 
 pub use crate::events::{
     Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult,

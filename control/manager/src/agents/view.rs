@@ -334,6 +334,7 @@ fn member(member: pb::ReplicaMode, now: Timestamp) -> (String, AgentMember) {
         pb::FailureCause::Unresponsive => Some(FailureCause::Unresponsive),
         pb::FailureCause::IoError => Some(FailureCause::IoError),
         pb::FailureCause::DataLost => Some(FailureCause::DataLost),
+        pb::FailureCause::Slow => Some(FailureCause::Slow),
         pb::FailureCause::NoSource => Some(FailureCause::NoSource),
         pb::FailureCause::OperationMissed => Some(FailureCause::OperationMissed),
     };

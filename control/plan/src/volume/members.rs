@@ -37,7 +37,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
             (None, Some(_)) => {
                 let message = health::agent_message(replica).to_owned();
                 let out_of_space = create::has_no_space(replica);
-                mark_failed(replica, ReplicaFailure { message, out_of_space }, Time(now));
+                mark_failed(replica, ReplicaFailure { message, out_of_space, slow: false }, Time(now));
                 replica.spec.rebuild_retry_count = replenish::RETRIES_MAX;
             }
             (None, None) => {}
@@ -49,7 +49,12 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 fn cause(pass: &Pass<'_>, replica: &Replica) -> ReplicaFailure {
     let mode = pass.mode(replica);
     let message = mode.map_or(health::agent_message(replica), |mode| &mode.message).to_owned();
-    ReplicaFailure { message, out_of_space: mode.is_some_and(|mode| mode.cause == Some(FailureCause::OutOfSpace)) }
+    let cause = mode.and_then(|mode| mode.cause);
+    ReplicaFailure {
+        message,
+        out_of_space: cause == Some(FailureCause::OutOfSpace),
+        slow: cause == Some(FailureCause::Slow),
+    }
 }
 
 /// Whether the engine is running, so that its status is valid.

@@ -342,8 +342,12 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
+        let repeats = result.is_ok() && self.host.get(slot).is_some_and(|op| self.repeats_for_trial(op, leg));
         let Some(op) = self.host.get_mut(slot).filter(|o| o.generation == generation) else { return };
         op.sent.remove(leg);
+        if repeats {
+            return self.send_change(slot, out);
+        }
         self.rescan |= op.settled; // A rebuild may be waiting for a source that has this write.
         match result {
             Ok(()) => op.ok.insert(leg),

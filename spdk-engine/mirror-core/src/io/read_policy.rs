@@ -7,7 +7,7 @@
 //!                └ the local replica is fast, or there is no other side: no trial
 //! ```
 //! Reads leave the local replica after it was at least 1.5 times slower in two consecutive trials. They return as soon
-//! as a trial shows that it is no longer slower.
+//! as a trial shows that it is no longer slower. A pause ends early if the latency of the local replica rises steeply.
 //!
 //! *Invariants.* The policy only ranks valid sources, and never affects membership. It has no timer and sends no I/O.
 //!
@@ -22,6 +22,8 @@ const MEASURED_READS: u64 = 192;
 const FAST_NS: Nanos = 250_000;
 /// Number of consecutive trials that the local replica must lose.
 const LOSSES_TO_LEAVE: u8 = 2;
+/// Factor by which the mean local latency must rise to end a pause.
+const RISE_FACTOR: u64 = 4;
 const PAUSE_FACTOR: u64 = 200;
 const PAUSE_MIN_NS: Nanos = 1_000_000_000;
 const PAUSE_MAX_NS: Nanos = 300_000_000_000;
@@ -44,12 +46,24 @@ pub(crate) struct ReadPolicy {
     losses: u8,
     reads: u64,
     total_ns: Nanos,
+    /// Mean local latency when the pause began.
+    paused_at_mean: Option<Nanos>,
 }
 
 impl ReadPolicy {
     /// Prefers the local replica and pauses, because there is nothing to compare.
     pub(crate) fn reset(&mut self, now: Nanos) {
         *self = Self { paused_until: now.saturating_add(PAUSE_MIN_NS), ..Self::default() };
+    }
+
+    /// Takes the local replica's recent mean latency, if it has served enough reads.
+    pub(crate) fn note_local_mean(&mut self, mean: Option<Nanos>) {
+        if let (Some(mean), Some(before)) = (mean, self.paused_at_mean)
+            && !self.avoids_local
+            && mean / RISE_FACTOR > before
+        {
+            self.paused_until = 0;
+        }
     }
 
     /// Records a successful host read.
@@ -82,6 +96,7 @@ impl ReadPolicy {
 
     fn decide(&mut self, now: Nanos, Trial { began, baseline }: Trial, mean: Nanos) {
         let local_lost = if self.avoids_local { baseline >= mean + mean / 2 } else { mean > baseline };
+        self.paused_at_mean = Some(if self.avoids_local { baseline } else { mean });
         self.losses = if local_lost { self.losses.saturating_add(1) } else { 0 };
         self.avoids_local = self.losses >= LOSSES_TO_LEAVE;
         let is_undecided = local_lost && !self.avoids_local;

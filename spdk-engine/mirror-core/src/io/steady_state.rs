@@ -93,6 +93,7 @@ impl Mirror {
             && self.regions.is_idle()
             && self.copies.has_no_jobs()
             && self.scrub.is_idle()
+            && !self.slowness.is_testing()
             && self.meta.carried
             && !self.has_pending_work()
             && self.legs.iter().all(|l| l.role == Role::Member && l.is_up() && l.eject.is_none() && !l.unequal);

@@ -238,6 +238,8 @@ impl Mirror {
         let refused = self.life != Lifecycle::Running || member || self.expansion.is_some();
         if refused || !self.legs.insert(fresh) {
             out.push(Action::LegDrop { leg, reason: DropReason::Refused });
+        } else {
+            self.probe_if_returning(leg);
         }
     }
 
@@ -368,6 +370,7 @@ impl Mirror {
         lost.chain(update)
             .chain(later)
             .chain(self.pace.waits)
+            .chain(self.slowness_deadline())
             .chain(held)
             .chain(self.broken())
             .chain(self.checkpoints.due)
@@ -466,7 +469,8 @@ impl Mirror {
     /// Plans the join of rebuild targets that are copied, flushed and already required for acknowledgements (rule 10).
     fn plan_join(&self) -> Option<(Config, UpdateReason)> {
         let ready = |l: &&Leg| l.role == Role::Admitted && l.eject.is_none() && l.is_up() && self.may_join(l);
-        if self.life != Lifecycle::Running || self.blocks_joins() || !self.legs.iter().any(|l| ready(&l)) {
+        let is_blocked = self.blocks_joins() || !self.slowness.on_trial.is_empty();
+        if self.life != Lifecycle::Running || is_blocked || !self.legs.iter().any(|l| ready(&l)) {
             return None;
         }
         let mut next = self.next_config();
@@ -496,7 +500,7 @@ impl Mirror {
         let abandoned = &self.abandoned;
         let may = |r: &ReplicaId| recorded.contains(r) && !abandoned.contains(r);
         let begin = self.legs.mask(|l| l.role == Role::Announced && l.eject.is_none() && may(&l.replica));
-        for id in begin.iter() {
+        for id in begin.without(self.slowness.probed).iter() {
             let Some(leg) = self.legs.get_mut(id) else { continue };
             leg.role = Role::Copying;
             out.push(Action::Event(Event::RebuildStarted { leg: id, replica: leg.replica.clone() }));

@@ -6,7 +6,7 @@
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
 //! session before it accepts a new one, so no old I/O can complete afterwards (rule 13).
 //!
-//! The limit is absolute. A replica is never ejected merely because a peer, such as the local one, is many times faster.
+//! The limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
 //!
 //! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
 //! only if none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after

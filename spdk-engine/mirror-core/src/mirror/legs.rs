@@ -23,6 +23,7 @@ use crate::bitmap::persist::LegMeta;
 use crate::events::{CopySlot, DropReason, IoId, LegError, LegId, Nanos, Op};
 use crate::io::read_policy::ReadPolicy;
 use crate::membership::record::ReplicaId;
+use crate::slow::Gauge;
 
 /// A set of legs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -144,6 +145,8 @@ pub(crate) struct Leg {
     pub(crate) failed_probes: u32,
     /// Earliest time of the next probe.
     pub(crate) probe_after: Nanos,
+    /// Latencies for the comparison with the other legs.
+    pub(crate) gauge: Gauge,
     /// The metadata area, if the replica has one and the volume uses it.
     pub(crate) meta: Option<Box<LegMeta>>,
 }
@@ -174,6 +177,7 @@ impl Leg {
             probing: false,
             failed_probes: 0,
             probe_after: 0,
+            gauge: Gauge::default(),
             meta: None,
         }
     }
@@ -219,7 +223,7 @@ pub(crate) struct Legs {
     slots: Vec<Option<Leg>>,
     /// Next position of the round robin.
     turn: u32,
-    policy: ReadPolicy,
+    pub(crate) policy: ReadPolicy,
 }
 
 impl Legs {
@@ -293,6 +297,9 @@ impl Legs {
             // Uses the send time, because another engine may have been activated before the completion arrived.
             leg.confirmed = Some(leg.confirmed.unwrap_or(0).max(entry.sent));
         }
+        if result.is_ok() && matches!(entry.owner, Owner::Host { .. } | Owner::Probe) {
+            leg.gauge.record(entry.reads, now.saturating_sub(entry.sent));
+        }
         if entry.reads && now >= self.policy.paused_until && result.is_ok() && matches!(entry.owner, Owner::Host { .. })
         {
             self.record_read(now, id, entry.sent);
@@ -332,10 +339,10 @@ impl Legs {
     pub(crate) fn choose_source(&mut self, prefer_local: bool, not: LegMask) -> Option<LegId> {
         let mut best = (u64::MAX, None);
         for leg in self.iter().filter(|l| l.is_source() && !not.contains(l.id)) {
-            // Ranks by locality, then by load, then by round-robin distance.
+            // Ranks slow legs last. Ranks the others by locality, then by load, then by round-robin distance.
             let distance = leg.id.0.wrapping_sub(self.turn) % u32::BITS;
             let far = u64::from(prefer_local && leg.local == self.policy.avoids_local) << 40;
-            let rank = far | u64::from(leg.reading) << 5 | u64::from(distance);
+            let rank = leg.gauge.read_penalty | far | u64::from(leg.reading) << 5 | u64::from(distance);
             if rank < best.0 {
                 best = (rank, Some(leg.id));
             }

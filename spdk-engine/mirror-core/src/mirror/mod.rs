@@ -43,6 +43,7 @@ use crate::ops::snapshot::Snapshot;
 use crate::rebuild::Copies;
 use crate::rebuild::throttle::Throttle;
 use crate::rollback::checkpoint::Checkpointer;
+use crate::slow::Slowness;
 
 /// Size and alignment of most I/O; see [`crate::io::range_filter`].
 const GRANULE_BYTES: u32 = 4096;
@@ -139,6 +140,8 @@ pub struct Mirror {
     pub(crate) gone: Gone,
     /// State of straggler detection.
     pub(crate) stragglers: Stragglers,
+    /// State of the comparison of the legs' latencies.
+    pub(crate) slowness: Slowness,
     /// No in-sync replica is connected, so none is ejected.
     pub(crate) all_lost: bool,
     /// Time at which the steady state (only host I/O) ends, or 0 if the mirror is not known to be in that state.
@@ -226,6 +229,7 @@ impl Mirror {
             suspect: false,
             gone: Gone::default(),
             stragglers: Stragglers::default(),
+            slowness: Slowness::default(),
             all_lost: false,
             steady_until: 0,
             full_passes: 0,
@@ -366,6 +370,7 @@ impl Mirror {
             // Ejections come before the rescan, so that waiting commands are evaluated against the new set of legs.
             self.expire(now, out);
             self.pump_stragglers(now, out);
+            self.pump_slowness(out);
             if std::mem::take(&mut self.rescan) {
                 self.rescan_hosts(out);
                 self.rescan_copies(out);

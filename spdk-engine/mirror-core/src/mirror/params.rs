@@ -53,6 +53,9 @@ pub struct Options {
     pub grace_long_ns: Nanos,
     /// Time after which an unresponsive leg is reset if its peers respond. A flush may take five times as long.
     pub hung_ns: Nanos,
+    /// Time over which the latencies of the legs are averaged and compared (rule 34). A slow leg is ejected after about
+    /// 14 such windows. 0 disables the comparison.
+    pub slow_window_ns: Nanos,
     /// Delay before a membership update is retried.
     pub update_retry_ns: Nanos,
     /// Maximum number of in-flight host commands. Further commands fail with [`crate::HostError::Busy`].
@@ -106,6 +109,7 @@ impl Default for Options {
             // Longer than a disk's own retries and shorter than a host's timeout. An unnecessary ejection costs little,
             // because the replica is rebuilt quickly.
             hung_ns: 2_000_000_000,
+            slow_window_ns: 1_000_000_000,
             update_retry_ns: 100_000_000,
             // Eight host queues of depth 128, the typical maximum of one Linux initiator per volume.
             max_inflight: 1024,

@@ -407,7 +407,9 @@ impl Mirror {
     /// Returns the legs to copy to now. During a close, only a resync continues, because a clean close requires it.
     fn copied_to(&self) -> LegMask {
         let running = self.life == Lifecycle::Running;
-        self.legs.mask(|l| l.is_sendable() && (running || l.unequal))
+        // A rebuild would distort the trial of a slow leg.
+        let rebuilds = running && self.slowness.on_trial.is_empty();
+        self.legs.mask(|l| l.is_sendable() && (rebuilds || l.unequal))
     }
 
     /// Returns a run with remaining work for these legs, or starts a new one.

@@ -179,12 +179,15 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
         FailureCause::DataLost => pb::FailureCause::DataLost,
         FailureCause::NoSource => pb::FailureCause::NoSource,
         FailureCause::OperationMissed => pb::FailureCause::OperationMissed,
+        FailureCause::Slow => pb::FailureCause::Slow,
         FailureCause::Unknown => pb::FailureCause::Unspecified,
     });
+    let slow = leg.and_then(|leg| leg.slow.clone());
+    let cause = cause.or(slow.is_some().then_some(pb::FailureCause::Slow));
     let message = match departure {
         Some(departure) => departure.message.clone(),
         None if rebuilding && leg.is_none() => "waiting to be connected".to_owned(),
-        None => String::new(),
+        None => slow.unwrap_or_default(),
     };
     pb::ReplicaMode {
         replica: replica.to_owned(),

@@ -327,6 +327,7 @@ impl World {
 
     fn options(&self) -> Options {
         Options {
+            slow_window_ns: 0,
             grace_ns: 1,
             grace_long_ns: 1,
             update_retry_ns: 0,

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use engine_rpc::{Departure, FailureCause};
-use mirror_core::{DropReason, LEGS_MAX, LegError};
+use mirror_core::{DropReason, LEGS_MAX, LegError, Nanos};
 
 /// The latest departures, oldest first: replica, cause and message.
 #[derive(Default)]
@@ -14,7 +14,8 @@ pub(super) struct Departures(VecDeque<Departure>);
 
 impl Departures {
     /// Records why a leg was dropped, unless that was on request. `hung` means that the straggler check had ended its session.
-    pub(super) fn record(&mut self, replica: &str, reason: DropReason, hung: bool) {
+    /// `slow` is the result of [`slowness`], if the leg was slow.
+    pub(super) fn record(&mut self, replica: &str, reason: DropReason, hung: bool, slow: Option<String>) {
         use DropReason as R;
         let (cause, message) = match reason {
             R::Removed | R::Stopped | R::Refused => return,
@@ -39,6 +40,7 @@ impl Departures {
             R::CacheLost => (FailureCause::DataLost, "the replica's disk lost writes that were not flushed".to_owned()),
             R::RolledBack => (FailureCause::DataLost, "the replica was rolled back to an earlier image".to_owned()),
             R::NoSource => (FailureCause::NoSource, "no in-sync replica could read the data to be copied".to_owned()),
+            R::Slow => (FailureCause::Slow, slow.unwrap_or_default()),
             R::SnapshotMissed => {
                 (FailureCause::OperationMissed, "the replica did not take a snapshot that the others took".to_owned())
             }
@@ -59,4 +61,14 @@ impl Departures {
     pub(super) fn describe(&self) -> Vec<Departure> {
         self.0.iter().cloned().collect()
     }
+}
+
+/// Describes a slow replica, given its mean latency and that of its peers.
+pub(super) fn slowness(latency: Nanos, peers: Nanos) -> String {
+    let ms = |nanos: Nanos| std::time::Duration::from_nanos(nanos).as_secs_f64() * 1e3;
+    format!(
+        "the replica is slow: its I/O takes {:.1} ms on average, and that of its peers {:.1} ms",
+        ms(latency),
+        ms(peers)
+    )
 }

@@ -106,6 +106,8 @@ struct Leg {
     copied: u64,
     /// Whether the session was ended because the leg did not complete I/O.
     hung: bool,
+    /// See [`LegStatus::slow`].
+    slow: Option<String>,
     /// Time of the last progress event.
     last_progress: Nanos,
 }
@@ -287,8 +289,17 @@ impl Device {
         });
         chans.data.watch_path(core, watcher);
         self.open_port(leg, &chans.data);
-        let fresh =
-            Leg { replica, chans, state, instance, next_instance: None, copied: 0, hung: false, last_progress: 0 };
+        let fresh = Leg {
+            replica,
+            chans,
+            state,
+            instance,
+            next_instance: None,
+            copied: 0,
+            hung: false,
+            slow: None,
+            last_progress: 0,
+        };
         self.departures.borrow_mut().forget(&fresh.replica);
         self.legs.borrow_mut().insert(leg, fresh);
     }
@@ -455,6 +466,7 @@ impl Device {
                     total_blocks: total,
                     skipped_blocks: skipped,
                     equal_blocks: equal,
+                    slow: leg.slow.clone(),
                 }
             })
             .collect();
@@ -738,7 +750,7 @@ impl Device {
         dropped.chans.close(core);
         self.count_rebuilds();
         tracing::warn!(mirror = self.name, replica = dropped.replica, ?reason, "leg dropped");
-        self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung);
+        self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung, dropped.slow);
         let replica = dropped.replica.clone();
         self.event(core, |name| RpcEvent::Leg { name, replica, state: LegState::Out, reason: Some((&reason).into()) });
         let name = self.name.clone();
@@ -773,6 +785,15 @@ impl Device {
         let changed = match event {
             Event::LegLost { leg } => leg_event(leg, LegState::Lost, false),
             Event::LegHung { leg } => leg_event(leg, LegState::Hung, false),
+            Event::LegSlow { leg, latency_ns, peers_ns } => legs.get_mut(&leg).map(|leg| {
+                tracing::warn!(mirror = self.name, replica = leg.replica, latency_ns, peers_ns, "a replica is slow");
+                leg.slow = Some(departures::slowness(latency_ns, peers_ns));
+                (leg.replica.clone(), LegState::Slow)
+            }),
+            Event::LegFast { leg } => legs.get_mut(&leg).map(|leg| {
+                leg.slow = None;
+                (leg.replica.clone(), LegState::Fast)
+            }),
             Event::LegBack { leg, .. } => leg_event(leg, LegState::Back, false),
             Event::Joined { leg, .. } => leg_event(leg, LegState::InSync, true),
             Event::RebuildStarted { leg, .. } => {
