@@ -84,6 +84,7 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 
 test-all: setup ## Run every tier except the manual one
 	command -v chromium || apt-get install -y -qq --no-install-recommends chromium
+	test -d /usr/lib/postgresql || apt-get install -y -qq --no-install-recommends postgresql
 	$(MAKE) test TIER=all
 
 guest: setup ## Run the tests with a real Linux kernel as the host

@@ -4,6 +4,7 @@
 //! need.
 
 pub mod attacks;
+pub mod availability;
 pub mod backups;
 pub mod chaos;
 pub mod cluster;
@@ -13,6 +14,7 @@ pub mod door;
 pub mod engine;
 pub mod fio_rigs;
 pub mod flood;
+pub mod go;
 pub mod guest;
 pub mod helm;
 pub mod image_files;

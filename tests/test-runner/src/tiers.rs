@@ -29,6 +29,7 @@ pub enum Tier {
     Kubelet,
     Browser,
     Model,
+    Availability,
     /// Benchmarks, and tests that change the host or need a special build of SPDK. `--all` does not include them.
     Manual,
 }
@@ -80,6 +81,9 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs the latest kernel", GuestLatest),
     ("needs CSI_PROGRAMS", Kubelet),
     ("needs minutes of model checking", Model),
+    ("needs minutes of faults", Availability),
+    ("needs PostgreSQL and QEMU", Availability),
+    ("needs the whole machine", Manual),
     ("needs SPDK_DIR and hugepages", Manual),
     ("needs SPDK_DIR with crypto", Manual),
     ("needs SPDK_DIR with the fio plugins", Manual),
@@ -140,6 +144,7 @@ pub const LONGEST: &[&str] = &[
     "guest::guest_nvme",
     "faults::snapshot_deaths",
     "faults::manager_faults",
+    "faults::availability",
     "cluster::demo",
     "addax_plan",
     "addax_engine",

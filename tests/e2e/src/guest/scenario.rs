@@ -150,7 +150,11 @@ pub fn scenario_outages(guest: &Guest, first: &Target, outages: &mut [Outage<'_>
 /// count.
 const IO_ERRORS: &str = "I/O error, dev nvme|Buffer I/O error|EXT4-fs error|EXT4-fs .*[Rr]emount|Aborting journal";
 
-pub(super) fn no_io_errors(guest: &Guest) -> Result<()> {
+/// Checks that the guest's kernel has logged no I/O error.
+///
+/// # Errors
+/// It has logged one. The error includes the messages.
+pub fn no_io_errors(guest: &Guest) -> Result<()> {
     let found = guest.check(&format!("dmesg | grep -E '{IO_ERRORS}' || true"), STEP_TIMEOUT)?;
     ensure!(found.is_empty(), "the kernel met errors:\n{found}");
     Ok(())

@@ -1,35 +1,14 @@
 //! The unmodified `csi-sanity`, built from its Go module (`sanity/` in this crate) on first use.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::Context;
-use e2e::guest::image::cached;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 
 /// The volume limit per node. It is set so that the test of that limit is not skipped.
 pub const MAX_VOLUMES: u32 = 2;
 
 pub fn program() -> PathBuf {
-    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sanity");
-    let digest = Sha256::digest(["go.mod", "go.sum"].map(|file| std::fs::read(module.join(file)).unwrap()).concat());
-    let key: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let build = |file: &Path| {
-        let mut go = Command::new("go");
-        go.args(["build", "-mod=readonly", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o"])
-            .arg(file)
-            .arg("tool");
-        let output = go
-            .current_dir(&module)
-            .env("CGO_ENABLED", "0")
-            .env_remove("GOFLAGS")
-            .output()
-            .context("cannot run go, which builds csi-sanity; install Go 1.26 or newer")?;
-        anyhow::ensure!(output.status.success(), "go build failed:\n{}", String::from_utf8_lossy(&output.stderr));
-        Ok(())
-    };
-    cached(&format!("csi-sanity-{key}"), build).unwrap()
+    e2e::go::build("sanity", "tool").unwrap()
 }
 
 /// A script that runs `csi-sanity` on the sockets `node` and `controller` in a directory and prints its report. Its log

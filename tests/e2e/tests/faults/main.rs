@@ -1,6 +1,7 @@
 //! End-to-end tests that crash processes, cut the network and simulate power loss. They need root for network namespaces.
 #![allow(clippy::unwrap_used)]
 
+mod availability;
 mod backups;
 mod chaos;
 mod crash_table;
@@ -10,5 +11,6 @@ mod fencing;
 mod force_open;
 mod manager_faults;
 mod plain_hosts;
+mod postgres;
 mod power;
 mod snapshot_deaths;

@@ -1,0 +1,106 @@
+//! Measures the availability goals, and reports the median of several runs against each.
+//!
+//! *Method.* Every fault hits a new [`Testbed`], because a cluster holds back a node that has failed before. The pause is the
+//! longest time in which none of the [`Clients`] completes a write. They have a path to every node and try each five times per
+//! second, so the result excludes the time that a kernel takes to give up its old path.
+//!
+//! *Failures.* A volume that does not recover is an error. A missed goal is not.
+
+use std::fmt::Write as _;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use nix::unistd::{SysconfVar, sysconf};
+
+use super::clients::{Clients, LIGHT_LOAD};
+use super::{API_HOST, DISK_LATENCY, ENGINE_NODE, NODES, Options, Testbed, history};
+use crate::cluster::cpu_ticks;
+
+/// The names of the measurements.
+pub const PARTS: [&str; 4] = ["engine", "api", "slow", "idle"];
+
+/// The time for which a new cluster runs before a measurement.
+const SETTLE: Duration = Duration::from_secs(3);
+/// The period over which a rate is averaged.
+const RATE_PERIOD: Duration = Duration::from_secs(2);
+/// The time after which a slow replica is considered undetected.
+const SLOW_LIMIT: Duration = Duration::from_secs(90);
+/// The period over which the CPU time is averaged.
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Runs each of the [`PARTS`] in `parts` `runs` times, and returns the results as a Markdown table.
+///
+/// # Errors
+/// A part is unknown, or a measurement fails.
+pub fn measure(parts: &[&str], runs: usize) -> Result<String> {
+    let mut table = String::from("| Measurement | Goal | Median | Runs |\n|---|---|---|---|\n");
+    let repeat = |run: fn() -> Result<f64>| (0..runs).map(|_| run()).collect::<Result<Vec<_>>>();
+    for part in parts {
+        let (what, goal, unit, mut results) = match *part {
+            "engine" => ("Pause when the engine's node dies", 5.0, "s", repeat(|| pause_without(ENGINE_NODE))?),
+            "api" => ("Pause when a replica dies with the API server", 3.0, "s", repeat(|| pause_without(API_HOST))?),
+            "slow" => ("Time until the rate is 0.8 with one disk ten times slower", 30.0, "s", repeat(slow_disk)?),
+            "idle" => ("CPU time of three idle nodes with three attached volumes", 1.0, "%", idle(runs)?),
+            _ => bail!("{part:?} is not a measurement; use some of {PARTS:?}"),
+        };
+        let all: Vec<_> = results.iter().map(|result| format!("{result:.1}")).collect();
+        println!("{what}: {all:?}");
+        results.sort_by(f64::total_cmp);
+        let median = results.get(results.len() / 2).copied().unwrap_or_default();
+        let mark = if median > goal { "**" } else { "" };
+        writeln!(table, "| {what} | ≤ {goal} {unit} | {mark}{median:.1} {unit}{mark} | {} |", all.join(", "))?;
+    }
+    Ok(table)
+}
+
+/// The pause, in seconds, when a machine loses power.
+fn pause_without(node: u32) -> Result<f64> {
+    let testbed = Testbed::start(Options::default())?;
+    let clients = Clients::start(&testbed, LIGHT_LOAD)?;
+    sleep(SETTLE);
+    testbed.power_off(node)?;
+    clients.wait_served(&NODES)?;
+    // A second pause shortly after the first also counts.
+    sleep(SETTLE);
+    clients.wait_served(&NODES)?;
+    Ok(history::longest_pause(&clients.history()).as_secs_f64())
+}
+
+/// The seconds from the slowdown of one disk until the end of the first period with 0.8 of the previous write rate.
+fn slow_disk() -> Result<f64> {
+    let testbed = Testbed::start(Options { has_slow_disks: true, ..Options::default() })?;
+    let clients = Clients::start(&testbed, Duration::ZERO)?;
+    let before = clients.write_rate(SETTLE);
+    let latency = DISK_LATENCY * 10;
+    // Each of the two writers waits for the slow disk, which must therefore keep the rate below the goal.
+    let limit = 2.0 / latency.as_secs_f64();
+    ensure!(0.8 * before > limit, "the machine is too busy to measure a slow disk: {before:.0} writes per second");
+    testbed.set_disk_latency(3, latency)?;
+    let start = Instant::now();
+    loop {
+        let rate = clients.write_rate(RATE_PERIOD);
+        println!("after {:.0?}: {rate:.0} of {before:.0} writes per second", start.elapsed());
+        if rate >= 0.8 * before {
+            return Ok(start.elapsed().as_secs_f64());
+        }
+        ensure!(start.elapsed() < SLOW_LIMIT, "the rate stays at {rate:.0} of {before:.0} writes per second");
+    }
+}
+
+/// The CPU time of all processes in consecutive periods, in percent of one CPU.
+fn idle(runs: usize) -> Result<Vec<f64>> {
+    let testbed = Testbed::start(Options::default())?;
+    testbed.add_volume("second", 1)?;
+    testbed.add_volume("third", 3)?;
+    sleep(IDLE_PERIOD);
+    let processes = NODES.into_iter().map(|node| testbed.processes(node)).collect::<Result<Vec<_>>>()?.concat();
+    let ticks = || processes.iter().copied().map(cpu_ticks).sum::<u64>();
+    let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.unwrap_or(100) as f64;
+    let period = |_| {
+        let before = ticks();
+        sleep(IDLE_PERIOD);
+        ticks().saturating_sub(before) as f64 / ticks_per_second / IDLE_PERIOD.as_secs_f64() * 100.0
+    };
+    Ok((0..runs).map(period).collect())
+}
