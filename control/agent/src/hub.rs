@@ -25,6 +25,8 @@ pub const DELETIONS_MAX: usize = 1024;
 pub enum Key {
     /// The agent itself.
     Info,
+    /// The probes of other nodes.
+    Reach,
     /// A disk by name.
     Disk(String),
     /// A replica by name.
@@ -78,7 +80,7 @@ impl Hub {
             Key::Replica(name) => Object::ReplicaRemoved(name.clone()),
             Key::Engine(volume) => Object::EngineRemoved(volume.clone()),
             Key::Disk(name) => Object::DiskRemoved(name.clone()),
-            Key::Info => return,
+            Key::Info | Key::Reach => return,
         };
         self.change(key, object, true);
     }

@@ -19,6 +19,7 @@
 //! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
 //! | [`backup`] | runs backups, restores and other jobs on backup targets |
 //! | [`membership_store`] | the membership record in the Kubernetes API |
+//! | `reach` | probes other nodes on the storage network (rule 34) |
 //! | [`keys`] | passes host and replica keys to data planes |
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | current objects and their changes; the gRPC services |
@@ -51,6 +52,7 @@ pub mod supervise;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+mod reach;
 mod run;
 mod steps;
 

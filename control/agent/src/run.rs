@@ -250,6 +250,9 @@ impl Agent {
             images.present.subscribe(),
             shutdown.clone(),
         ));
+        let (probes, requests) = watch::channel(pb::Probes::default());
+        let prober = crate::reach::run(hub.clone(), requests, plane.clone(), data.address);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(prober));
         let data_plane_location =
             DataPlaneLocation { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
         let services = Services {
@@ -258,6 +261,7 @@ impl Agent {
             engines,
             hub,
             rebuild_limit,
+            probes,
             images,
             data_plane_location,
             declarations: None,

@@ -12,6 +12,7 @@ use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
 use crate::model::action::{Key, Kind};
 use crate::model::observed::{Observed, Tabled};
+use crate::model::reach::Report;
 use crate::{rebuilds, recurring};
 
 /// The objects that this manager creates if they are missing. Reconcile them once at startup.
@@ -44,6 +45,38 @@ fn owned<K: Tabled + 'static>(observed: &Observed) -> impl Iterator<Item = Key> 
 pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
     let volumes = observed.volumes.on_node(node).map(|volume| Key::new(Kind::Volume, &volume.reference().name));
     volumes.chain([Key::new(Kind::Node, node)]).collect()
+}
+
+/// The objects affected by a change to a node's report about the storage network, in addition to those of its Node.
+pub fn of_report(observed: &Observed, node: &str, before: Option<&Report>) -> BTreeSet<Key> {
+    let after = observed.reach.reports.get(node);
+    let link = |report: Option<&Report>, peer: &str| Some(report?.peers.get(peer)?.link);
+    let peers = before.into_iter().chain(after).flat_map(|report| report.peers.keys().map(String::as_str));
+    let mut changed: BTreeSet<&str> = peers.filter(|peer| link(before, peer) != link(after, peer)).collect();
+    let mut keys = BTreeSet::new();
+    let is_moved = before.map(|report| &report.address) != after.map(|report| &report.address);
+    if is_moved {
+        keys.insert(Key::new(Kind::Node, &observed.this_node.name));
+        changed.insert(node);
+    }
+    for peer in changed {
+        keys.extend([Key::new(Kind::Node, peer), Key::new(Kind::InstanceManager, peer)]);
+        // A loss can give the peer's objects another owner. The objects that this manager owns follow every Node.
+        if peer == node
+            || [before, after].into_iter().any(|report| link(report, peer).is_some_and(|link| link.is_lost()))
+        {
+            keys.extend(of_agent(observed, peer));
+            for volume in observed.volumes.on_node(peer).map(|volume| volume.reference().name) {
+                keys.extend(of_volume(observed, &volume).into_iter().chain([Key::new(Kind::Volume, &volume)]));
+            }
+        }
+    }
+    if before != after {
+        let engines = observed.agents.values().flat_map(|agent| &agent.engines);
+        let waiting = engines.filter(|(_, engine)| engine.verdict_wait.is_some());
+        keys.extend(waiting.map(|(volume, _)| Key::new(Kind::Engine, &engine_name(volume))));
+    }
+    keys
 }
 
 /// This node's engines that have a host that uses the Secret.
@@ -84,6 +117,11 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::VolumeAttachment, &engine.spec.volume_name));
                 keys.insert(Key::new(Kind::InstanceManager, &engine.spec.node_id));
                 keys.extend(rebuilds::next_in_line(observed, engine));
+                // The nodes of the replicas watch the engine's node.
+                let me = observed.this_node.name.as_str();
+                let mut replicas = observed.replicas.of_volume(&engine.spec.volume_name);
+                let is_involved = engine.spec.node_id == me || replicas.any(|replica| replica.spec.node_id == me);
+                keys.extend(is_involved.then(|| Key::new(Kind::Node, me)));
                 let rolled_back = engine.status.iter().flat_map(|status| status.rollbacks.keys());
                 keys.extend(rolled_back.map(|replica| Key::new(Kind::Replica, replica)));
                 let image = engine.status.as_ref().map(|status| &status.image).filter(|_| engine.spec.isolated);

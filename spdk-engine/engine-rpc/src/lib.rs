@@ -17,6 +17,7 @@ mod event;
 pub mod frontend;
 pub mod lvol;
 pub mod nvme;
+pub mod probe;
 pub mod request;
 mod response;
 mod states;

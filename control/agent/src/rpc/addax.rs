@@ -56,6 +56,13 @@ impl Client {
         self.call_as("addax_nvmf_get_idle_ns", params, CALL_DEADLINE).await
     }
 
+    /// Makes the data plane respond to probes at `address`, even while it exports nothing there.
+    pub(crate) async fn addax_nvmf_listen_for_probes(&self, address: std::net::SocketAddr) -> Result<(), RpcError> {
+        self.call("addax_nvmf_listen_for_probes", json!(engine_rpc::probe::Listen { address }), CALL_DEADLINE)
+            .await
+            .map(drop)
+    }
+
     /// Sets the combined rate limit of all rebuilds, in bytes per second. 0 means no limit.
     ///
     /// # Errors

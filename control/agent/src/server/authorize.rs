@@ -78,6 +78,7 @@ mod tests {
             ("Disks/RemoveDisk", "y-----"),
             ("DataPlanes/PutImage", "y-----"),
             ("DataPlanes/UseImage", "y-----"),
+            ("DataPlanes/SetProbes", "y-----"),
             ("DataPlanes/Diagnose", "y-----"),
             ("Engines/StartEngine", "yyy---"),
             ("Replicas/DeleteReplica", "yyy---"),

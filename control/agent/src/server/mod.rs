@@ -57,6 +57,8 @@ pub struct Services {
     pub hub: Hub,
     /// Rebuild rate limit of the data plane, in bytes per second. 0 means no limit.
     pub rebuild_limit: watch::Sender<u64>,
+    /// The nodes to probe on the storage network.
+    pub probes: watch::Sender<pb::Probes>,
     /// The engine images on this node.
     pub images: Images,
     /// Location of the data planes, for diagnostics.
@@ -407,6 +409,11 @@ impl pb::data_planes_server::DataPlanes for Services {
     async fn remove_image(&self, request: Request<pb::ImageRequest>) -> Answer<pb::ImageResponse> {
         let name = request.into_inner().name;
         answer(self.images.remove(&name, self.uses(&name)).await.map(|()| pb::ImageResponse {}))
+    }
+
+    async fn set_probes(&self, request: Request<pb::Probes>) -> Answer<pb::SetProbesResponse> {
+        self.probes.send_replace(request.into_inner());
+        answer(Ok(pb::SetProbesResponse {}))
     }
 
     async fn use_image(&self, request: Request<pb::ImageRequest>) -> Answer<pb::ImageResponse> {

@@ -58,6 +58,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::FlattenReplica { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
+        | AgentCall::SetProbes(_)
         | AgentCall::SetReplicaCount { .. }
         | AgentCall::SetMovable { .. }
         | AgentCall::SetVerdict { .. }
@@ -206,6 +207,10 @@ async fn send(
         }
         AgentCall::UseImage(name) => {
             let _: pb::ImageResponse = ask!(DataPlanesClient.use_image, pb::ImageRequest { name });
+            None
+        }
+        AgentCall::SetProbes(probes) => {
+            let _: pb::SetProbesResponse = ask!(DataPlanesClient.set_probes, view::set_probes(probes));
             None
         }
         AgentCall::SetRebuildLimit { bytes_per_second } => {

@@ -8,6 +8,7 @@ use addax_api::facts::VolumeFacts;
 use addax_api::integrity::{Corruption, CorruptionOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
+use addax_api::reach::{Link, StorageNetwork};
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, Rollback};
 use addax_api::{Address, InstanceState};
@@ -16,6 +17,7 @@ use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
     Program, Software, VerdictWait,
 };
+use addax_plan::model::reach::{AgentReach, Peer, Probes};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
@@ -46,8 +48,36 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
                 images: info.images.into_iter().map(|image| (image.name, (image.sha256, image.version))).collect(),
             },
         },
+        Object::Reach(told) => AgentChange::Reach(reach(told)),
         Object::Synced(_) => return None,
     })
+}
+
+fn reach(told: pb::Reach) -> AgentReach {
+    let pb::Probes { peers, round } = told.probes.unwrap_or_default();
+    let peers = peers.into_iter().map(|peer| (peer.node, Peer { address: peer.address, watched: peer.watched }));
+    let links = told.links.into_iter().filter_map(|told| {
+        let link = match told.state() {
+            pb::LinkState::Reached => Link::Reached,
+            pb::LinkState::Refused => Link::Refused,
+            pb::LinkState::Unreachable => Link::Unreachable,
+            pb::LinkState::Unspecified => return None,
+        };
+        Some((told.node, link))
+    });
+    let results = StorageNetwork {
+        address: told.address,
+        peers: links.collect(),
+        requested_round: 0,
+        completed_round: told.completed_round,
+    };
+    AgentReach { probes: Probes { peers: peers.collect(), round }, results }
+}
+
+/// Converts a request for probes.
+pub(super) fn set_probes(Probes { peers, round }: Probes) -> pb::Probes {
+    let peers = peers.into_iter().map(|(node, Peer { address, watched })| pb::ProbedPeer { node, address, watched });
+    pb::Probes { peers: peers.collect(), round }
 }
 
 /// Converts the reported state of a replica.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software};
+use addax_plan::model::reach::AgentReach;
 use addax_plan::related;
 use jiff::{SignedDuration, Timestamp};
 
@@ -23,6 +24,8 @@ const LONGEST_RETRY: Duration = Duration::from_secs(60);
 pub(crate) enum AgentInstance {
     /// The agent itself.
     Agent,
+    /// The probes of other nodes.
+    Reach,
     /// A disk, by name.
     Disk(String),
     /// A replica, by name.
@@ -40,6 +43,7 @@ impl AgentInstance {
     pub(crate) fn of(target: &CallTarget) -> Self {
         match target {
             CallTarget::RebuildLimit | CallTarget::Image(_) | CallTarget::Program => Self::Agent,
+            CallTarget::Probes => Self::Reach,
             CallTarget::Disk(name) => Self::Disk(name.clone()),
             CallTarget::Replica(name)
             | CallTarget::Description(name)
@@ -60,7 +64,7 @@ impl AgentInstance {
     fn keys(&self, node: &str) -> BTreeSet<Key> {
         match self {
             Self::Agent => related::of_agent_instance(node, None, None),
-            Self::Disk(_) => BTreeSet::from([Key::new(Kind::Node, node)]),
+            Self::Reach | Self::Disk(_) => BTreeSet::from([Key::new(Kind::Node, node)]),
             Self::Replica(name) => related::of_agent_instance(node, Some(name), None),
             Self::Engine(volume) => related::of_agent_instance(node, None, Some(volume)),
             Self::Record(volume) => BTreeSet::from([Key::new(Kind::Volume, volume)]),
@@ -112,6 +116,8 @@ pub(crate) enum AgentChange {
     Engine(String, Option<AgentEngine>),
     /// The current state of a disk; `None` if it was removed.
     Disk(String, Option<AgentDisk>),
+    /// The probes of other nodes.
+    Reach(AgentReach),
     /// The agent itself.
     Info {
         /// Name and version of the data plane.
@@ -133,6 +139,7 @@ impl AgentChange {
             Self::Replica(name, _) => Some(AgentInstance::Replica(name.clone())),
             Self::Engine(volume, _) => Some(AgentInstance::Engine(volume.clone())),
             Self::Disk(name, _) => Some(AgentInstance::Disk(name.clone())),
+            Self::Reach(_) => Some(AgentInstance::Reach),
             Self::Info { .. } => None,
         }
     }
@@ -143,6 +150,7 @@ impl AgentChange {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
             Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
+            Self::Reach(reach) => view.reach.replace(reach) != view.reach,
             Self::Info { data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
                 let old = (
                     view.data_plane.clone(),
@@ -213,8 +221,9 @@ impl Datastore {
             view.failures = old.failures;
         }
         view.connected = true;
-        let keys = agent_keys(&state.observed, node, &view);
+        let mut keys = agent_keys(&state.observed, node, &view);
         state.observed.agents.insert(node.to_owned(), view);
+        keys.extend(state.request_round(node));
         drop(state);
         self.wake(keys);
     }
@@ -236,10 +245,13 @@ impl Datastore {
         if let Some(AgentInstance::Replica(name)) = &instance {
             forget_deleted_snapshots(node, name, view, failures);
         }
-        let keys = match &instance {
+        let mut keys = match &instance {
             Some(instance) => instance.keys(node),
             None => related::of_agent(&state.observed, node),
         };
+        if matches!(instance, Some(AgentInstance::Engine(_) | AgentInstance::Reach)) {
+            keys.extend(state.request_round(node));
+        }
         drop(state);
         self.wake(keys);
     }
@@ -292,9 +304,10 @@ impl Datastore {
         };
         let was_failing = view.failures.remove(target).is_some();
         let differs = current && change.is_some_and(|change| change.apply(view));
+        let requester = differs.then(|| state.request_round(node)).flatten();
         drop(state);
         if was_failing || differs {
-            self.wake(instance.keys(node));
+            self.wake(instance.keys(node).into_iter().chain(requester));
         }
     }
 

@@ -20,10 +20,11 @@ mod agents;
 pub(crate) mod kubernetes;
 mod leases;
 mod objects;
+mod reach;
 pub(crate) mod secrets;
 pub(crate) mod watch;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -74,6 +75,8 @@ struct State {
     renewals: HashMap<String, Timestamp>,
     /// The stream position of each object on each agent.
     marks: HashMap<String, agents::Marks>,
+    /// The peers that this node's agent has lost.
+    lost_peers: BTreeSet<String>,
     /// The host keys, by Secret name.
     keys: HashMap<String, addax_proto::engine_v1::Keys>,
     /// The number of consecutive failures of each call.
@@ -92,6 +95,7 @@ impl State {
                 shift(&mut lease.renewed_at);
             }
         }
+        self.observed.reach.times_mut().for_each(shift);
         for agent in self.observed.agents.values_mut() {
             agent.failures.values_mut().for_each(|failure| shift(&mut failure.retry_at));
             agent.replicas.values_mut().for_each(|replica| shift(&mut replica.changed_at));

@@ -112,13 +112,19 @@ impl Datastore {
             if !change(&mut state) {
                 return;
             }
+            if key.kind == Kind::Node {
+                keys.extend(state.note_report(&key.name));
+            }
             keys.extend(related::of_object(&state.observed, key));
             keys
         };
         self.wake(keys);
         match key.kind {
             Kind::InstanceManager => self.agents_changed.notify_one(),
-            Kind::Node => self.nodes_changed.notify_one(),
+            Kind::Node => {
+                self.nodes_changed.notify_one();
+                self.agents_changed.notify_one();
+            }
             Kind::Engine | Kind::VolumeAttachment => self.attachments_changed.notify_one(),
             _ => {}
         }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use addax_api::node::CONDITION_READY;
+use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
 use addax_api::{Condition, Node, ResourceExt, Volume, condition};
@@ -125,6 +126,10 @@ fn node_samples(node: &Node, samples: &mut Samples) {
     let status = node.status.clone().unwrap_or_default();
     let ready = |conditions: &[Condition]| flag(condition::is_true(conditions, CONDITION_READY));
     samples.add("node_ready", &[("node", &name)], ready(&status.conditions));
+    if condition::get(&status.conditions, CONDITION_STORAGE_REACHABLE).is_some() {
+        let is_reachable = condition::is_true(&status.conditions, CONDITION_STORAGE_REACHABLE);
+        samples.add("node_storage_reachable", &[("node", &name)], flag(is_reachable));
+    }
     for (disk, status) in &status.disk_status {
         let own = [("node", name.as_str()), ("disk", disk.as_str())];
         samples.add("disk_ready", &own, ready(&status.conditions));

@@ -101,6 +101,12 @@ pub const METRICS: &[MetricInfo] = &[
         "scheduled time of the latest run, in seconds since the Unix epoch",
     ),
     metric("node_ready", "gauge", "node", "1 while the manager and the agent of the node respond"),
+    metric(
+        "node_storage_reachable",
+        "gauge",
+        "node",
+        "1 while at least half of the nodes that probe the node reach it on the storage network",
+    ),
     metric("disk_ready", "gauge", "node, disk", "1 while the disk can be used"),
     metric("disk_snapshots_bytes", "gauge", "node, disk", "space that snapshots occupy"),
     metric("disk_capacity_bytes", "gauge", "node, disk", "size of the disk"),

@@ -45,6 +45,8 @@ fn store() -> Arc<Datastore> {
     let mut node = Node::new("n1", NodeSpec::default());
     owned(&mut node.status, |status| {
         status.owner_id = "n1".to_owned();
+        let reachable = addax_api::reach::CONDITION_STORAGE_REACHABLE;
+        addax_api::condition::set(&mut status.conditions, reachable, true, "Reachable", "", Timestamp::UNIX_EPOCH);
         status.disk_status.entry("disk-1".to_owned()).or_default().storage_maximum = 5;
     });
     store.put(node);

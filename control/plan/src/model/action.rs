@@ -440,6 +440,8 @@ pub enum AgentCall {
         /// 0 for no limit.
         bytes_per_second: u64,
     },
+    /// Replace the nodes that the agent probes on the storage network.
+    SetProbes(super::reach::Probes),
     /// Replace a membership record that is missing, is stale, or names only lost replicas.
     RecoverVolume(Recovery),
     /// Take a snapshot of an open volume on all in-sync replicas. The result appears in the membership record.
@@ -564,6 +566,8 @@ pub struct Revert {
 pub enum CallTarget {
     /// The node's limit on rebuilds.
     RebuildLimit,
+    /// The node's probes.
+    Probes,
     /// An image, by its name.
     Image(String),
     /// The image of the node's data-plane process.
@@ -625,6 +629,7 @@ impl AgentCall {
                 CallTarget::Verdict(volume.clone())
             }
             AgentCall::TrimVolume { volume, .. } => CallTarget::Trim(volume.clone()),
+            AgentCall::SetProbes(_) => CallTarget::Probes,
             AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,
             AgentCall::RecoverVolume(recovery) => CallTarget::Recovery(recovery.volume.clone(), recovery.id.clone()),
             AgentCall::CreateSnapshot { snapshot, uuid, .. } => CallTarget::Snapshot(snapshot.clone(), uuid.clone()),

@@ -65,7 +65,7 @@ pub struct Probes {
 pub struct Peer {
     /// `ip:port` of its data plane.
     pub address: String,
-    /// Whether it runs the engine of a replica on the probing node, and is therefore probed frequently.
+    /// Whether it is probed frequently, because it shares an attached volume with the probing node.
     pub watched: bool,
 }
 
@@ -106,6 +106,7 @@ impl Reach {
             (peer.clone(), known.copied().unwrap_or(Seen { link: *link, since: now }))
         };
         let made_after = self.rounds.range(..=status.completed_round).next_back().map_or(Timestamp::MIN, |(_, at)| *at);
+        let made_after = old.as_ref().map_or(made_after, |old| old.made_after.max(made_after));
         let report =
             Report { address: status.address.clone(), peers: status.peers.iter().map(seen).collect(), made_after };
         self.reports.insert(node.to_owned(), report);

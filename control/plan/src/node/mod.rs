@@ -21,6 +21,7 @@ mod events;
 mod kubernetes;
 mod loss;
 pub(crate) mod moves;
+mod reach;
 
 use addax_api::condition;
 use addax_api::node::{
@@ -71,6 +72,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         (true, true) => (SchedulingReason::Schedulable.as_str(), ""),
     };
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
+    reach::report(observed, name, status, now);
     let agent = observed.agent(name);
     if let Some(agent) = agent.filter(|agent| !agent.data_plane.is_empty()) {
         status.data_plane.clone_from(&agent.data_plane);
@@ -91,6 +93,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     let in_kubernetes = kubernetes::step(observed, &mut new, now);
     let mut actions = patch::patches(old, &new);
+    actions.extend(reach::request(observed, name, now));
     actions.extend(events::of(old, &new));
     if let Some(agent) = observed.agent(name) {
         actions.extend(ask(observed, agent, (old, &new), ready, now));

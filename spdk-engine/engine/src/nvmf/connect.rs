@@ -151,7 +151,14 @@ impl PendingConn {
     /// Waits for the first PDU. The session and its buffers are allocated only then, so that an idle connection costs
     /// little.
     async fn open(self: Rc<Self>, core: Core, stream: Box<dyn Stream>, options: TransportOptions) {
-        match secure::open(Socket::new(&core, stream), &self.target).await {
+        let on_probe = || {
+            // The old entry leaves first, so that renewing the deadline evicts nothing.
+            self.ticket.take();
+            if let Some(target) = self.target.upgrade() {
+                self.enter(&core, &target.pools.probes, HANDSHAKE_NS);
+            }
+        };
+        match secure::open(Socket::new(&core, stream), &self.target, on_probe).await {
             Ok(Some(Opened { stream, channel, first_byte })) => {
                 let conn = Conn::new(stream, Session::new(options.limits(), core.pool().clone()));
                 conn.session().set_unauthenticated(true);

@@ -16,6 +16,8 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Connections that have not completed a Connect command.
 pub const CONNECTING_MAX: usize = 1024;
+/// Connections of the agents that watch this node.
+const PROBES_MAX: usize = 256;
 /// Connections that have completed a Connect command and have yet to authenticate, in each of their two pools.
 pub const AUTHENTICATING_MAX: usize = 1024;
 /// Unauthenticated discovery controllers.
@@ -36,6 +38,8 @@ pub struct Pools {
     /// Authenticating connections that have presented the host ID of a host that authenticated earlier.
     pub known: Rc<Pool>,
     pub discovery: Rc<Pool>,
+    /// Connections that have completed a probe.
+    pub probes: Rc<Pool>,
 }
 
 impl Default for Pools {
@@ -45,6 +49,7 @@ impl Default for Pools {
             authenticating: Pool::new("NVMe/TCP authentication", AUTHENTICATING_MAX),
             known: Pool::new("NVMe/TCP authentication of known hosts", AUTHENTICATING_MAX),
             discovery: Pool::new("NVMe/TCP discovery", DISCOVERY_MAX),
+            probes: Pool::new("probes", PROBES_MAX),
         }
     }
 }

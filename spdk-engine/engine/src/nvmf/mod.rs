@@ -51,6 +51,7 @@ pub mod logs;
 pub mod masking;
 pub mod options;
 pub mod poll_group;
+mod probe;
 pub mod queues;
 mod range_lock;
 pub mod reservation;

@@ -50,11 +50,16 @@ pub struct Opened {
 }
 
 /// Waits for the first byte, and performs the TLS handshake if that byte starts one. Returns `None` if the peer closes
-/// without sending anything.
-pub async fn open(socket: Socket, target: &Weak<Target>) -> io::Result<Option<Opened>> {
+/// without sending anything, or when a connection that carries probes has ended. `on_probe` is called for each probe.
+pub async fn open(socket: Socket, target: &Weak<Target>, on_probe: impl Fn()) -> io::Result<Option<Opened>> {
     let mut first = [0];
     let mut channel = Channel::Plain;
     if socket.receive(&mut first).await.is_err() {
+        return Ok(None);
+    }
+    if first[0] == engine_rpc::probe::MAGIC[0] {
+        // The prober ends each connection by closing it, so an error is not worth a log line.
+        let _ = super::probe::serve(socket, on_probe).await;
         return Ok(None);
     }
     if first[0] != FIRST_BYTE {

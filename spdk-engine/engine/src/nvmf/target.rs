@@ -63,6 +63,8 @@ pub struct Target {
     subsystems: RefCell<BTreeMap<Nqn, Rc<Subsystem>>>,
     discovery: Rc<Subsystem>,
     sockets: RefCell<HashMap<Address, Rc<ListenSocket>>>,
+    /// The address whose socket stays open for probes.
+    probe_address: Cell<Option<Address>>,
     referrals: RefCell<Vec<Referral>>,
     generation: Cell<u64>,
     next_id: Cell<u64>,
@@ -132,6 +134,7 @@ impl Target {
             limits: Cell::default(),
             restricts_hosts: Cell::new(false),
             discovery_filters: RefCell::default(),
+            probe_address: Cell::new(None),
             discovery_limiter: SourceRateLimiter::default(),
             refusals: LogLimit::default(),
             dhchap: RefCell::default(),
@@ -326,6 +329,15 @@ impl Target {
         let ended = subsystem.end_controllers(&self.core, DRAIN_NS, |c| c.listen() == address).await;
         let closed = subsystem.close_queues(&self.core, address).await;
         ended.and(closed)
+    }
+
+    /// Keeps the socket of an address open for probes, in place of the previous such address.
+    pub fn listen_for_probes(self: &Rc<Self>, address: Address) -> Result<(), SubsystemError> {
+        self.take_socket(address).map_err(|error| SubsystemError::Listen { address, error: error.to_string() })?;
+        if let Some(previous) = self.probe_address.replace(Some(address)) {
+            self.release_socket(previous);
+        }
+        Ok(())
     }
 
     fn take_socket(self: &Rc<Self>, address: Address) -> std::io::Result<()> {

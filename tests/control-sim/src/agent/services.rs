@@ -125,6 +125,7 @@ service! {
         diagnose(DiagnoseRequest) -> DiagnoseResponse;
     } not modelled {
         get_io_stats(GetIoStatsRequest) -> GetIoStatsResponse;
+        set_probes(Probes) -> SetProbesResponse;
     }
 }
 

@@ -219,6 +219,7 @@ async fn parts(
         engines,
         hub,
         rebuild_limit: watch::Sender::new(0),
+        probes: watch::Sender::default(),
         images: crate::supervise::images::Images::open(dir.join("images")),
         data_plane_location: Default::default(),
         declarations: None,

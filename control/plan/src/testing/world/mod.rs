@@ -282,6 +282,10 @@ impl World {
                 }
                 Ok(())
             }
+            AgentCall::SetProbes(probes) => {
+                self.agent(node).reach.get_or_insert_default().probes = probes.clone();
+                Ok(())
+            }
             AgentCall::SetRebuildLimit { bytes_per_second } => {
                 self.agent(node).rebuild_limit = *bytes_per_second;
                 Ok(())

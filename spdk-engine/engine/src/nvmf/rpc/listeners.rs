@@ -147,6 +147,12 @@ pub fn register(methods: &mut Methods) {
         });
         Ok(listeners.collect())
     });
+    methods.add("addax_nvmf_listen_for_probes", When::Runtime, |app, params| async move {
+        let engine_rpc::probe::Listen { address } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, None)?;
+        target.listen_for_probes(Address(address)).map_err(|error| RpcError::internal(error.to_string()))?;
+        Ok(json!(true))
+    });
     register_referrals(methods);
 }
 
