@@ -12,6 +12,16 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, volume: v }
             exp_annotations: { summary: Volume v has been degraded for 30 minutes }
+  - interval: 1m
+    input_series:
+      - { series: 'addax_volume_replicas_slow{volume="v"}', values: 1x10 }
+      - { series: 'addax_volume_replicas_slow{volume="recovered"}', values: 1 1 1 0x7 }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: AddaxReplicaSlow
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: v }
+            exp_annotations: { summary: Volume v has a replica that is much slower than its peers }
   # The disks of a node that is down must not raise additional alerts.
   - interval: 1m
     input_series:

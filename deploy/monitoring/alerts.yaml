@@ -23,6 +23,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Volume {{ $labels.volume }} has been degraded for 30 minutes"
+      - alert: AddaxReplicaSlow
+        expr: addax_volume_replicas_slow > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Volume {{ $labels.volume }} has a replica that is much slower than its peers"
       - alert: AddaxDiskNotReady
         expr: addax_disk_ready == 0 and on (node) addax_node_ready == 1
         for: 5m

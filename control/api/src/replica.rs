@@ -141,6 +141,18 @@ pub struct ReplicaFailure {
     pub slow: bool,
 }
 
+impl Replica {
+    /// Whether the replica was ejected or its rebuild ended because it was slow, and it has not been in sync since.
+    pub fn left_as_slow(&self) -> bool {
+        self.spec.last_failure.as_ref().is_some_and(|failure| failure.slow)
+    }
+
+    /// Whether the replica is persistently slower than its peers. `mode` is its entry in the status of a running engine.
+    pub fn is_slow(&self, mode: Option<&crate::engine::ReplicaMode>) -> bool {
+        self.left_as_slow() || mode.is_some_and(|mode| mode.cause == Some(crate::engine::FailureCause::Slow))
+    }
+}
+
 /// Bytes of data for which a replica of `size` bytes reserves space. A standby volume keeps its restore point while it
 /// applies the next backup, which may replace every block.
 pub fn scheduled_size(size: i64, standby: bool) -> i64 {

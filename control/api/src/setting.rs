@@ -139,6 +139,8 @@ pub const REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE: &str = "replica-auto-ba
 pub const REPLICA_DISK_SOFT_ANTI_AFFINITY: &str = "replica-disk-soft-anti-affinity";
 /// Whether replicas of a volume may share a zone by default.
 pub const REPLICA_ZONE_SOFT_ANTI_AFFINITY: &str = "replica-zone-soft-anti-affinity";
+/// Whether engines eject replicas that are persistently slower than their peers.
+pub const SLOW_REPLICA_EJECTION: &str = "slow-replica-ejection";
 /// Whether replica traffic between nodes uses TLS.
 pub const REPLICA_TRAFFIC_ENCRYPTION: &str = "replica-traffic-encryption";
 /// EngineImage that the nodes run.
@@ -329,6 +331,13 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Bool,
         default: "true",
         doc: "Whether replicas of a volume may share a zone if no other zone is eligible.",
+    },
+    SettingInfo {
+        name: SLOW_REPLICA_EJECTION,
+        type_: SettingType::Bool,
+        default: "true",
+        doc: "Whether a replica that is persistently slower than its peers is ejected while a fast majority remains. If \
+         false, it is only reported, and reads avoid it.",
     },
     SettingInfo {
         name: SNAPSHOT_MAX_COUNT,
@@ -546,6 +555,8 @@ pub struct Settings {
     pub replica_traffic_encryption: bool,
     /// See [`REPLICA_ZONE_SOFT_ANTI_AFFINITY`].
     pub replica_zone_soft_anti_affinity: bool,
+    /// See [`SLOW_REPLICA_EJECTION`].
+    pub slow_replica_ejection: bool,
     /// See [`SNAPSHOT_MAX_COUNT`].
     pub snapshot_max_count: u32,
     /// See [`STORAGE_MINIMAL_AVAILABLE_PERCENTAGE`].
@@ -607,6 +618,7 @@ impl Settings {
             replica_soft_anti_affinity: text(REPLICA_SOFT_ANTI_AFFINITY) == "true",
             replica_traffic_encryption: text(REPLICA_TRAFFIC_ENCRYPTION) == "true",
             replica_zone_soft_anti_affinity: text(REPLICA_ZONE_SOFT_ANTI_AFFINITY) == "true",
+            slow_replica_ejection: text(SLOW_REPLICA_EJECTION) == "true",
             snapshot_max_count: count(SNAPSHOT_MAX_COUNT),
             storage_minimal_available_percentage: number(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE),
             storage_over_provisioning_percentage: number(STORAGE_OVER_PROVISIONING_PERCENTAGE),

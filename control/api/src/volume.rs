@@ -62,6 +62,12 @@ pub const CONDITION_REDUNDANT: &str = "Redundant";
 pub const CONDITION_REBUILDING: &str = "Rebuilding";
 /// Condition: why a replica that is evicted, deleted or surplus is still part of the volume; absent if there is none.
 pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
+/// Condition: which replicas are persistently slower than their peers; absent if there is none.
+pub const CONDITION_SLOW_REPLICA: &str = "SlowReplica";
+/// Reason of [`CONDITION_SLOW_REPLICA`]: every slow replica is out of sync, so none delays hosts.
+pub const REASON_SLOW_EJECTED: &str = "Ejected";
+/// Reason of [`CONDITION_SLOW_REPLICA`]: a slow replica stays in sync, because the volume needs it.
+pub const REASON_SLOW_NEEDED: &str = "Needed";
 /// Condition: whether the membership record has been created.
 pub const CONDITION_INITIALIZED: &str = "Initialized";
 /// Condition: why the volume does not have the requested size yet. Absent once it does.

@@ -277,8 +277,12 @@ impl<'a> Pass<'a> {
             InstanceState::Running => {
                 let mut actions = self.host_calls(seen);
                 let count = self.replica_count();
-                if actions.is_empty() && count > 0 && seen.replica_count.is_some_and(|known| known != count) {
-                    actions.push(self.call(AgentCall::SetReplicaCount { volume: self.volume.to_owned(), count }));
+                let keep_slow = !self.observed.settings_in_force().slow_replica_ejection;
+                let differs = seen.replica_count.is_some_and(|known| known != count)
+                    || seen.keep_slow.is_some_and(|known| known != keep_slow);
+                if actions.is_empty() && count > 0 && differs {
+                    let volume = self.volume.to_owned();
+                    actions.push(self.call(AgentCall::SetReplicaCount { volume, count, keep_slow }));
                 }
                 actions.extend(self.replica_calls(seen));
                 actions
@@ -421,10 +425,21 @@ mod tests {
     use crate::testing::builders::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
 
     #[test]
+    fn rule_34_the_engine_learns_that_slow_replicas_may_be_ejected_again() {
+        let mut observed = running(&[]).with(volume("v"));
+        let count = observed.volumes.get("v").unwrap().spec.number_of_replicas;
+        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count, keep_slow: false };
+        for (known, is_set) in [(None, false), (Some(true), true), (Some(false), false)] {
+            observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().keep_slow = known;
+            assert_eq!(calls(&plan(&observed, "v-e", at(0))).contains(&set), is_set, "{known:?}");
+        }
+    }
+
+    #[test]
     fn rule_27_the_engine_learns_the_replica_count_and_reports_why_a_replica_left() {
         let mut observed = running(&[("a", MemberMode::Out)]).with(volume("v"));
         let count = observed.volumes.get("v").unwrap().spec.number_of_replicas;
-        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count };
+        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count, keep_slow: false };
         for (known, is_set) in [(None, false), (Some(count + 1), true), (Some(count), false)] {
             let running = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
             running.replica_count = known;

@@ -170,6 +170,9 @@ pub struct SetReplicaCount {
     pub name: String,
     /// The number of replicas that the volume should have (consistency rule 27).
     pub count: NonZeroU32,
+    /// Whether slow replicas are only reported, and not ejected (consistency rule 34). If absent, the choice is unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_slow: Option<bool>,
 }
 
 /// Parameters of `addax_mirror_set_movable`.

@@ -84,6 +84,9 @@ pub struct MirrorStatus {
     /// The requested number of replicas, or 0 if it was not set. An older engine omits it.
     #[serde(default)]
     pub replica_count: Option<u32>,
+    /// Whether slow replicas are only reported, and not ejected. An older engine omits it.
+    #[serde(default)]
+    pub keep_slow: Option<bool>,
     /// Whether the attachment can move to another node. An older engine omits it.
     #[serde(default)]
     pub movable: Option<bool>,

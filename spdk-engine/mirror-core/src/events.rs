@@ -797,6 +797,11 @@ pub enum Input {
         /// The requested number.
         count: u32,
     },
+    /// Whether slow replicas stay although the volume could do without them (rule 34). By default they are ejected.
+    KeepSlow {
+        /// They are only reported, and reads avoid them.
+        keep: bool,
+    },
     /// A replica permanently rejected a new session because it was activated for a newer epoch (rule 13). The mirror
     /// stops.
     LegFenced {

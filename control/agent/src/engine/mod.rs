@@ -360,9 +360,9 @@ impl Engines {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn set_replica_count(&self, volume: &str, count: u32) -> Result<pb::Engine, AgentError> {
+    pub async fn set_replica_count(&self, volume: &str, count: u32, keep_slow: bool) -> Result<pb::Engine, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
-        self.ask(&handle, |reply| Command::SetReplicaCount { count, reply }).await
+        self.ask(&handle, |reply| Command::SetReplicaCount { count, keep_slow, reply }).await
     }
 
     /// Declares whether the attachment of a volume can move to another node (consistency rule 34).
@@ -588,6 +588,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         frontend,
         reservations: request.reservations,
         replica_count: request.replica_count,
+        keep_slow: false,
         movable: request.movable,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
         leg_keys: Keys::generate(request.encrypt_replica_traffic)?,

@@ -147,8 +147,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_set_replica_count(&self, name: &str, count: NonZeroU32) -> Result<(), RpcError> {
-        let params = json!(request::SetReplicaCount { name: name.to_owned(), count });
+    pub async fn addax_mirror_set_replica_count(
+        &self,
+        name: &str,
+        count: NonZeroU32,
+        keep_slow: Option<bool>,
+    ) -> Result<(), RpcError> {
+        let params = json!(request::SetReplicaCount { name: name.to_owned(), count, keep_slow });
         self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await.map(drop)
     }
 

@@ -319,8 +319,8 @@ impl pb::engines_server::Engines for Services {
     }
 
     async fn set_replica_count(&self, request: Request<pb::SetReplicaCountRequest>) -> Answer<pb::Engine> {
-        let pb::SetReplicaCountRequest { volume, count } = request.into_inner();
-        answer(self.engines.set_replica_count(&volume, count).await)
+        let pb::SetReplicaCountRequest { volume, count, keep_slow } = request.into_inner();
+        answer(self.engines.set_replica_count(&volume, count, keep_slow).await)
     }
 
     async fn set_movable(&self, request: Request<pb::SetMovableRequest>) -> Answer<pb::Engine> {

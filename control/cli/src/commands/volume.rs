@@ -882,13 +882,15 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     cx.print(&["replica", "node", "disk", "state", "mode", "progress", "used", "nqn"], &replicas.items, |replica| {
         let mode = modes.get(&replica.name_any());
         let is_quarantined = status.quarantined.iter().any(|entry| entry.replica == replica.name_any());
-        let unused = if is_quarantined { "quarantined" } else { "" };
+        let unused = is_quarantined.then(|| "quarantined".to_owned());
+        let mut words = Vec::from_iter(mode.map(|m| output::word(&m.mode)).or(unused));
+        words.extend(replica.is_slow(mode).then(|| "slow".to_owned()));
         vec![
             replica.name_any(),
             replica.spec.node_id.clone(),
             replica.spec.disk_id.clone(),
             replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
-            mode.map_or_else(|| unused.to_owned(), |m| output::word(&m.mode)),
+            words.join(","),
             mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
             output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
             nqn::replica_nqn(&replica.name_any()),

@@ -180,8 +180,8 @@ async fn send(
             };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
         }
-        AgentCall::SetReplicaCount { volume, count } => {
-            engine(ask!(EnginesClient.set_replica_count, pb::SetReplicaCountRequest { volume, count }))
+        AgentCall::SetReplicaCount { volume, count, keep_slow } => {
+            engine(ask!(EnginesClient.set_replica_count, pb::SetReplicaCountRequest { volume, count, keep_slow }))
         }
         AgentCall::SetMovable { volume, movable } => {
             engine(ask!(EnginesClient.set_movable, pb::SetMovableRequest { volume, movable }))

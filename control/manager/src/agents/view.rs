@@ -150,6 +150,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,
+        keep_slow: engine.keep_slow,
         movable: engine.movable,
         verdict_wait: engine.verdict_wait.map(|wait| verdict_wait(wait, now)),
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),

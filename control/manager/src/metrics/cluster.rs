@@ -93,6 +93,12 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
     samples.add("volume_robustness", &[own[0], ("robustness", status.robustness.as_str())], 1.0);
     samples.add("volume_attached", &own, flag(status.state == VolumeState::Attached && !status.maintenance));
     samples.add("volume_recovery_hold", &own, flag(condition::is_true(&status.conditions, CONDITION_RECOVERY_HOLD)));
+    let engine = observed.engines.get(&addax_api::name::engine_name(&name)).and_then(|engine| engine.status.as_ref());
+    let slow = observed
+        .replicas
+        .of_volume(&name)
+        .filter(|replica| replica.is_slow(engine.and_then(|engine| engine.replica_modes.get(&replica.name_any()))));
+    samples.add("volume_replicas_slow", &own, slow.count() as f64);
     samples.add("volume_replicas_desired", &own, f64::from(volume.spec.number_of_replicas));
     if let Some(config) = &status.config {
         samples.add("volume_size_bytes", &own, config.size as f64);

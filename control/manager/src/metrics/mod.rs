@@ -47,6 +47,12 @@ pub const METRICS: &[MetricInfo] = &[
     metric("volume_size_bytes", "gauge", "volume", "size of the volume as seen by hosts"),
     metric("volume_used_bytes", "gauge", "volume", "space that one replica occupies, including snapshots"),
     metric("volume_replicas_in_sync", "gauge", "volume", "number of in-sync replicas"),
+    metric(
+        "volume_replicas_slow",
+        "gauge",
+        "volume",
+        "number of replicas that are persistently slower than their peers",
+    ),
     metric("volume_replicas_desired", "gauge", "volume", "requested number of replicas"),
     metric("volume_recovery_hold", "gauge", "volume", "1 while the volume is on recovery hold and cannot be opened"),
     metric("volume_snapshots", "gauge", "volume", "number of ready snapshots"),

@@ -335,6 +335,8 @@ pub struct AgentEngine {
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The replica count that it was given last; `None` if its agent does not support one.
     pub replica_count: Option<u32>,
+    /// Whether the engine keeps slow replicas in sync, or `None` if the agent does not support that choice.
+    pub keep_slow: Option<bool>,
     /// Whether it was told that its attachment can move; `None` if its agent does not support that.
     pub movable: Option<bool>,
     /// Set while it waits for a verdict on its lost replicas.

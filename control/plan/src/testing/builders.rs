@@ -298,6 +298,7 @@ impl AgentBuilder {
             unsupported: false,
             rollbacks: Default::default(),
             replica_count: None,
+            keep_slow: None,
             movable: None,
             verdict_wait: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),

@@ -2,7 +2,7 @@
 
 use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT,
-    CONDITION_SCHEDULED, REASON_DELETION_PENDING, Robustness,
+    CONDITION_SCHEDULED, CONDITION_SLOW_REPLICA, REASON_DELETION_PENDING, REASON_SLOW_NEEDED, Robustness,
 };
 use addax_api::{Condition, ConditionStatus, Replica, VolumeStatus, condition};
 
@@ -30,6 +30,9 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     }
     if let (None, Some(why)) = (unscheduled(before), unscheduled(after)) {
         emit(Severity::Warning, "Unschedulable", why.message.clone());
+    }
+    if let (None, Some(why)) = (needed_slow_replica(before), needed_slow_replica(after)) {
+        emit(Severity::Warning, "ReplicaSlow", why.message.clone());
     }
     // Robustness is not meaningful before the first membership record exists.
     if before.robustness != after.robustness && before.config.is_some() {
@@ -69,6 +72,10 @@ fn unscheduled(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_SCHEDULED).filter(|found| found.status == ConditionStatus::False)
 }
 
+fn needed_slow_replica(status: &VolumeStatus) -> Option<&Condition> {
+    condition::get(&status.conditions, CONDITION_SLOW_REPLICA).filter(|found| found.reason == REASON_SLOW_NEEDED)
+}
+
 fn pending_deletion(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_DELETION_BLOCKED)
         .filter(|found| found.reason == REASON_DELETION_PENDING)
@@ -87,6 +94,10 @@ pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Rep
     if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
         let why = draft.spec.last_failure.as_ref().map_or("", |cause| &cause.message);
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
+        if draft.left_as_slow() {
+            // A replica that is still slow at the next attempt is no news.
+            return (!old.left_as_slow()).then(|| emit(Severity::Warning, "ReplicaSlow", &format!("was ejected{why}")));
+        }
         return Some(emit(Severity::Warning, "ReplicaLost", &format!("has failed{why}")));
     }
     // The initial replicas of a volume cause no event.

@@ -57,6 +57,7 @@ pub(crate) mod replenish;
 mod report;
 mod revert;
 mod sectors;
+mod slow;
 mod trim;
 
 use std::collections::BTreeMap;
@@ -185,6 +186,7 @@ impl<'a> Pass<'a> {
                 integrity::step(self, &config);
                 // `replenish` measures its wait from the `Redundant` condition that this step sets.
                 report::health(self, &config);
+                slow::report(self, &config);
                 if !self.old.is_being_erased() {
                     replenish::step(self, &config);
                 }

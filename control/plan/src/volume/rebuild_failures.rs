@@ -2,7 +2,8 @@
 //! rule 27).
 //!
 //! A partially rebuilt replica is deleted when it runs out of space, so the failure must be recorded in the Volume.
-//! Each consecutive failure on a disk doubles the time before the volume uses that disk again.
+//! Each consecutive failure on a disk doubles the time before the volume uses that disk again. A disk on which
+//! a replica was slow gets no new replica for the longest such time, unless the volume needs one (rule 34).
 //!
 //! *Failures.* Entries are derived from the Replica objects in every reconcile, and are written before the replica is
 //! deleted. A write conflict therefore neither loses a failure nor counts it twice.
@@ -13,7 +14,7 @@ use jiff::Timestamp;
 
 use crate::model::patch;
 use crate::scheduler::Place;
-use crate::volume::Pass;
+use crate::volume::{Pass, slow};
 
 /// The backoff after the first failure on a disk, in seconds.
 const BACKOFF_FIRST_SECONDS: i64 = 15;
@@ -33,7 +34,7 @@ pub(crate) fn record(pass: &mut Pass<'_>, config: &VolumeConfig) {
                 |entry: &RebuildFailure| spec.last_healthy_at.as_ref().map(second) >= Some(second(&entry.at));
             entries.retain(|entry| !(is_on(entry, replica) && has_recovered(entry)));
         } else if let (Some(at), Some(cause)) = (&spec.failed_at, &spec.last_failure)
-            && (spec.rebuild_retry_count > 0 || cause.out_of_space)
+            && (spec.rebuild_retry_count > 0 || cause.out_of_space || cause.slow)
             && known.is_none_or(|index| second(&entries[index].at) < second(at))
             && (known.is_some() || entries.len() < REBUILD_FAILURES_MAX || second(&entries[0].at) < second(at))
         {
@@ -56,7 +57,11 @@ fn is_on(entry: &RebuildFailure, replica: &Replica) -> bool {
 /// The disks that the volume must not use yet, each with the end of its backoff.
 pub(crate) fn backoffs(pass: &Pass<'_>) -> Vec<(Place, Timestamp)> {
     let backoff = |entry: &RebuildFailure| {
-        let seconds = (BACKOFF_FIRST_SECONDS << entry.count.saturating_sub(1).min(8)).min(BACKOFF_MAX_SECONDS);
+        let seconds = match entry.cause.slow {
+            true if slow::is_needed(pass) => 0,
+            true => BACKOFF_MAX_SECONDS,
+            false => (BACKOFF_FIRST_SECONDS << entry.count.saturating_sub(1).min(8)).min(BACKOFF_MAX_SECONDS),
+        };
         (Place { node: entry.node_id.clone(), disk: entry.disk_id.clone() }, patch::after(entry.at.0, seconds))
     };
     let entries = pass.new.status.iter().flat_map(|status| &status.rebuild_failures);

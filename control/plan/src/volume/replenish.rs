@@ -27,7 +27,7 @@ use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress
 use jiff::Timestamp;
 
 use super::{Pass, address_of, serving};
-use super::{balance, rebuild_failures};
+use super::{balance, rebuild_failures, slow};
 use crate::health::Cause;
 use crate::injected::Bug;
 use crate::model::action::{Action, CallTarget, Object};
@@ -119,6 +119,7 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
         || pass.is_discarded(&name)
         || is_evicting(pass.observed, replica)
         || is_exhausted(replica)
+        || slow::is_given_up(replica)
         || is_useless(pass, config, replica)
         || missing_space(pass, config, replica) > 0
         || fault.is_some_and(|fault| fault.is_readable() || fault.cause == Cause::NodeRemoved);
@@ -300,9 +301,10 @@ pub(crate) fn is_available(pass: &Pass<'_>, replica: &Replica) -> bool {
 }
 
 /// Whether the replica has used all its rebuild retries. Running out of space does not count, because space can be
-/// freed.
+/// freed. Neither does slowness, if the replica has most of the data already (see [`slow`]).
 pub(crate) fn is_exhausted(replica: &Replica) -> bool {
-    replica.spec.rebuild_retry_count >= RETRIES_MAX && !is_out_of_space(replica)
+    let may_recover = is_out_of_space(replica) || (replica.left_as_slow() && !is_new(replica));
+    replica.spec.rebuild_retry_count >= RETRIES_MAX && !may_recover
 }
 
 /// Whether the replica was never in sync and will not be: it only occupies space.
@@ -353,7 +355,8 @@ pub(crate) fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Opti
     let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str())?;
     let target = CallTarget::Member(pass.name.to_owned(), name.to_owned());
     let refused = pass.observed.agent(engine_node).and_then(|agent| agent.failures.get(&target));
-    let backoff = replica.spec.failed_at.as_ref().map(|failed_at| {
+    let is_urgent = replica.left_as_slow() && slow::is_needed(pass);
+    let backoff = replica.spec.failed_at.as_ref().filter(|_| !is_urgent).map(|failed_at| {
         let seconds = match replica.spec.rebuild_retry_count {
             0 => 0,
             retries => (BACKOFF_FIRST_SECONDS << (retries - 1).min(8)).min(BACKOFF_MAX_SECONDS),

@@ -88,7 +88,11 @@ pub(super) fn progress(pass: &mut Pass<'_>, config: &VolumeConfig) {
             let node = &last.node_id;
             let disk = &last.disk_id;
             let at = last.at.0;
-            let cause = if last.cause.out_of_space { "ran out of space" } else { "failed to rebuild" };
+            let cause = match &last.cause {
+                cause if cause.out_of_space => "ran out of space",
+                cause if cause.slow => "was too slow",
+                _ => "failed to rebuild",
+            };
             let detail = Some(&last.cause.message).filter(|text| !text.is_empty());
             message += &format!("; last failure: replica {replica} on {node}/{disk} {cause} at {at:.0}");
             message.extend(detail.map(|text| format!(" ({text})")));

@@ -44,6 +44,7 @@ function facts(volume: Volume) {
     "Backing image": spec.backingImage,
     "Restored backup": status?.restore?.restoredBackup,
     Flattening: obstacle(status, "Flattened"),
+    "Slow replica": status?.conditions?.find(({ type }) => type === "SlowReplica")?.message,
     "Replica removal": status?.conditions?.find(({ type }) => type === "ReplicaRemovalPending")?.message,
     Verification:
       verify &&

@@ -291,6 +291,7 @@ impl Mirror {
             Input::LegCloned { leg } => self.legs.get_mut(leg).into_iter().for_each(|leg| leg.cloned = true),
             Input::HostsDetached => self.apply_hosts_detached(),
             Input::ReplicaCount { count } => self.replica_count = Some(count),
+            Input::KeepSlow { keep } => self.slowness.keeps = keep,
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),
             Input::UpdateAnswer { update, outcome } => self.apply_update_answer(now, update, outcome, out),
             Input::AddLeg { leg, replica, local, meta } => self.apply_add_leg(leg, replica, (local, meta), out),

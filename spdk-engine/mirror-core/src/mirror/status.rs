@@ -28,6 +28,8 @@ pub struct Status {
     pub hosts_must_detach: bool,
     /// Requested number of replicas, if the driver has reported it.
     pub replica_count: Option<u32>,
+    /// See [`crate::Input::KeepSlow`].
+    pub keeps_slow: bool,
     /// Rebuilds in progress.
     pub rebuilds: Vec<Rebuild>,
     /// Rebuild totals since the open.
@@ -161,6 +163,7 @@ impl Mirror {
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             replica_count: self.replica_count,
+            keeps_slow: self.slowness.keeps,
             rebuilds: self.legs.iter().filter(|l| l.is_mirrored_rebuild_target() || l.unequal).map(rebuild).collect(),
             healed: self.copies.healed,
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),

@@ -42,8 +42,8 @@ impl Owner {
                 let result = self.set_hosts(hosts, access_policy).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::SetReplicaCount { count, reply } => {
-                let result = self.keep(DesiredEngine { replica_count: count, ..self.desired.clone() }).await;
+            Command::SetReplicaCount { count, keep_slow, reply } => {
+                let result = self.keep(DesiredEngine { replica_count: count, keep_slow, ..self.desired.clone() }).await;
                 self.settle_replica_count().await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }

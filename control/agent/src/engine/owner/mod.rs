@@ -87,7 +87,7 @@ pub(super) enum Command {
     AddReplica { member: DesiredMember, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
-    SetReplicaCount { count: u32, reply: Reply<pb::Engine> },
+    SetReplicaCount { count: u32, keep_slow: bool, reply: Reply<pb::Engine> },
     SetMovable { movable: bool, reply: Reply<pb::Engine> },
     SetVerdict { round: u64, verdict: Verdict, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
@@ -134,6 +134,8 @@ struct Open {
     integrity: Option<MirrorIntegrity>,
     /// The replica count set in the mirror, if the mirror reports one.
     replica_count: Option<u32>,
+    /// Whether the mirror keeps slow replicas, or `None` if the data plane does not support that choice.
+    keep_slow: Option<bool>,
     /// The mirror's state under rule 34.
     verdicts: verdicts::Verdicts,
     /// Why replicas that no longer have a leg were removed.

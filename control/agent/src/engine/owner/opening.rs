@@ -275,6 +275,7 @@ impl Owner {
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
             replica_count: Some(0),
+            keep_slow: None,
             verdicts: super::verdicts::Verdicts::new(),
             departures: Vec::new(),
             facts_failing_since: None,

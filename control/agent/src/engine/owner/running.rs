@@ -63,6 +63,7 @@ impl Owner {
         open.resyncing = mirror.resyncing;
         open.integrity = mirror.integrity;
         open.replica_count = mirror.replica_count;
+        open.keep_slow = mirror.keep_slow;
         open.verdicts.observe(mirror.movable, mirror.verdict_wait);
         open.departures = mirror.departures;
         for (replica, found) in mirror.rollbacks {
@@ -124,15 +125,21 @@ impl Owner {
     fn unsent_replica_count(&self) -> Option<NonZeroU32> {
         let Phase::Open(open) = &self.phase else { return None };
         let count = NonZeroU32::new(self.desired.replica_count)?;
-        open.replica_count.is_some_and(|known| known != count.get()).then_some(count)
+        let differs = open.replica_count.is_some_and(|known| known != count.get())
+            || open.keep_slow.is_some_and(|known| known != self.desired.keep_slow);
+        differs.then_some(count)
     }
 
     /// Sends the requested replica count to the mirror if it differs.
     pub(super) async fn settle_replica_count(&mut self) {
         let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
         let Device { client, name: mirror } = &open.device;
-        match client.addax_mirror_set_replica_count(mirror, count).await {
-            Ok(()) => open.replica_count = Some(count.get()),
+        let keep_slow = open.keep_slow.map(|_| self.desired.keep_slow);
+        match client.addax_mirror_set_replica_count(mirror, count, keep_slow).await {
+            Ok(()) => {
+                open.replica_count = Some(count.get());
+                open.keep_slow = keep_slow;
+            }
             Err(error) => {
                 tracing::warn!(volume = %self.desired.volume, %error, "cannot set the mirror's replica count yet");
                 self.schedule_repair();

@@ -96,6 +96,7 @@ impl Owner {
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
             replica_count: Some(self.desired.replica_count),
+            keep_slow: Some(self.desired.keep_slow),
             movable: Some(self.desired.movable),
             verdict_wait: open.and_then(|open| open.verdicts.describe()),
             image_state: self.desired.own_port.map(|_| {

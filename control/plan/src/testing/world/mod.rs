@@ -39,6 +39,7 @@ mod maintenance;
 mod mishaps;
 mod placement;
 mod recovery;
+mod slow;
 mod snapshots;
 mod space;
 mod stale;
@@ -267,7 +268,7 @@ impl World {
                 engine.access.access_policy = access_policy.clone();
                 Ok(())
             }
-            AgentCall::SetReplicaCount { volume, count } => {
+            AgentCall::SetReplicaCount { volume, count, .. } => {
                 self.agent(node).engines.get_mut(volume).unwrap().replica_count = Some(*count);
                 Ok(())
             }

@@ -426,9 +426,11 @@ async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
 
 /// `addax_mirror_set_replica_count`: the number of replicas that the volume should have (rule 27).
 async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
-    let SetReplicaCount { name, count } = decode(params, invalid_parameters)?;
+    let SetReplicaCount { name, count, keep_slow } = decode(params, invalid_parameters)?;
     let home = Mirrors::find(app, &name)?.home;
-    let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_replica_count(core, count.get()));
+    let set = move |core: &Core| {
+        Table::find(core, &name).map(|device| device.set_replica_count(core, count.get(), keep_slow))
+    };
     app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 

@@ -370,8 +370,11 @@ impl Device {
         self.input(core, Input::HostsDetached);
     }
 
-    /// Sets the number of replicas that the volume should have (rule 27).
-    pub fn set_replica_count(self: &Rc<Self>, core: &Core, count: u32) {
+    /// Sets the number of replicas that the volume should have (rule 27), and whether slow ones stay (rule 34).
+    pub fn set_replica_count(self: &Rc<Self>, core: &Core, count: u32, keep_slow: Option<bool>) {
+        if let Some(keep) = keep_slow {
+            self.input(core, Input::KeepSlow { keep });
+        }
         self.input(core, Input::ReplicaCount { count });
     }
 
@@ -466,7 +469,8 @@ impl Device {
                     total_blocks: total,
                     skipped_blocks: skipped,
                     equal_blocks: equal,
-                    slow: leg.slow.clone(),
+                    // A leg that is being ejected is reported among the departures instead.
+                    slow: leg.slow.clone().filter(|_| !status.leaving.contains(id)),
                 }
             })
             .collect();
@@ -483,6 +487,7 @@ impl Device {
             hosts_must_detach: status.hosts_must_detach,
             integrity: Some(self.describe_integrity(&status)),
             replica_count: Some(status.replica_count.unwrap_or(0)),
+            keep_slow: Some(status.keeps_slow),
             movable: None,
             verdict_wait: None,
             departures: self.departures.borrow().describe(),
