@@ -362,6 +362,24 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub disk_status: BTreeMap<String, DiskStatus>,
+
+    /// Other nodes that this node has recently lost on the storage network, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub flapping_peers: BTreeMap<String, FlappingPeer>,
+}
+
+/// Recent losses of another node on the storage network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct FlappingPeer {
+    /// Number of recent losses.
+    pub count: u32,
+    /// Time at which the node was reached again. Unset while it is lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reached_at: Option<crate::Time>,
+    /// Whether the node should be avoided for failovers, placement and rebuilds. This takes effect if two nodes set it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub held_back: bool,
 }
 
 /// Observed state of a disk. All sizes are in bytes.

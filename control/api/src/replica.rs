@@ -116,6 +116,10 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebuild_retry_count: u32,
 
+    /// Number of recent times that the replica left the in-sync set. From the third, its rebuild is held back for a growing time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub flap_count: u32,
+
     /// Cause of the last failure; absent once the replica is in sync again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<ReplicaFailure>,

@@ -147,6 +147,8 @@ pub const REPLICA_TRAFFIC_ENCRYPTION: &str = "replica-traffic-encryption";
 pub const DEFAULT_ENGINE_IMAGE: &str = "default-engine-image";
 /// Default process isolation of engines.
 pub const ENGINE_ISOLATION: &str = "engine-isolation";
+/// Longest hold-back of a node or replica that fails repeatedly.
+pub const HOLD_BACK_MAX_SECONDS: &str = "hold-back-max-seconds";
 /// Whether nodes that are down are tainted.
 pub const NODE_DOWN_OUT_OF_SERVICE_TAINT: &str = "node-down-out-of-service-taint";
 /// Policy for deleting the pods of nodes that are down.
@@ -198,6 +200,13 @@ pub const SETTINGS: &[SettingInfo] = &[
         default: "600",
         doc: "Maximum time, in seconds, that a node delays its engine upgrade for volumes that are being opened \
          or rebuilt.",
+    },
+    SettingInfo {
+        name: HOLD_BACK_MAX_SECONDS,
+        type_: SettingType::Integer { min: 0, max: 3600 },
+        default: "600",
+        doc: "Maximum time, in seconds, for which a node or replica that fails repeatedly is held back. 0 disables \
+         the hold-back.",
     },
     SettingInfo {
         name: NODE_DOWN_OUT_OF_SERVICE_TAINT,
@@ -515,6 +524,8 @@ pub struct Settings {
     pub engine_isolation: Isolation,
     /// See [`ENGINE_UPGRADE_WAIT_SECONDS`].
     pub engine_upgrade_wait_seconds: i64,
+    /// See [`HOLD_BACK_MAX_SECONDS`].
+    pub hold_back_max_seconds: i64,
     /// See [`NODE_DOWN_OUT_OF_SERVICE_TAINT`].
     pub node_down_out_of_service_taint: bool,
     /// See [`NODE_DOWN_POD_DELETION_POLICY`].
@@ -598,6 +609,7 @@ impl Settings {
             default_replica_count: count(DEFAULT_REPLICA_COUNT),
             engine_isolation: word(text(ENGINE_ISOLATION)),
             engine_upgrade_wait_seconds: number(ENGINE_UPGRADE_WAIT_SECONDS),
+            hold_back_max_seconds: number(HOLD_BACK_MAX_SECONDS),
             node_down_out_of_service_taint: text(NODE_DOWN_OUT_OF_SERVICE_TAINT) == "true",
             node_down_pod_deletion_policy: word(text(NODE_DOWN_POD_DELETION_POLICY)),
             node_down_wait_seconds: number(NODE_DOWN_WAIT_SECONDS),

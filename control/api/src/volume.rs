@@ -85,6 +85,8 @@ pub const CONDITION_LOCAL: &str = "Local";
 pub const CONDITION_ENGINE_CURRENT: &str = "EngineCurrent";
 /// Condition: why a host is not admitted, or why the access policy is not in effect. Absent if there is no problem.
 pub const CONDITION_ACCESSIBLE: &str = "Accessible";
+/// Condition: which nodes with a replica the volume's node does not reach on the storage network. Absent if it reaches all.
+pub const CONDITION_REPLICAS_REACHABLE: &str = "ReplicasReachable";
 /// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 /// Reason of [`CONDITION_DELETION_BLOCKED`]: the volume was deleted while it was in use, and keeps operating until the deletion

@@ -5,8 +5,8 @@
 //! never moves under a workload: the old ticket is removed, the volume is fully detached, and then the next ticket
 //! wins. The tickets of hosts are ignored until a restore from a backup is complete.
 //!
-//! *Failover.* If all host tickets for a lost node allow it, they are changed to a node with an in-sync replica. The volume
-//! then moves like any other, and its new epoch fences an engine that is only partitioned.
+//! *Failover.* If all host tickets for a [faulty](crate::failover) node allow it, they are changed to a node with an in-sync
+//! replica. The volume then moves there directly, and its new epoch fences an engine that is only partitioned.
 //!
 //! *Invariant.* The choice is written to `Volume.spec.nodeID` with the volume's resourceVersion as a precondition.
 //!
@@ -14,13 +14,13 @@
 
 use std::collections::BTreeMap;
 
-use addax_api::node::CONDITION_READY;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketStatus, TicketType};
-use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus, condition};
+use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus};
 use jiff::Timestamp;
 
-use crate::model::action::Action;
+use crate::failover::{self, Destination};
+use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{attachment_obstacle, held, is_eligible, restore_obstacle};
@@ -30,8 +30,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (Some(old), Some(volume)) = (observed.attachments.get(name), observed.volumes.get(name)) else {
         return Vec::new();
     };
-    if let Some(moved) = fail_over(observed, volume, old, now) {
-        return patch::patches(old, &moved);
+    let failover = fail_over(observed, volume, old, now);
+    if let Some((from, to)) = failover.filter(|(_, to)| to.not_before <= now) {
+        return move_tickets(volume, old, from, to.node);
     }
     let node = desired_node(observed, volume, old, now);
     let mut attached = volume.clone();
@@ -46,39 +47,38 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     new.status.get_or_insert_default().tickets = tickets;
     let mut actions = patch::patches(volume, &attached);
     actions.extend(patch::patches(old, &new));
+    actions.extend(failover.map(|(_, to)| Action::RequeueAt(to.not_before)));
     actions
 }
 
-/// Returns the attachment with the tickets of a lost node moved to another node, if that is allowed and possible.
-fn fail_over(
-    observed: &Observed,
+/// Returns a faulty node whose tickets may move, and their destination.
+fn fail_over<'a>(
+    observed: &'a Observed,
     volume: &Volume,
-    attachment: &VolumeAttachment,
+    attachment: &'a VolumeAttachment,
     now: Timestamp,
-) -> Option<VolumeAttachment> {
-    let tickets = || attachment.spec.tickets.values().filter(|ticket| ticket.type_.is_for_hosts());
-    let lost =
-        &tickets().find(|ticket| ticket.parameters.failover && !observed.is_alive(&ticket.node_id, now))?.node_id;
-    let is_pinned = tickets().any(|ticket| ticket.node_id == *lost && !ticket.parameters.failover);
-    if is_pinned || volume.spec.frontend.is_local() || volume.is_being_erased() {
-        return None;
-    }
-    let config = observed.config_of(&attachment.spec.volume)?;
-    let replicas = observed.replicas.of_volume(&attachment.spec.volume);
-    let is_ready = |node: &&str| {
-        let status = observed.nodes.get(node).and_then(|node| node.status.as_ref());
-        observed.is_alive(node, now)
-            && status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
-    };
-    let nodes =
-        replicas.filter(|replica| config.is_in_sync(&replica.name_any())).map(|replica| replica.spec.node_id.as_str());
-    let target = nodes.filter(is_ready).min_by_key(|node| (observed.engines.on_node(node).count(), *node))?;
-    let mut moved = attachment.clone();
-    for ticket in moved.spec.tickets.values_mut().filter(|ticket| ticket.node_id == *lost && ticket.parameters.failover)
+) -> Option<(&'a str, Destination<'a>)> {
+    let tickets = attachment.spec.tickets.values();
+    let tickets = tickets.filter(|ticket| ticket.type_.is_for_hosts() && ticket.parameters.failover);
+    let nodes = tickets.map(|ticket| ticket.node_id.as_str());
+    let mut movable = nodes.filter(|node| failover::may_move_tickets(observed, volume, node));
+    movable.find_map(|node| Some((node, failover::destination(observed, volume, node, now)?)))
+}
+
+/// Moves the tickets that allow it from one node to another.
+fn move_tickets(volume: &Volume, old: &VolumeAttachment, from: &str, to: &str) -> Vec<Action> {
+    let mut moved = old.clone();
+    for ticket in moved.spec.tickets.values_mut().filter(|ticket| ticket.node_id == from && ticket.parameters.failover)
     {
-        target.clone_into(&mut ticket.node_id);
+        to.clone_into(&mut ticket.node_id);
     }
-    Some(moved)
+    let message = format!(
+        "the volume moves from node {from} to node {to}, because node {from} is down or cut off from the replicas; \
+         check that node and its storage link with `addax node show {from}`"
+    );
+    let mut actions = patch::patches(old, &moved);
+    actions.push(patch::event(volume, Severity::Warning, "Failover", message));
+    actions
 }
 
 /// Returns the node to attach the volume to, or an empty string if it should be detached.
@@ -90,11 +90,15 @@ fn desired_node<'a>(
 ) -> &'a str {
     let current = volume.spec.node_id.as_str();
     let tickets = || attachment.spec.tickets.iter().filter(|(_, ticket)| is_eligible(volume, ticket));
-    if !current.is_empty() {
-        let wanted = tickets().any(|(_, ticket)| ticket.node_id == current);
-        return if wanted { current } else { "" };
+    if tickets().any(|(_, ticket)| ticket.node_id == current) {
+        return current;
     }
-    if !can_attach(observed, volume) {
+    // A failover skips the detached state, which the faulty node's manager would have to record.
+    let may_choose = match current {
+        "" => can_attach(observed, volume),
+        _ => held(volume).is_none() && failover::successor(observed, volume, now).is_some(),
+    };
+    if !may_choose {
         return "";
     }
     let able = |node: &str| observed.nodes.get(node).is_some() && observed.is_alive(node, now);

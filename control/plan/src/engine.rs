@@ -27,7 +27,9 @@ use addax_api::volume_attachment::Ticket;
 use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use jiff::Timestamp;
 
-use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::failover;
+use crate::failover::verdict::{self, Decision};
+use crate::model::action::{Action, AgentCall, CallTarget, Verdict};
 use crate::model::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
 use crate::model::patch;
 
@@ -50,6 +52,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         patch::release(&mut new.metadata);
     }
     let mut actions = patch::patches(old, &new);
+    actions.extend(pass.verdict());
     actions.extend(pass.ask());
     actions
 }
@@ -192,6 +195,30 @@ impl<'a> Pass<'a> {
         CallTarget::Member(self.volume.to_owned(), replica.to_owned())
     }
 
+    fn is_movable(&self) -> bool {
+        let volume = self.observed.volumes.get(self.volume);
+        volume.is_some_and(|volume| failover::is_movable(self.observed, volume, self.node))
+    }
+
+    /// Tells a running engine whether it can move, and answers its wait for a verdict (rule 34).
+    fn verdict(&self) -> Option<Action> {
+        let agent = self.agent()?;
+        let seen = self.seen().filter(|seen| matches!(seen.state, InstanceState::Running | InstanceState::Stopping))?;
+        let volume = self.volume.to_owned();
+        let movable = self.is_movable();
+        if self.is_wanted() && seen.state == InstanceState::Running && seen.movable == Some(!movable) {
+            return Some(agent.ask(self.node, AgentCall::SetMovable { volume, movable }, self.now));
+        }
+        let wait = seen.verdict_wait.as_ref().filter(|wait| wait.verdict != Some(Verdict::Eject))?;
+        match verdict::decide(self.observed, self.observed.volumes.get(self.volume)?, self.node, wait, self.now) {
+            Decision::WaitUntil(due) => Some(Action::RequeueAt(due)),
+            Decision::Give(verdict) if wait.verdict == Some(verdict) => None,
+            Decision::Give(verdict) => {
+                Some(agent.ask(self.node, AgentCall::SetVerdict { volume, round: wait.round, verdict }, self.now))
+            }
+        }
+    }
+
     /// Returns the calls that bring the agent's engine to the desired state.
     fn ask(&self) -> Vec<Action> {
         let Some(agent) = self.agent() else {
@@ -324,7 +351,7 @@ impl<'a> Pass<'a> {
             sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             replica_count: self.replica_count(),
-            movable: false,
+            movable: self.is_movable(),
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
     }

@@ -13,6 +13,12 @@ pub(crate) enum Bug {
     DeleteFullReplica,
     /// A pending deletion proceeds once the volume is detached (rule 32).
     DetachConfirmsDeletion,
+    /// An engine ejects half of its replicas although other nodes can use them (rule 34).
+    EjectsWithoutAsking,
+    /// A node that reaches only its own replica attracts the volume (rule 34).
+    OwnNodeCounts,
+    /// A node or replica that fails repeatedly returns at once (rule 34).
+    NoHoldBack,
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ pub mod description;
 pub mod engine;
 mod engine_image;
 pub mod event_recorder;
+pub mod failover;
 pub mod health;
 pub mod image;
 mod injected;

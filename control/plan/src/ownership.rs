@@ -2,7 +2,8 @@
 //!
 //! *Rules.*
 //! 1. The node that the object is assigned to (the attached node, or the node of a replica or engine) owns it while
-//!    that node is alive, which keeps control close to the data.
+//!    that node is alive, which keeps control close to the data. If a volume fails over, its destination owns the
+//!    VolumeAttachment without waiting for the old node's lease.
 //! 2. Otherwise the current owner keeps it while alive.
 //! 3. Otherwise all managers choose the same successor among the live nodes by rendezvous hashing.
 //!
@@ -17,6 +18,7 @@
 
 use jiff::Timestamp;
 
+use crate::failover;
 use crate::model::action::{Action, Key, Kind, ObjectRef};
 use crate::model::hash::rendezvous;
 use crate::model::observed::{Observed, Tabled};
@@ -36,7 +38,7 @@ pub enum Verdict {
 /// Determines whether this manager is responsible for the object, which may not exist yet.
 pub fn verdict(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     let me = observed.this_node.name.as_str();
-    let Some((owner, preferred)) = owner_and_preferred(observed, key) else {
+    let Some((owner, preferred)) = owner_and_preferred(observed, key, now) else {
         return verdict_missing(observed, key, now);
     };
     if desired_owner(observed, key, owner, preferred, now) != Some(me) {
@@ -77,11 +79,12 @@ fn desired_owner<'a>(
     rendezvous(observed.live_nodes(now), &[key.kind.as_str(), &key.name])
 }
 
-fn owner_and_preferred<'a>(observed: &'a Observed, key: &Key) -> Option<(&'a str, Option<&'a str>)> {
+fn owner_and_preferred<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Option<(&'a str, Option<&'a str>)> {
     let name = key.name.as_str();
     match key.kind {
         Kind::VolumeAttachment => {
-            let attach_node = observed.volumes.get(name).and_then(Tabled::node);
+            let volume = observed.volumes.get(name);
+            let attach_node = volume.and_then(|volume| failover::successor(observed, volume, now).or(volume.node()));
             observed.attachments.get(name).map(|o| (o.owner(), attach_node))
         }
         Kind::Node => observed.nodes.get_key(name).map(|(own, o)| (o.owner(), Some(own))),

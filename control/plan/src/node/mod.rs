@@ -56,7 +56,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let is_cordoned = new.is_cordoned();
     let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;
     let status = new.status.get_or_insert_default();
+    let mut next_hold_back_change = None;
     if name == observed.this_node.name {
+        next_hold_back_change = crate::failover::hold_back::track_peers(observed, &mut status.flapping_peers, now);
         status.agent_address = observed.this_node.agent_address.clone();
         status.metrics_address = observed.this_node.metrics_address.clone();
         status.version = env!("CARGO_PKG_VERSION").to_owned();
@@ -99,6 +101,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         actions.extend(ask(observed, agent, (old, &new), ready, now));
     }
     actions.extend(in_kubernetes);
+    actions.extend(next_hold_back_change.map(Action::RequeueAt));
     actions
 }
 

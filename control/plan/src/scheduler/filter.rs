@@ -19,6 +19,10 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
     if !ready || !scheduler.observed.is_alive(name, scheduler.now) {
         return Err(Refusal::NodeNotReady);
     }
+    let is_cut = |engine: &&str| crate::failover::is_cut(scheduler.observed, engine, name, scheduler.now);
+    if let Some(engine) = request.engine_node.filter(is_cut) {
+        return Err(Refusal::NodeUnreachable(engine.to_owned()));
+    }
     if !node.spec.allow_scheduling || node.is_cordoned() {
         return Err(Refusal::NodeSchedulingDisabled);
     }

@@ -1,8 +1,9 @@
 //! The replica scheduler: chooses a node and a disk for a replica, and explains why the others are ineligible.
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
-//! among the rest: the fewest [`Violations`] together with the volume's other replicas, then the emptier node, then the
-//! emptier disk. A hash of the volume's name breaks ties, which spreads volumes.
+//! among the rest: a node that others reach, then the fewest [`Violations`] together with the volume's other replicas,
+//! then a node that is not held back, then the emptier node, then the emptier disk.
+//! A hash of the volume's name breaks ties, which spreads volumes.
 //!
 //! *Invariants.* A replica is placed or expanded only where the disk then keeps its minimum free space, and where the
 //! reservations of its replicas plus the space of its snapshots stay within the over-provisioning limit. Each placement
@@ -48,8 +49,10 @@ pub struct Request<'a> {
     pub snapshot_bytes: i64,
     /// The backing image that the disk must also hold; empty if there is none.
     pub image: &'a str,
-    /// Disks on which a rebuild of the volume has failed, each with the end of its backoff.
+    /// Disks on which a rebuild or a replica of the volume has failed, each with the end of its backoff.
     pub backoffs: Vec<(Place, Timestamp)>,
+    /// The node of the volume's engine, which must reach the replica on the storage network.
+    pub engine_node: Option<&'a str>,
     /// Tags that the node must have.
     pub node_selector: &'a [String],
     /// Tags that the disk must have.
@@ -90,6 +93,7 @@ impl<'a> Request<'a> {
             snapshot_bytes: 0,
             image: &spec.backing_image,
             backoffs: Vec::new(),
+            engine_node: None,
             node_selector: &spec.node_selector,
             disk_selector: &spec.disk_selector,
             may_share: Sharing {

@@ -4,18 +4,22 @@ use addax_api::Node;
 
 use super::flaws::ExistingReplicas;
 use super::{Candidate, Place, Request, Scheduler};
+use crate::failover::{self, hold_back};
 use crate::model::hash::hash;
 
 /// The best placement, or `None` if there is no candidate.
 pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&Node, Candidate<'_>)]) -> Option<Place> {
     let beside = ExistingReplicas::new(scheduler.observed, request);
+    let held_back = hold_back::nodes(scheduler.observed, scheduler.now);
     let (_, best) = fit.iter().min_by_key(|(node, disk)| {
         let flaws = beside.with(Some(node), disk.node, disk.disk);
         let own = [(disk.scheduled, disk.maximum)];
         let others = node.status.iter().flat_map(|status| &status.disk_status).filter(|(name, _)| *name != disk.disk);
         let others = others.map(|(name, other)| (scheduler.scheduled(disk.node, name, other), other.storage_maximum));
         (
+            failover::is_isolated(node),
             flaws,
+            held_back.contains(disk.node),
             utilisation(request.size, others.chain(own)),
             utilisation(request.size, own),
             hash(&[request.volume, disk.node, disk.disk]),

@@ -13,6 +13,8 @@ pub enum Refusal {
     NodeDeleting,
     /// The node's lease has expired, or its agent does not respond.
     NodeNotReady,
+    /// The node and the named node, which runs the volume's engine, do not reach each other on the storage network.
+    NodeUnreachable(String),
     /// Scheduling is disabled for the node, or the node is cordoned.
     NodeSchedulingDisabled,
     /// The node lacks tags.
@@ -33,7 +35,7 @@ pub enum Refusal {
     DiskNotReady(String),
     /// The disk lacks tags.
     DiskTagsMissing(Vec<String>),
-    /// A rebuild of the volume has failed on the disk, which is not used again before this time.
+    /// A rebuild or a replica of the volume has failed on the disk, which is not used again before this time.
     RebuildFailed(Timestamp),
     /// Too little free space would remain.
     DiskFull {
@@ -56,6 +58,7 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::NodeDeleting => write!(f, "being removed"),
             Refusal::NodeNotReady => write!(f, "not ready"),
+            Refusal::NodeUnreachable(from) => write!(f, "unreachable from node {from} on the storage network"),
             Refusal::NodeSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::NodeTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
             Refusal::NodeHoldsReplica | Refusal::DiskHoldsReplica => write!(f, "already holding a replica"),
@@ -68,7 +71,7 @@ impl fmt::Display for Refusal {
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::DiskNotReady(why) => write!(f, "unusable ({why})"),
             Refusal::DiskTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
-            Refusal::RebuildFailed(until) => write!(f, "a rebuild failed there; the next attempt is at {until:.0}"),
+            Refusal::RebuildFailed(until) => write!(f, "a replica failed there; the next attempt is at {until:.0}"),
             Refusal::DiskFull { available, keep_free } => {
                 write!(f, "{} free, of which {} must stay free", bytes(*available), bytes(*keep_free))
             }

@@ -22,6 +22,7 @@ fn request(size: i64) -> Request<'static> {
         snapshot_bytes: 0,
         image: "",
         backoffs: Vec::new(),
+        engine_node: None,
         only: None,
     }
 }

@@ -4,8 +4,8 @@
 //! *Rules.* An engine is started when the in-sync replicas are running. The start does not wait for replicas on dead
 //! nodes. It waits a grace period for replicas that are still starting, because a short delay is cheaper than a
 //! rebuild. After that period, one running replica is enough. An engine never moves: it is stopped, deleted and
-//! recreated on the other node. An engine on a dead node is deleted only when its volume is to be detached or attached
-//! elsewhere.
+//! recreated on the other node. An engine on a dead or [faulty](crate::failover) node is deleted without a clean close, and
+//! only when its volume is to be detached or attached elsewhere.
 //!
 //! *Invariants.* A replica that the membership record names stays in the engine's list unless its object is being
 //! deleted and healthy in-sync replicas remain. An engine that was started for maintenance never admits hosts: it is
@@ -28,12 +28,12 @@ use jiff::Timestamp;
 
 use super::replenish;
 use super::{Pass, hosts, members, process, report, revert};
-use crate::health;
 use crate::model::action::{Action, Object};
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::state_of;
 use crate::model::predicates::wants_own_process;
+use crate::{failover, health};
 
 /// Time in seconds that an engine's start waits for replicas that are still starting.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
@@ -151,6 +151,10 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     if engine.status.as_ref().is_some_and(|status| !status.message.is_empty()) && !has_failed_to_open(pass) {
         pass.set_condition(CONDITION_ENGINE_READY, false, "Stopping", &engine_error(engine));
     }
+    let node = engine.spec.node_id.as_str();
+    if node != pass.new.spec.node_id && failover::is_faulty_node(pass.observed, pass.old, node, pass.now) {
+        return abandon(pass, engine);
+    }
     if engine.is_deleting() {
         return;
     }
@@ -163,6 +167,18 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     let has_stopped = stop_requested && state == InstanceState::Stopped;
     if has_stopped || !pass.is_node_up(&engine.spec.node_id) {
         pass.engine_new = None;
+        pass.actions.push(Action::Delete { object: engine.reference() });
+    }
+}
+
+/// Deletes the Engine of a faulty node, which cannot close cleanly. The finalizer is removed here, because the Engine's
+/// owner may be dead while its lease is still valid. If that manager runs, it stops the engine that has no object.
+fn abandon(pass: &mut Pass<'_>, engine: &Engine) {
+    if let Some(draft) = &mut pass.engine_new {
+        draft.spec.desire_state = DesiredState::Stopped;
+        patch::release(&mut draft.metadata);
+    }
+    if !engine.is_deleting() {
         pass.actions.push(Action::Delete { object: engine.reference() });
     }
 }
@@ -240,6 +256,7 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
             Some((InstanceState::Running, true)) => running += 1,
             Some((InstanceState::Error, _) | (_, false)) | None => {}
             Some(_) if object.is_some_and(|object| health::disk_failure(pass.observed, object).is_some()) => {}
+            Some(_) if object.is_some_and(|object| pass.is_cut_off(object)) => {}
             Some(_) => awaited.push(replica.clone()),
         }
     }

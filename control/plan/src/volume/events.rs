@@ -2,6 +2,7 @@
 
 use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT,
+    CONDITION_REPLICAS_REACHABLE,
     CONDITION_SCHEDULED, CONDITION_SLOW_REPLICA, REASON_DELETION_PENDING, REASON_SLOW_NEEDED, Robustness,
 };
 use addax_api::{Condition, ConditionStatus, Replica, VolumeStatus, condition};
@@ -33,6 +34,9 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     }
     if let (None, Some(why)) = (needed_slow_replica(before), needed_slow_replica(after)) {
         emit(Severity::Warning, "ReplicaSlow", why.message.clone());
+    }
+    if let (None, Some(why)) = (unreachable(before), unreachable(after)) {
+        emit(Severity::Warning, "ReplicasUnreachable", why.message.clone());
     }
     // Robustness is not meaningful before the first membership record exists.
     if before.robustness != after.robustness && before.config.is_some() {
@@ -74,6 +78,10 @@ fn unscheduled(status: &VolumeStatus) -> Option<&Condition> {
 
 fn needed_slow_replica(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_SLOW_REPLICA).filter(|found| found.reason == REASON_SLOW_NEEDED)
+}
+
+fn unreachable(status: &VolumeStatus) -> Option<&Condition> {
+    condition::get(&status.conditions, CONDITION_REPLICAS_REACHABLE)
 }
 
 fn pending_deletion(status: &VolumeStatus) -> Option<&Condition> {

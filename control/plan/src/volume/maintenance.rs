@@ -21,7 +21,7 @@ use crate::model::predicates::is_eligible;
 use crate::scheduler::Place;
 use crate::volume::evict::{self, is_evicting};
 use crate::volume::{Pass, can_leave, expansion_needs_engine};
-use crate::{health, snapshot};
+use crate::{failover, health, snapshot};
 
 /// The name of this module's ticket.
 pub(crate) const TICKET: &str = "maintenance";
@@ -117,20 +117,22 @@ fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     can_join || (awaited.is_none() && replenish::find_place(pass, config, places).is_some())
 }
 
-/// Chooses the node for the engine. The criteria, in order of priority, are that the node is not cordoned and
-/// has an in-sync replica that is not leaving.
+/// Chooses the node for the engine. The criteria, in order of priority, are that other nodes reach the node, and
+/// that it is not cordoned and has an in-sync replica that is not leaving.
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let rank = |(name, node): &(&str, &Node)| {
         let local = pass.in_sync(config).find(|replica| replica.spec.node_id == *name);
         let is_leaving = local.is_some_and(|replica| evict::is_leaving(pass.observed, replica));
-        (node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
+        (failover::is_isolated(node), node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
     };
     let able = pass.observed.nodes.entries().filter(|(name, _)| can_serve(pass, name));
     able.min_by_key(rank).map(|(name, _)| name.to_owned())
 }
 
-/// Whether the node's manager is alive and its agent responds.
+/// Whether the node's manager is alive, its agent responds, and it is not cut off from the replicas.
 fn can_serve(pass: &Pass<'_>, name: &str) -> bool {
     let status = pass.observed.nodes.get(name).and_then(|node| node.status.as_ref());
-    pass.is_node_up(name) && status.is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY))
+    pass.is_node_up(name)
+        && !failover::is_faulty_node(pass.observed, pass.old, name, pass.now)
+        && status.is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY))
 }

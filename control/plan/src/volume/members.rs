@@ -16,6 +16,7 @@ use addax_api::{InstanceState, Replica, Time};
 
 use super::replenish;
 use super::{Pass, create};
+use crate::failover::hold_back;
 use crate::health;
 use crate::model::action::Action;
 use crate::model::predicates::state_of;
@@ -96,6 +97,7 @@ fn mark_failed(replica: &mut Replica, cause: ReplicaFailure, now: Time) {
         spec.rebuild_retry_count = spec.rebuild_retry_count.saturating_add(1);
     } else {
         spec.out_of_sync_since = Some(now.clone());
+        hold_back::count_failure(spec, &cause, now.0);
     }
     spec.last_failure = Some(cause);
     spec.failed_at = Some(now.clone());

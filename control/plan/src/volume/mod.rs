@@ -49,6 +49,7 @@ mod hosts;
 mod integrity;
 pub(crate) mod maintenance;
 mod members;
+mod network;
 mod process;
 mod rebuild_failures;
 mod recovery;
@@ -178,6 +179,7 @@ impl<'a> Pass<'a> {
                 self.actions.extend(due.map(Action::RequeueAt));
                 attach::step(self, &config);
                 hosts::judge(self);
+                network::step(self, &config);
                 process::step(self);
                 trim::step(self);
                 crate::source::flatten::report(self);
@@ -336,6 +338,11 @@ impl<'a> Pass<'a> {
         if let Some(replica) = self.observed.replicas.get(name) {
             self.actions.push(Action::Delete { object: replica.reference() });
         }
+    }
+
+    /// Whether the volume's node and the replica's node do not reach each other on the storage network.
+    pub(crate) fn is_cut_off(&self, replica: &Replica) -> bool {
+        crate::failover::is_cut(self.observed, &self.old.spec.node_id, &replica.spec.node_id, self.now)
     }
 
     /// Whether the Node object exists and its lease is valid.

@@ -12,6 +12,8 @@
 //!   it does not hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
 //! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space
 //!   (rule 27).
+//! - A replica that fails repeatedly is [held back](hold_back), unless the volume needs it for a majority and cannot
+//!   replace it (rule 34).
 //! - Quarantined replicas (`status.quarantined`) are not used, awaited or removed.
 //!
 //! *Failures.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new
@@ -28,6 +30,7 @@ use jiff::Timestamp;
 
 use super::{Pass, address_of, serving};
 use super::{balance, rebuild_failures, slow};
+use crate::failover::hold_back;
 use crate::health::Cause;
 use crate::injected::Bug;
 use crate::model::action::{Action, CallTarget, Object};
@@ -122,6 +125,7 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
         || slow::is_given_up(replica)
         || is_useless(pass, config, replica)
         || missing_space(pass, config, replica) > 0
+        || (lacks_majority(pass, config) && is_held_back(pass, config, replica))
         || fault.is_some_and(|fault| fault.is_readable() || fault.cause == Cause::NodeRemoved);
     let since = fault.and_then(|fault| fault.since(pass.observed)).unwrap_or(pass.now);
     let due =
@@ -173,8 +177,13 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let standby = pass.old.is_standby();
     let snapshot_bytes =
         snapshots.filter(|_| !standby).map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
-    let backoffs = rebuild_failures::backoffs(pass);
+    let mut backoffs = rebuild_failures::backoffs(pass);
+    backoffs.extend(pass.replicas.values().filter(|replica| !is_exhausted(replica)).filter_map(|replica| {
+        Some((Place::of(replica), hold_back::replica_until(replica, &pass.settings, pass.now)?))
+    }));
+    let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str());
     Request {
+        engine_node,
         size,
         standby,
         snapshot_bytes,
@@ -293,11 +302,38 @@ pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica
         && (is_starting || state_of(replica) != InstanceState::Error)
 }
 
-/// Whether a replica is on a live node and is neither leaving nor quarantined.
+/// Whether a replica is on a live node that the volume's node reaches, and is neither leaving nor quarantined.
 pub(crate) fn is_available(pass: &Pass<'_>, replica: &Replica) -> bool {
     !evict::is_leaving(pass.observed, replica)
         && !pass.is_discarded(&replica.name_any())
         && pass.is_node_up(&replica.spec.node_id)
+        && !pass.is_cut_off(replica)
+}
+
+/// Whether the healthy in-sync replicas are fewer than `minInSync` or a majority of the requested count.
+fn lacks_majority(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
+    let healthy = pass.healthy(config);
+    2 * healthy <= pass.new.spec.number_of_replicas as usize || healthy < config.min_in_sync as usize
+}
+
+/// Whether the rebuild of a failed replica waits, because the replica or its node has failed repeatedly.
+pub(crate) fn is_held_back(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    if replica.spec.failed_at.is_none() {
+        return false;
+    }
+    let nodes = hold_back::nodes(pass.observed, pass.now);
+    let flaps = |replica: &Replica| {
+        nodes.contains(replica.spec.node_id.as_str())
+            || hold_back::replica_until(replica, &pass.settings, pass.now).is_some()
+    };
+    let has_alternative = || {
+        let mut outside = pass.replicas.values().filter(|other| !config.is_in_sync(&other.name_any()));
+        let beside = pass.replicas.values().map(Place::of).collect();
+        let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(&request(pass, beside));
+        outside.any(|other| !flaps(other) && may_join(pass, config, other))
+            || place.is_ok_and(|place| !nodes.contains(place.node.as_str()))
+    };
+    flaps(replica) && (!lacks_majority(pass, config) || has_alternative())
 }
 
 /// Whether the replica has used all its rebuild retries. Running out of space does not count, because space can be
@@ -343,6 +379,10 @@ fn readiness(
         && address_of(pass, name).is_some();
     if !usable {
         return Readiness::No;
+    }
+    if is_held_back(pass, config, replica) {
+        // The end of a node's hold-back changes Node objects, which queues the volume.
+        return hold_back::replica_until(replica, &pass.settings, pass.now).map_or(Readiness::No, Readiness::At);
     }
     match not_before(pass, name, replica) {
         Some(time) if time > pass.now => Readiness::At(time),

@@ -14,6 +14,7 @@ use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition}
 
 use super::{Pass, attach, serving};
 use super::{evict, maintenance, replenish};
+use crate::failover::hold_back;
 use crate::health::{self, Cause, named};
 use crate::loss;
 use crate::model::observed::Tabled;
@@ -136,7 +137,14 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
     let is_next = |replica: &&Replica| {
         replenish::may_join(pass, config, replica) && (replenish::is_new(replica) || pass.fault(replica).is_none())
     };
-    if let Some(next) = outside().find(is_next) {
+    let is_held_back = |replica: &&Replica| replenish::is_held_back(pass, config, replica);
+    if let Some(next) = outside().filter(is_next).min_by_key(is_held_back) {
+        if is_held_back(&next) {
+            let until = hold_back::replica_until(next, &pass.settings, pass.now);
+            let until = until.map_or_else(|| "its node is stable".to_owned(), |until| format!("{until:.0}"));
+            let remedy = format!("check the storage link and the disk of node {}", next.spec.node_id);
+            return ("HeldBack", format!("{} keeps failing and is held back until {until}; {remedy}", named(next)));
+        }
         let backoff = replenish::not_before(pass, &next.name_any(), next).filter(|due| *due > pass.now);
         let remedy = health::fix_on_node(&next.spec.node_id);
         return match (backoff, pass.fault(next), health::agent_message(next)) {
@@ -150,8 +158,9 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
         };
     }
     if let Some((replica, due)) = replenish::awaited(pass, config) {
+        let state = if pass.is_cut_off(replica) { "is unreachable on the storage network" } else { "has failed" };
         let why =
-            pass.fault(replica).map_or_else(|| format!("{} has failed", named(replica)), |fault| fault.with_remedy());
+            pass.fault(replica).map_or_else(|| format!("{} {state}", named(replica)), |fault| fault.with_remedy());
         let setting = REPLICA_REPLENISHMENT_WAIT_INTERVAL;
         return ("Waiting", format!("{why}; unless it returns, it is replaced at {due:.0} (setting {setting})"));
     }

@@ -8,7 +8,8 @@
 //! Every step checks that no data named by a record is deleted, that no plan overwrites an existing record, and that
 //! every in-sync replica has its data. The final check is that plans converge once all nodes are up. `mishaps` adds
 //! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
-//! `deletion` adds pending deletions and the invariant of rule 32.
+//! `deletion` adds pending deletions and the invariant of rule 32. `network` adds failed links and the invariants of
+//! rule 34.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +38,7 @@ mod images;
 mod kubernetes;
 mod maintenance;
 mod mishaps;
+mod network;
 mod placement;
 mod recovery;
 mod slow;
@@ -70,6 +72,8 @@ struct World {
     clones: clones::Clones,
     /// Failed disks and agents.
     mishaps: mishaps::Mishaps,
+    /// Failed links.
+    network: network::Network,
     /// Disk space usage.
     space: space::Space,
     /// Volumes that were deleted while they were in use, and whose deletion has not been confirmed.
@@ -94,6 +98,7 @@ impl World {
             snapshots: snapshots::Stored::default(),
             clones: clones::Clones::default(),
             mishaps: mishaps::Mishaps::default(),
+            network: network::Network::default(),
             space: space::Space::default(),
             unconfirmed: BTreeSet::new(),
         };
@@ -126,6 +131,7 @@ impl World {
         }
         let mut busy = self.move_mirrors();
         self.report_space();
+        self.report_links();
         for node in self.up.clone() {
             busy |= self.manage(&node);
         }
@@ -404,8 +410,11 @@ impl World {
         assert_ne!(state, VolumeState::Deleting, "an engine was started for a volume that is being deleted");
         let known: BTreeSet<&str> = given.iter().map(|(name, _)| name.as_str()).collect();
         let mut reached = config.in_sync.clone();
-        reached.retain(|name| known.contains(name.as_str()) && self.is_reachable(name));
-        if !config.clean {
+        reached.retain(|name| known.contains(name.as_str()) && self.reaches(node, name));
+        if !config.clean && self.network.is_modeled && 2 * reached.len() < config.in_sync.len() {
+            return Err("less than half of the in-sync set can be reached");
+        }
+        if !config.clean && !self.network.is_modeled {
             // The model has no write-intent bitmap, so one replica is the source and the others are rebuilt.
             reached.truncate(1);
         }
@@ -439,7 +448,7 @@ impl World {
         let Some(engine) = self.agent(node).engines.remove(volume) else {
             return;
         };
-        if self.config(volume).is_some_and(|config| config.epoch == engine.epoch) {
+        if engine.verdict_wait.is_none() && self.config(volume).is_some_and(|config| config.epoch == engine.epoch) {
             self.swap(volume, |config| config.clean = true);
         }
     }
@@ -453,7 +462,7 @@ impl World {
         if !self.is_current(node, volume) {
             return Err("a newer epoch exists");
         }
-        if !self.is_reachable(replica) {
+        if !self.reaches(node, replica) {
             return Err("the replica cannot be reached");
         }
         assert!(!self.status(volume).is_discarded(replica), "{replica} was set aside, and is rebuilt");
@@ -491,6 +500,9 @@ impl World {
         for node in self.up.clone() {
             let volumes: Vec<String> = self.truth.agents[&node].engines.keys().cloned().collect();
             for volume in volumes.iter().filter(|volume| self.is_current(&node, volume)).cloned().collect::<Vec<_>>() {
+                if self.waits_for_verdict(&node, &volume) {
+                    continue;
+                }
                 let members: Vec<String> = self.truth.agents[&node].engines[&volume].replicas.keys().cloned().collect();
                 for replica in members {
                     moved |= self.move_member(&node, &volume, &replica);
@@ -501,7 +513,7 @@ impl World {
     }
 
     fn move_member(&mut self, node: &str, volume: &str, replica: &str) -> bool {
-        let reachable = self.is_reachable(replica);
+        let reachable = self.reaches(node, replica);
         let config = self.config(volume).unwrap();
         let mut entry = self.truth.agents[node].engines[volume].replicas[replica].clone();
         let before = entry.clone();

@@ -75,6 +75,8 @@ pub fn turn() -> ClusterGuard {
         cluster.up_again().unwrap();
     } else {
         let cluster = LocalCluster::apart(NODES).unwrap();
+        // The scenes kill the same nodes one after another, which would count as flapping.
+        cluster.cli(&["setting", "set", "hold-back-max-seconds", "0"]).unwrap();
         let directory = cluster.dir().parent().unwrap().to_str().unwrap().to_owned();
         let reaper = Reaper::start(CLEAN_UP, &[("ADDAX_TEST_DIR", &directory)]).unwrap();
         *guard = Some(Shared { cluster, _reaper: reaper });
