@@ -15,8 +15,13 @@
 //!   `LegLost`). Only then may the leg ID be reused.
 //! - Capture the payload of a host write once, before `Input::Host` (rule 4). Keep it until every `LegIo` that refers
 //!   to it has completed, which may be after `HostDone` if a leg was dropped.
-//! - Complete every [`Action::Update`] with exactly one [`Input::UpdateAnswer`] within the driver's own timeout. Report a
-//!   timeout as [`UpdateOutcome::Unknown`].
+//! - Append every [`Action::Update`] to a durable [`crate::UpdateLog`], in order, and report that with
+//!   [`Input::UpdateLogged`]. Only then send it to the membership store. Logging must not wait for the response to an
+//!   earlier update (rule 33). A driver that keeps no log omits `UpdateLogged`, and every ejection then needs the store.
+//! - Complete the latest `Update` with one [`Input::UpdateAnswer`] within the driver's own timeout. Report a timeout as
+//!   [`UpdateOutcome::Unknown`]. The mirror ignores responses to earlier requests.
+//! - After [`Event::VerdictNeeded`], either provide an [`Input::Verdict`] or close the mirror to move the volume (rule
+//!   34).
 //! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Mirror::record`] into the membership record, and
 //!   retry until that succeeds. When the mirror has stopped or closed, either merge its checkpoints in the same way or
 //!   pass them to the next opener (rule 24).
@@ -37,7 +42,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::format::MetaError;
-use crate::membership::record::{Config, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion};
+use crate::membership::record::{
+    Config, ConfigNumber, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion,
+};
+use crate::membership::verdict::Verdict;
 use crate::rollback::Rollback;
 
 /// Time in nanoseconds on a monotonic clock that keeps running while the machine is suspended (rule 16). Only
@@ -498,7 +506,8 @@ pub enum StopReason {
         /// The replica's leg.
         leg: LegId,
     },
-    /// The last in-sync replica could not flush during a close. The record stays unclean.
+    /// A close needs a replica that may not be ejected: the last in-sync replica could not flush, or half or more are
+    /// unreachable (rule 34). The record stays unclean.
     CloseFailed {
         /// The leg.
         leg: LegId,
@@ -532,7 +541,8 @@ pub enum CorruptionOutcome {
     Undecided,
 }
 
-/// Notification for logs, metrics and conditions. Only [`Event::Checkpointed`] requires the driver to act.
+/// Notification for logs, metrics and conditions. Only [`Event::Checkpointed`] and [`Event::VerdictNeeded`] require
+/// the driver to act.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A leg lost its connection, and the grace window has started.
@@ -569,6 +579,19 @@ pub enum Event {
     /// Most in-sync replicas were lost together. The engine suspects its own connectivity and applies the long grace
     /// window. If all are lost, it ejects none (rule 12).
     Suspect,
+    /// Half or more of the in-sync replicas are unreachable (rule 34). Replaces any earlier round.
+    VerdictNeeded {
+        /// The round to name in [`Input::Verdict`].
+        round: u64,
+        /// The unreachable replicas.
+        lost: BTreeSet<ReplicaId>,
+    },
+    /// No verdict is needed anymore, because replicas have returned or are being ejected.
+    VerdictWaitEnded,
+    /// An ejection was committed on the superblocks before the membership store confirmed it (rule 33).
+    RecordBehind,
+    /// The membership store has confirmed every ejection that was committed on the superblocks.
+    RecordCaughtUp,
     /// `S` may not shrink further: acknowledgements wait (rule 6).
     Frozen,
     /// Acknowledgements have resumed.
@@ -614,7 +637,7 @@ pub enum Event {
         /// be behind because it lost its cache, not because it was rolled back (rule 28).
         rebooted: bool,
     },
-    /// The record changed.
+    /// The committed configuration changed. It may contain ejections that the membership store does not have yet.
     ConfigChanged {
         /// The new record.
         config: Box<Config>,
@@ -673,6 +696,10 @@ impl Event {
             Self::LegFast { .. } => "leg_fast",
             Self::LegBack { .. } => "leg_back",
             Self::Suspect => "suspect",
+            Self::VerdictNeeded { .. } => "verdict_needed",
+            Self::VerdictWaitEnded => "verdict_wait_ended",
+            Self::RecordBehind => "record_behind",
+            Self::RecordCaughtUp => "record_caught_up",
             Self::Frozen => "frozen",
             Self::Thawed => "thawed",
             Self::ReadFailed { .. } => "read_failed",
@@ -807,6 +834,23 @@ pub enum Input {
     LegFenced {
         /// The leg.
         leg: LegId,
+    },
+    /// Whether the attachment can move to another node (rule 34). Until the driver reports it, it cannot.
+    Movable {
+        /// The attachment can move.
+        movable: bool,
+    },
+    /// Response to [`Event::VerdictNeeded`]. Ignored if that round has ended.
+    Verdict {
+        /// The round.
+        round: u64,
+        /// The decision.
+        verdict: Verdict,
+    },
+    /// The driver has durably logged a membership update, so the mirror may write it to the superblocks (rule 33).
+    UpdateLogged {
+        /// ID of the membership update.
+        update: UpdateId,
     },
     /// Response of the membership store.
     UpdateAnswer {
@@ -951,12 +995,14 @@ pub enum Action {
         /// The result.
         result: HostResult,
     },
-    /// Request that the membership store replace the record of version `expect` with `next`.
+    /// Log an update, and request that the membership store replace the record of version `expect` with `next`.
     Update {
         /// ID of the membership update, to be returned in `UpdateAnswer`.
         update: UpdateId,
         /// Expected version of the stored record.
         expect: ConfigVersion,
+        /// Number of the latest committed configuration, for [`crate::UpdateLog::append`].
+        committed: ConfigNumber,
         /// The new record.
         next: Box<Config>,
         /// Reason for the update.

@@ -140,6 +140,16 @@ pub enum InjectedBug {
     Rule34SlowRejoins,
     /// A slow replica is never ejected.
     Rule34SlowStays,
+    /// An ejection commits before the remaining superblocks contain it.
+    Rule33CommittedWhenSent,
+    /// Half of a set can commit an ejection on its superblocks.
+    Rule33HalfCommits,
+    /// Every ejection waits for the membership store.
+    Rule33EjectionNeedsStore,
+    /// An engine ejects half of its replicas without waiting for a verdict.
+    Rule34EjectsWithoutAsking,
+    /// An engine that cannot move ejects usable replicas although no host waits.
+    Rule34EjectsWhileIdle,
     /// The bit of a region is cleared before its checksum page is durable.
     SumsClearedBeforeSaved,
     /// A checksum page is trusted although its region has changed since.

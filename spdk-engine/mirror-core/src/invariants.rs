@@ -44,13 +44,14 @@ impl Mirror {
 
     /// Asserts that the membership update to `next` may be sent. It does not compare numbers, because a stored record
     /// may hold a number that cannot increase.
-    pub(crate) fn assert_may_propose(&mut self, next: &Config) {
-        let config = &self.gate.config;
+    pub(crate) fn assert_may_propose(&mut self, next: &Config, reason: UpdateReason) {
+        let config = self.gate.latest();
         let is_large_enough = next.in_sync.len() >= config.members_min().min(config.in_sync.len());
         let is_rebuilt =
             |replica: &ReplicaId| self.legs.iter().any(|leg| leg.replica == *replica && leg.role == Role::Admitted);
         let adds_only_rebuilt = next.in_sync.difference(&config.in_sync).all(is_rebuilt);
-        self.assert(self.gate.pending.is_none(), "only one membership update is pending (rule 7)");
+        let may_follow = self.gate.is_caught_up() || reason == UpdateReason::Leave;
+        self.assert(may_follow, "only an ejection is sent before the record has caught up (rules 7 and 33)");
         self.assert(next.check().is_ok(), "a proposed record is valid");
         self.assert(is_large_enough, "the in-sync set does not shrink below its minimum (rule 6)");
         self.assert(adds_only_rebuilt, "only a rebuilt and flushed replica joins (rule 10)");
@@ -99,16 +100,23 @@ impl Mirror {
     fn check_membership(&self) -> Result<(), Violation> {
         let config = &self.gate.config;
         ensure(config.check().is_ok(), "the committed record is valid")?;
-        ensure(self.num_blocks == config.size_blocks, "the volume has the recorded size (rule 20)")?;
-        if let Some(update) = &self.gate.pending {
-            ensure(config.check_successor(&update.next).is_ok(), "an update is a valid successor (rules 6 and 8)")?;
+        let has_size = self.num_blocks == config.size_blocks || self.expansion_is_deferred();
+        ensure(has_size, "the volume has the recorded size (rule 20)")?;
+        let mut before = &self.gate.recorded;
+        for update in self.gate.sent() {
+            ensure(before.check_successor(&update.next).is_ok(), "an update is a valid successor (rules 6 and 8)")?;
+            before = &update.next;
         }
+        let is_held = self.absent.is_empty() || (self.meta.outdated && !self.meta.carried);
+        ensure(is_held, "no command succeeds while a required replica has no leg (rule 33)")?;
         let members = self.legs.mask(|leg| leg.role == Role::Member);
         let targets = self.legs.mask(Leg::is_mirrored_rebuild_target);
         let mut required = members;
         for leg in self.legs.iter().filter(|leg| leg.role != Role::Dropped) {
             if leg.role == Role::Member {
                 ensure(config.in_sync.contains(&leg.replica), "the replica of an in-sync leg is recorded as in sync")?;
+                let is_marked = leg.eject.is_some() || !self.removal_is_pending(leg.id);
+                ensure(is_marked, "a source is in every unsettled set (rule 33)")?;
             } else if self.gate.requires(&leg.replica) {
                 ensure(leg.role == Role::Admitted, "a joining replica is rebuilt and flushed (rule 10)")?;
                 required.insert(leg.id);
@@ -116,13 +124,14 @@ impl Mirror {
             let is_recorded = !targets.contains(leg.id) || config.rebuilding.contains(&leg.replica);
             ensure(is_recorded, "a rebuild target is recorded before it receives writes (rule 8)")?;
         }
-        ensure(members.len() == config.in_sync.len(), "every in-sync replica has one leg (rule 15)")?;
+        let in_sync = config.in_sync.difference(&self.absent).count();
+        ensure(members.len() == in_sync, "every in-sync replica has one leg (rule 15)")?;
         let stays = |leg: &Leg| leg.role == Role::Member && leg.eject.is_none();
         ensure(self.legs.iter().any(stays), "the last in-sync replica is not ejected (rule 6)")?;
         ensure(self.lease.required == required, "the read lease depends on every required replica (rule 16)")?;
         ensure(self.expected == required.or(targets), "writes wait for required replicas and targets (rules 6, 10)")?;
         if self.now < self.steady_until {
-            let is_quiet = self.gate.pending.is_none() && self.meta.carried && self.inherited_left() == 0;
+            let is_quiet = self.gate.is_settled() && self.meta.carried && self.inherited_left() == 0;
             ensure(is_quiet && self.legs.iter().all(Leg::is_source), "the fast path is open only in the steady state")?;
         }
         Ok(())
@@ -189,7 +198,7 @@ impl Mirror {
     fn check_operations(&self) -> Result<(), Violation> {
         let running = [self.snapshot.is_some(), self.revert.is_some(), self.expansion.is_some()];
         ensure(running.iter().filter(|is| **is).count() <= 1, "snapshots, reverts and expansions exclude each other")?;
-        let joins = self.gate.pending.as_ref().is_some_and(|update| update.reason == UpdateReason::Join);
+        let joins = self.gate.uncommitted().iter().any(|update| update.reason == UpdateReason::Join);
         ensure(!(joins && self.blocks_joins()), "no replica joins during an operation (rules 19 and 20)")?;
         let is_drained = matches!(self.life, Lifecycle::Running | Lifecycle::Draining) || self.host.is_empty();
         ensure(is_drained, "a close flushes only after every command has completed")?;

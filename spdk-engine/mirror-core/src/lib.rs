@@ -55,9 +55,10 @@
 //!
 //! *Failures.*
 //! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
-//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If most but
-//!   not all are lost, they are ejected only after the long grace window. An engine that can still reach the membership
-//!   store then continues with the remaining replicas.
+//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If half or
+//!   more are lost, it first asks whether other nodes can use them ([`membership::verdict`], rule 34).
+//! - *The membership store is unavailable*: the ejection of a minority commits on the superblocks of the remaining
+//!   replicas ([`membership::majority`], rule 33). Other updates wait, but do not pause hosts.
 //! - *A write fails on some replicas* (media error): a membership update removes them, and then the write is
 //!   acknowledged.
 //! - *A write fails on all replicas*: with the lock still held, the range is copied from one replica to all others, so
@@ -67,8 +68,8 @@
 //! - *A replica is persistently slower than its peers*: reads avoid it, and it is ejected if enough others are fast
 //!   ([`slow`]).
 //! - *A read fails*: it is retried on another replica. The host gets an error only if all fail.
-//! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the same update is resent
-//!   until the outcome is known.
+//! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the latest update is resent
+//!   until the store has it.
 //! - *A replica reports that the engine is fenced*, or the stored record has another epoch, incarnation ID or lineage:
 //!   the mirror emits [`Action::Stopped`].
 //! - *`S` cannot shrink in strict mode*: the volume freezes. A lost replica may still reconnect at any time. A new
@@ -107,10 +108,12 @@ pub use crate::integrity::scrub::{Found, ScrubStatus};
 pub use crate::invariants::Violation;
 pub use crate::io::fast_path::{Answered, Sent};
 pub use crate::io::flushes::{ignores_flushes, instance_ignoring_flushes};
+pub use crate::membership::log::UpdateLog;
 pub use crate::membership::record::{
     Config, ConfigError, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, LastSnapshot, Lineage,
     ReplicaId, SnapshotId, Tree, TreeVersion, VolumeId,
 };
+pub use crate::membership::verdict::{Verdict, VerdictWait};
 pub use crate::mirror::Mirror;
 pub use crate::mirror::new::CoreError;
 pub use crate::mirror::params::{LegInit, MetaInit, OpenParams, Options};

@@ -894,7 +894,7 @@ impl World {
                 }
                 self.host_done(me, id, result, data);
             }
-            Action::Update { update, expect, next, reason } => {
+            Action::Update { update, expect, next, reason, .. } => {
                 self.trace(|| format!("{me:?} asks to update: {reason:?}"));
                 if reason == UpdateReason::Leave && self.process(me).is_some_and(|p| p.alone) {
                     return self.fail(format!("{me:?} ejects members although it reaches none itself"));

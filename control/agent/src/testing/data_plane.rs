@@ -305,6 +305,7 @@ impl FakePlane {
                 instance,
                 checkpoint: Default::default(),
                 page_series: 0,
+                unrecorded: 0,
                 sequence: 1,
             };
             self.fabric.superblocks.lock().unwrap().insert(replica.to_owned(), superblock);

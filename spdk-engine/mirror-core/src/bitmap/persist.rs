@@ -107,6 +107,11 @@ impl LegMeta {
         self.stage == Stage::Ready && self.superblock.durable > 0 && self.has_bits()
     }
 
+    /// Whether at least this version of the superblock is durable.
+    pub(crate) fn has_superblock(&self, version: u64) -> bool {
+        self.superblock.durable >= version
+    }
+
     fn has_bits(&self) -> bool {
         self.blocks.iter().all(|b| b.durable > 0)
     }
@@ -238,7 +243,7 @@ impl Mirror {
             self.pump_leg_meta(leg, &mut encoded, out);
         }
         self.settle_bits();
-        if !self.meta.carried && self.is_record_stored() {
+        if !self.meta.carried && self.absent.is_empty() && self.is_record_stored() {
             self.meta.carried = true;
             self.meta.reverted = false;
             self.meta.outdated = false;
@@ -488,7 +493,7 @@ impl Mirror {
     /// Builds the current superblock of a leg.
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
         let leg = self.legs.get(id)?;
-        let config = &self.gate.config;
+        let config = self.gate.for_superblock(&leg.replica);
         let bitmap = self.bitmap.as_ref()?;
         let found = &leg.meta.as_deref()?.found;
         // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener
@@ -500,7 +505,10 @@ impl Mirror {
             false => ReplicaState::Rebuilding,
         };
         let checkpoints = self.checkpoints.confirmed.clone();
-        let mut record = Config { clean: state == ReplicaState::ClosedClean, checkpoints, ..config.clone() };
+        let unrecorded = config.config_number.0.saturating_sub(self.gate.recorded.config_number.0);
+        // The size identifies the layout of the area, which may change later than the record (see `ops::expand`).
+        let size_blocks = self.num_blocks;
+        let mut record = Config { clean: state == ReplicaState::ClosedClean, checkpoints, size_blocks, ..config };
         // The superblock has limited space. Excess rebuild targets are omitted, because they matter least.
         while record.in_sync.len() + record.rebuilding.len() > LEGS_MAX && record.rebuilding.pop_last().is_some() {}
         Some(Superblock {
@@ -517,6 +525,7 @@ impl Mirror {
             instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
             checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
             page_series: found.page_series,
+            unrecorded: u32::try_from(unrecorded).unwrap_or(u32::MAX),
             sequence,
         })
     }

@@ -21,6 +21,7 @@
 //! | 456..464 | version of the snapshot tree |
 //! | 464..480 | checkpoint: epoch, then sequence |
 //! | 480..484 | series of the checksum pages |
+//! | 484..488 | number of updates up to `k` that the membership store had not confirmed |
 //! | 512..1536 | names of `S`, then of `R`: length byte, then text, 64 bytes each |
 //! | 1536..1600, 1600..1664 | head and its parent snapshot: length byte, then text; 0 if there was no revert |
 //! | 1664..3584 | confirmed checkpoints, 80 bytes each: name of the replica, epoch, sequence |
@@ -54,6 +55,7 @@ const AT_HAS_CHECKPOINT: usize = 67;
 const AT_CONFIRMED_COUNT: usize = 68;
 const AT_CHECKPOINT: usize = 464;
 const AT_PAGE_SERIES: usize = 480;
+const AT_UNRECORDED: usize = 484;
 const AT_VOLUME: usize = 72;
 const AT_REPLICA: usize = 136;
 const AT_LINEAGE: usize = 200;
@@ -127,11 +129,21 @@ pub struct Superblock {
     /// Series number that a checksum page on this replica must carry to be valid. It increases when the replica's
     /// region generations are not trusted, because a page may then be outdated even though its generation is current.
     pub page_series: u32,
+    /// Number of updates up to `record` that the membership store had not confirmed (rule 33). They affect only the
+    /// configuration number and the sets of `record`.
+    pub unrecorded: u32,
     /// Increases with every write. The valid slot with the higher number is current.
     pub sequence: u64,
 }
 
 impl Superblock {
+    /// Returns the highest configuration number that was known to be in the membership store. A record with a lower
+    /// number is stale (rule 21).
+    #[must_use]
+    pub fn recorded(&self) -> ConfigNumber {
+        ConfigNumber(self.record.config_number.0.saturating_sub(self.unrecorded.into()))
+    }
+
     /// Encodes the superblock.
     ///
     /// # Errors
@@ -181,6 +193,7 @@ impl Superblock {
         block[AT_CONFIRMED_COUNT] = record.checkpoints.len() as u8;
         put_checkpoint(&mut block, AT_CHECKPOINT, self.checkpoint);
         put(&mut block, AT_PAGE_SERIES, &self.page_series.to_le_bytes());
+        put(&mut block, AT_UNRECORDED, &self.unrecorded.to_le_bytes());
         for (i, (name, checkpoint)) in record.checkpoints.iter().enumerate() {
             let at = AT_CONFIRMED + i * CONFIRMED_FIELD;
             put_text(&mut block, at, name.as_str());
@@ -241,6 +254,7 @@ impl Superblock {
             instance: text(block, AT_INSTANCE, "instance")?.to_owned(),
             checkpoint,
             page_series: u32_at(block, AT_PAGE_SERIES),
+            unrecorded: u32_at(block, AT_UNRECORDED),
             sequence: u64_at(block, AT_SEQUENCE),
         })
     }

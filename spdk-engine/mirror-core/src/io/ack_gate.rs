@@ -1,38 +1,62 @@
 //! The acknowledgement gate, which determines the legs that must have a write before it is acknowledged (rules 1, 6, 7,
-//! 10).
+//! 10, 33).
 //!
-//! The gate holds the committed record and at most one pending membership update. A leg is *required* while its replica
-//! is in `S` of the committed record **or** of a proposed record whose outcome is unknown. No other state determines
-//! whether a leg is required. As a result:
-//! - A replica that fails a write stays required until the update that removes it has succeeded, so the
+//! The gate holds the updates that were sent since the last one that is known to be in the membership store:
+//! ```text
+//! recorded ── committed on the superblocks ── sent, outcome unknown
+//!                                  └─────── unsettled sets ───────┘
+//! ```
+//! A leg is *required* while its replica is in any unsettled set. No other state determines whether a leg is required.
+//! As a result:
+//! - A replica that fails a write stays required until the update that removes it is committed, so the
 //!   acknowledgements of that write and of all later writes wait (rule 6).
 //! - A rebuild target is required before the update that adds it is sent (rule 10), and for as long as the outcome is
 //!   unknown (rule 7).
 //!
-//! *Membership updates.* Only one runs at a time. An update with an unknown outcome is resent unchanged until the
-//! membership store commits it or returns a record. All attempts expect the same version, so at most one can take
-//! effect, and any request that is still queued then fails. Re-reading the record would give no such guarantee.
+//! *Membership updates.* An ejection may follow updates that the store has not confirmed. Any other update waits until
+//! the record has *caught up*. Each request replaces the last known record with the latest entry, and is repeated until
+//! the store has that entry. If the store has applied an earlier request instead, the next one starts from there. Every
+//! request that is still queued then fails. Re-reading the record would give no such guarantee.
 //!
-//! *Failures.* If the stored record is neither the one that the update expects nor the one that it proposes, another
-//! engine owns the volume or the record was rewritten. The caller then stops permanently.
+//! A commit on the superblocks ([`crate::membership::majority`]) changes only the sets. Whatever else an earlier entry
+//! changes, such as the size or the snapshots, takes effect when the store has it.
+//!
+//! *Failures.* If the stored record is none of the entries, another engine owns the volume or the record was rewritten.
+//! The caller then stops permanently.
 
-use crate::events::{Nanos, UpdateId, UpdateOutcome, UpdateReason};
-use crate::membership::record::Config;
+use std::collections::BTreeSet;
 
+use crate::events::{Action, Nanos, UpdateId, UpdateOutcome, UpdateReason};
+use crate::membership::log::UpdateLog;
+use crate::membership::record::{Config, ReplicaId};
+
+/// An update that the store has not confirmed.
 #[derive(Debug)]
-pub(crate) struct PendingUpdate {
-    pub(crate) id: UpdateId,
+pub(crate) struct Entry {
     pub(crate) next: Config,
     pub(crate) reason: UpdateReason,
-    /// Time of the next retry, or `None` while a request is in flight.
-    pub(crate) retry_at: Option<Nanos>,
+    /// The driver has logged the update.
+    pub(crate) is_logged: bool,
+    /// The first superblock version that contains this ejection, once it may be written to the replicas.
+    pub(crate) superblock: Option<u64>,
+    /// ID of the first request for this update.
+    first_request: UpdateId,
+}
+
+/// State of the request for the latest entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Request {
+    None,
+    Due(Nanos),
+    /// Each attempt has its own ID, so that a late response to an earlier attempt cannot schedule a second retry.
+    InFlight(UpdateId),
 }
 
 /// Interpretation of a response from the membership store.
 #[derive(Debug)]
 pub(crate) enum UpdateResult {
-    /// The proposed record is committed.
-    Committed(UpdateReason),
+    /// The store has applied one or more entries. Contains the reason of the first; the others are ejections.
+    Recorded(UpdateReason),
     /// The update must be retried later.
     Unsettled { unknown: bool },
     /// Another writer has replaced the record.
@@ -43,8 +67,16 @@ pub(crate) enum UpdateResult {
 
 #[derive(Debug)]
 pub(crate) struct Gate {
+    /// The committed configuration: the record, with the ejections that are committed on the superblocks.
     pub(crate) config: Config,
-    pub(crate) pending: Option<PendingUpdate>,
+    /// The latest record that is known to be in the store.
+    pub(crate) recorded: Config,
+    sent: Vec<Entry>,
+    /// Number of leading entries of `sent` that are committed on the superblocks.
+    committed: usize,
+    request: Request,
+    /// Time since which the record is behind the latest entry.
+    behind_since: Option<Nanos>,
     next_update: u64,
 }
 
@@ -53,74 +85,204 @@ fn is_same_record(a: &Config, b: &Config) -> bool {
     a.version() == b.version() && a.in_sync == b.in_sync && a.rebuilding == b.rebuilding
 }
 
+/// Infers the reason of a logged update. A snapshot is the only one that leaves the sets unchanged, because the owner
+/// does not reopen a volume after it has sent a revert, an expansion or a close.
+fn reason_of(before: &Config, next: &Config) -> UpdateReason {
+    if !next.in_sync.is_subset(&before.in_sync) {
+        UpdateReason::Join
+    } else if next.in_sync != before.in_sync {
+        UpdateReason::Leave
+    } else if !next.rebuilding.is_subset(&before.rebuilding) {
+        UpdateReason::StartRebuild
+    } else if next.rebuilding != before.rebuilding {
+        UpdateReason::AbandonRebuild
+    } else {
+        UpdateReason::Snapshot
+    }
+}
+
 impl Gate {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, pending: None, next_update: 0 }
+        Self {
+            recorded: config.clone(),
+            config,
+            sent: Vec::new(),
+            committed: 0,
+            request: Request::None,
+            behind_since: None,
+            next_update: 0,
+        }
+    }
+
+    /// Continues the log of an earlier process of the same engine.
+    pub(crate) fn reopen(log: &UpdateLog) -> Self {
+        let mut gate = Self::new(log.recorded.clone());
+        for next in &log.sent {
+            let reason = reason_of(gate.latest(), next);
+            // Any logged ejection may have been committed on the superblocks, so none may be removed from them.
+            let superblock = (reason == UpdateReason::Leave).then_some(1);
+            gate.sent.push(Entry {
+                next: next.clone(),
+                reason,
+                is_logged: true,
+                superblock,
+                first_request: UpdateId(0),
+            });
+            gate.request = Request::Due(0);
+        }
+        gate.commit(log.sent.iter().take_while(|entry| entry.config_number <= log.committed).count());
+        gate
+    }
+
+    /// Returns the configuration that was sent last.
+    pub(crate) fn latest(&self) -> &Config {
+        self.sent.last().map_or(&self.config, |entry| &entry.next)
+    }
+
+    /// Returns the updates that the store has not confirmed, oldest first.
+    pub(crate) fn sent(&self) -> &[Entry] {
+        &self.sent
+    }
+
+    /// Returns the updates that are not committed yet, oldest first.
+    pub(crate) fn uncommitted(&self) -> &[Entry] {
+        self.sent.get(self.committed..).unwrap_or_default()
+    }
+
+    /// Returns the in-sync sets on which another engine might still open the volume, oldest first.
+    pub(crate) fn unsettled(&self) -> impl Iterator<Item = &BTreeSet<ReplicaId>> {
+        std::iter::once(&self.config.in_sync).chain(self.uncommitted().iter().map(|entry| &entry.next.in_sync))
     }
 
     /// Whether an acknowledgement must wait for this replica.
-    pub(crate) fn requires(&self, replica: &crate::ReplicaId) -> bool {
-        self.config.in_sync.contains(replica)
-            || self.pending.as_ref().is_some_and(|update| update.next.in_sync.contains(replica))
+    pub(crate) fn requires(&self, replica: &ReplicaId) -> bool {
+        self.unsettled().any(|set| set.contains(replica))
     }
 
-    fn fresh_id(&mut self) -> UpdateId {
-        let id = UpdateId(self.next_update);
+    /// Whether the store has confirmed every update.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.sent.is_empty()
+    }
+
+    /// Whether every update is committed, by the store or on the superblocks.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.committed == self.sent.len()
+    }
+
+    /// Whether an ejection is committed that the store has not confirmed.
+    pub(crate) fn is_ahead_of_record(&self) -> bool {
+        self.committed > 0
+    }
+
+    /// Whether an update with this reason was sent and the store has not confirmed it.
+    pub(crate) fn is_pending(&self, reason: UpdateReason) -> bool {
+        self.sent.iter().any(|entry| entry.reason == reason)
+    }
+
+    pub(crate) fn behind_since(&self) -> Option<Nanos> {
+        self.behind_since
+    }
+
+    pub(crate) fn retry_at(&self) -> Option<Nanos> {
+        if let Request::Due(at) = self.request { Some(at) } else { None }
+    }
+
+    /// Adds an update. The next call of [`Self::request`] sends it, even if an earlier request is in flight.
+    pub(crate) fn propose(&mut self, next: Config, reason: UpdateReason) {
+        let first_request = UpdateId(self.next_update);
+        self.sent.push(Entry { next, reason, is_logged: false, superblock: None, first_request });
+        self.request = Request::Due(0);
+    }
+
+    /// Returns the request for the latest entry if it is due.
+    pub(crate) fn request(&mut self, now: Nanos) -> Option<Action> {
+        self.retry_at().filter(|at| *at <= now)?;
+        let entry = self.sent.last()?;
+        let update = UpdateId(self.next_update);
         self.next_update += 1;
-        id
+        self.request = Request::InFlight(update);
+        self.behind_since.get_or_insert(now);
+        Some(Action::Update {
+            update,
+            expect: self.recorded.version(),
+            committed: self.config.config_number,
+            next: Box::new(entry.next.clone()),
+            reason: entry.reason,
+        })
     }
 
-    /// Starts a membership update. No other update may be pending.
-    pub(crate) fn propose(&mut self, next: Config, reason: UpdateReason) -> UpdateId {
-        let id = self.fresh_id();
-        self.pending = Some(PendingUpdate { id, next, reason, retry_at: None });
-        id
-    }
-
-    /// Returns the pending update with a new ID if its retry is due.
-    pub(crate) fn retry(&mut self, now: Nanos) -> Option<(UpdateId, Config, UpdateReason)> {
-        if self.pending.as_ref().is_none_or(|s| s.retry_at.is_none_or(|at| at > now)) {
-            return None;
+    /// Notes that the driver has logged the update of this request.
+    pub(crate) fn logged(&mut self, id: UpdateId) {
+        if let Some(entry) = self.sent.last_mut() {
+            entry.is_logged |= (entry.first_request.0..self.next_update).contains(&id.0);
         }
-        let id = self.fresh_id();
-        let pending = self.pending.as_mut()?;
-        // Each attempt has its own ID, so that a late response to an earlier attempt cannot schedule a second retry.
-        pending.id = id;
-        pending.retry_at = None;
-        Some((id, pending.next.clone(), pending.reason))
     }
 
-    /// Processes a response from the membership store.
+    /// Lets superblocks contain the latest entry from this version on.
+    pub(crate) fn store_from(&mut self, version: u64) {
+        if let Some(entry) = self.sent.last_mut() {
+            entry.superblock = Some(version);
+        }
+    }
+
+    /// Returns the configuration for the superblock of a replica. Its number never decreases, because an opener relies
+    /// on finding an ejection wherever it was stored.
+    pub(crate) fn for_superblock(&self, replica: &ReplicaId) -> Config {
+        let is_stored = |entry: &&Entry| entry.superblock.is_some() && entry.next.in_sync.contains(replica);
+        let newest = self.uncommitted().iter().rfind(is_stored);
+        newest.map_or_else(|| self.config.clone(), |entry| self.with_sets_of(&entry.next))
+    }
+
+    /// Returns the record with the number and the sets of a later entry. A rebuild starts only once the store has it.
+    fn with_sets_of(&self, entry: &Config) -> Config {
+        Config {
+            config_number: entry.config_number,
+            in_sync: entry.in_sync.clone(),
+            rebuilding: entry.rebuilding.intersection(&self.recorded.rebuilding).cloned().collect(),
+            checkpoints: entry.checkpoints.clone(),
+            ..self.recorded.clone()
+        }
+    }
+
+    /// Makes the first `count` entries the committed ones.
+    pub(crate) fn commit(&mut self, count: usize) {
+        self.committed = count;
+        let last = count.checked_sub(1).and_then(|index| self.sent.get(index));
+        self.config = last.map_or_else(|| self.recorded.clone(), |entry| self.with_sets_of(&entry.next));
+    }
+
+    /// Processes a response from the membership store. Only the latest request counts, because its response includes
+    /// whatever the store did with the earlier ones.
     pub(crate) fn answer(&mut self, id: UpdateId, outcome: UpdateOutcome, retry_at: Nanos) -> UpdateResult {
-        let Some(pending) = self.pending.as_mut().filter(|s| s.id == id && s.retry_at.is_none()) else {
+        if self.request != Request::InFlight(id) {
             return UpdateResult::Ignored;
+        }
+        self.request = Request::Due(retry_at);
+        let current = match outcome {
+            UpdateOutcome::Committed => return self.record(self.sent.len()),
+            UpdateOutcome::Unknown => return UpdateResult::Unsettled { unknown: true },
+            UpdateOutcome::Refused { current } => current,
         };
-        match outcome {
-            UpdateOutcome::Committed => self.commit(),
-            // An earlier attempt has committed. This arm must come first, or the next one would treat that record as
-            // foreign.
-            UpdateOutcome::Refused { current } if is_same_record(&current, &pending.next) => self.commit(),
-            UpdateOutcome::Refused { current } if current.version() != self.config.version() => {
-                UpdateResult::Superseded(Box::new(current))
-            }
-            UpdateOutcome::Refused { .. } => {
-                pending.retry_at = Some(retry_at);
-                UpdateResult::Unsettled { unknown: false }
-            }
-            UpdateOutcome::Unknown => {
-                pending.retry_at = Some(retry_at);
-                UpdateResult::Unsettled { unknown: true }
-            }
+        match self.sent.iter().rposition(|entry| is_same_record(&current, &entry.next)) {
+            Some(index) => self.record(index + 1), // An earlier request has been applied.
+            None if current.version() == self.recorded.version() => UpdateResult::Unsettled { unknown: false },
+            None => UpdateResult::Superseded(Box::new(current)),
         }
     }
 
-    pub(crate) fn commit(&mut self) -> UpdateResult {
-        match self.pending.take() {
-            Some(pending) => {
-                self.config = pending.next;
-                UpdateResult::Committed(pending.reason)
-            }
-            None => UpdateResult::Ignored,
+    /// Notes that the store has applied the first `count` entries.
+    pub(crate) fn record(&mut self, count: usize) -> UpdateResult {
+        let Some(reason) = self.sent.first().map(|entry| entry.reason) else { return UpdateResult::Ignored };
+        if let Some(entry) = self.sent.drain(..count).next_back() {
+            self.recorded = entry.next;
         }
+        self.commit(self.committed.saturating_sub(count));
+        if self.sent.is_empty() {
+            self.request = Request::None;
+            self.behind_since = None;
+        } else {
+            self.request = Request::Due(0);
+        }
+        UpdateResult::Recorded(reason)
     }
 }

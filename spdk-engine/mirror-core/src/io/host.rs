@@ -475,7 +475,8 @@ impl Mirror {
     /// Completes a host command and unblocks the commands that wait for its range.
     pub(crate) fn answer(&mut self, slot: u32, result: HostResult, out: &mut Vec<Action>) {
         if let Some(op) = self.host.remove(slot) {
-            if result.is_ok() {
+            let is_confirmed = op.stage == Stage::Confirming && op.hold_until < self.confirmed_until();
+            if result.is_ok() && !is_confirmed {
                 self.assert_may_acknowledge(op.op, op.need.without(op.ok));
             }
             self.lease.held -= usize::from(op.stage == Stage::Confirming);

@@ -11,13 +11,17 @@
 //! read. Probes are sent once half of the lease has elapsed, so that a steady stream of reads never waits. They are
 //! also sent while reads are waiting because the lease has expired. A volume without reads sends no probes.
 //!
+//! A waiting read also succeeds once every required replica has completed an I/O that was sent after the read had its
+//! data. No newer engine existed at that time, so replicas that respond more slowly than the lease lasts still serve
+//! reads.
+//!
 //! After an open, reads also wait while the superblock of an in-sync replica still lists a removed replica. The removed
 //! replica may lack an unacknowledged write that this engine would return. If the engine, the in-sync replicas and the
 //! membership record were all lost now, recovery would trust that replica, and data that was already read would
 //! disappear (rules 6 and 21).
 //!
-//! *Invariants.* A replica is required if it is in sync in the committed record or in a pending update, since the next
-//! engine may find either. Each leg has at most one probe in flight. A waiting read keeps its range lock, so no write
+//! *Invariants.* A replica is required if it is in sync in any unsettled set, since the next engine may find any of
+//! them. Each leg has at most one probe in flight. A waiting read keeps its range lock, so no write
 //! can invalidate its data.
 //!
 //! *Failures.* A disconnected replica cannot confirm the lease. The read waits until the replica reconnects or leaves
@@ -32,8 +36,8 @@ use crate::mirror::legs::{Leg, LegMask, Owner};
 
 /// Number of consecutive failed probes after which a replica is ejected.
 const FAILED_PROBES_MAX: u32 = 8;
-/// The pause between failed probes is the lease duration divided by this value.
-const PROBE_PAUSE_DIVISOR: Nanos = 20;
+/// The pause between failed probes is the grace window divided by this value.
+const PROBE_PAUSE_DIVISOR: Nanos = 2;
 
 /// State of the read lease.
 #[derive(Debug, Default)]
@@ -89,6 +93,14 @@ impl Mirror {
         self.lease.required.iter().map(end).min().unwrap_or(0)
     }
 
+    /// Returns a limit for the deadlines of waiting reads. A read with an earlier deadline had its data before the last
+    /// I/O that each required leg has completed was sent.
+    pub(crate) fn confirmed_until(&self) -> Nanos {
+        let confirmed =
+            self.lease.required.iter().map(|id| self.legs.get(id).and_then(|l| l.confirmed)).min().flatten();
+        confirmed.filter(|_| !self.meta.outdated).map_or(0, |at| at.saturating_add(self.options.lease_hold_ns))
+    }
+
     /// Completes reads that the lease allows, fails reads that have timed out, and probes replicas that have not
     /// confirmed for half a lease.
     pub(crate) fn pump_lease(&mut self, out: &mut Vec<Action>) {
@@ -100,6 +112,8 @@ impl Mirror {
             self.end_holds(|_| Some(Ok(())), out);
         }
         let now = self.now;
+        let confirmed_until = self.confirmed_until();
+        self.end_holds(|until| (until < confirmed_until).then_some(Ok(())), out);
         self.end_holds(|until| (until <= now).then_some(Err(HostError::PathGone)), out);
         if self.lease.held > 0 || std::mem::take(&mut self.lease.renew) {
             self.send_probes(out);
@@ -136,7 +150,7 @@ impl Mirror {
     /// Handles the completion of a probe. A replica whose response does not confirm the lease is probed again after a
     /// pause. After repeated failures it is ejected if possible, because it would block every read.
     pub(crate) fn probe_done(&mut self, id: LegId, result: Result<(), LegError>) {
-        let after = self.now.saturating_add(self.options.lease_ns / PROBE_PAUSE_DIVISOR);
+        let after = self.now.saturating_add(self.options.grace_ns / PROBE_PAUSE_DIVISOR);
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.probing = false;
         match result {

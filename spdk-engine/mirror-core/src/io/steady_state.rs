@@ -82,7 +82,7 @@ impl Mirror {
     /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
     pub(crate) fn update_steady_state(&mut self, next: Option<Nanos>) {
         let undisturbed = self.life == Lifecycle::Running
-            && self.gate.pending.is_none()
+            && self.gate.is_settled()
             && self.barrier.is_none()
             && self.snapshot.is_none()
             && self.revert.is_none()

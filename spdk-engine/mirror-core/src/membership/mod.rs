@@ -1,14 +1,17 @@
-//! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12).
+//! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12,
+//! 33, 34).
 //!
 //! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_update`] compares the flags with
-//! the record and requests one update at a time, most urgent first: leave, snapshot, revert, expand, abandon a rebuild,
-//! start a rebuild, join, close. An update takes effect only when it is committed.
+//! the record and requests the most urgent update: leave, snapshot, revert, expand, abandon a rebuild, start a rebuild,
+//! join, close. All but the first wait until the store has confirmed the earlier ones. An update takes effect only when
+//! it is committed, by the store or on the superblocks ([`majority`]).
 //!
 //! *Handling of an in-sync replica whose connection is lost.*
 //!
 //! | other in-sync replicas | after | result |
 //! |---|---|---|
 //! | all lost too | – | wait indefinitely (the engine assumes that it is partitioned) |
+//! | half or more are unreachable | see [`verdict`] | ejected only if rule 34 allows it |
 //! | most appear unhealthy (see [`partition`]) | `grace_long_ns` | ejected, if `S` may shrink |
 //! | healthy | `grace_ns` (`grace_long_ns` if announced) | ejected, if `S` may shrink |
 //! | healthy, `S` is at `minInSync` | – | frozen; the replica may reconnect at any time |
@@ -16,7 +19,9 @@
 //! A lost rebuild target is dropped after `grace_ns` if a host command or another operation is waiting for it.
 //! Otherwise, `grace_long_ns` applies.
 //!
+//! [`majority`]: crate::membership::majority
 //! [`partition`]: crate::membership::partition
+//! [`verdict`]: crate::membership::verdict
 //!
 //! *Invariants.* The last remaining in-sync replica is never marked for ejection. `k` increases with every update of a
 //! set.
@@ -25,9 +30,12 @@
 //! before the update that adds it to `S` is sent. If it fails after that update is sent, it counts as in sync and is
 //! removed by a separate update.
 
+pub mod log;
+pub(crate) mod majority;
 pub(crate) mod partition;
 pub mod record;
 pub(crate) mod straggler;
+pub(crate) mod verdict;
 
 use crate::bitmap::persist::LegMeta;
 use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, UpdateId, UpdateOutcome, UpdateReason};
@@ -59,6 +67,7 @@ impl Mirror {
     pub(crate) fn mark_lost(&mut self, now: Nanos, id: LegId, announced: bool, out: &mut Vec<Action>) {
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.verify_at = None;
+        self.stragglers.unresponsive.remove(id);
         if leg.is_up() {
             leg.link = Link::Lost { since: now, announced };
             self.rescan = true;
@@ -192,7 +201,7 @@ impl Mirror {
     /// Whether a pending update removes this leg's replica, or the leg is not in sync.
     pub(crate) fn removal_is_pending(&self, id: LegId) -> bool {
         let Some(leg) = self.legs.get(id).filter(|l| l.role == Role::Member) else { return true };
-        self.gate.pending.as_ref().is_some_and(|update| !update.next.in_sync.contains(&leg.replica))
+        !self.gate.latest().in_sync.contains(&leg.replica)
     }
 
     /// Restarts the grace window of all lost legs when the first one returns after a total loss (rule 12).
@@ -268,9 +277,11 @@ impl Mirror {
 
     /// Returns how many replicas the record allows to leave `S`.
     fn may_leave(&self) -> usize {
-        let config = &self.gate.config;
-        let min = if self.injects_shrink_below_minimum() { 1 } else { config.members_min() };
-        config.in_sync.len().saturating_sub(min)
+        self.gate.config.in_sync.difference(&self.absent).count().saturating_sub(self.members_min())
+    }
+
+    fn members_min(&self) -> usize {
+        if self.injects_shrink_below_minimum() { 1 } else { self.gate.config.members_min() }
     }
 
     /// Injected bug (rule 12): ejects replicas although all of them were lost.
@@ -320,6 +331,7 @@ impl Mirror {
         // Suspicion is updated before the loop, because it selects the length of the grace windows.
         let suspect = self.is_suspect(now, out);
         Self::emit_on_change(&mut self.suspect, suspect, Event::Suspect, None, out);
+        self.update_verdict_wait(now, out);
         let mut stuck = self.leaving() > self.may_leave() || self.is_stuck_on_meta();
         for id in self.legs.mask(|l| !l.is_up() && !l.is_failed()).iter() {
             let expired = self.grace_end(id).is_some_and(|end| end <= now);
@@ -329,14 +341,20 @@ impl Mirror {
             }
             if member && !self.may_shrink() {
                 stuck = true;
-            } else {
+            } else if !self.is_kept_for_verdict(id) {
                 self.eject_or_drop(id, DropReason::Lost);
             }
         }
+        self.update_verdict_wait(now, out); // Ends the wait if its replicas were ejected.
         if stuck && !self.frozen {
             self.rescan = true;
         }
         Self::emit_on_change(&mut self.frozen, stuck, Event::Frozen, Some(Event::Thawed), out);
+    }
+
+    /// Whether an unreachable leg must stay until rule 34 allows its ejection.
+    fn is_kept_for_verdict(&self, id: LegId) -> bool {
+        self.legs.get(id).is_some_and(|leg| self.gate.requires(&leg.replica)) && self.awaits_verdict()
     }
 
     /// Returns the end of a lost leg's grace window.
@@ -344,7 +362,8 @@ impl Mirror {
         let leg = self.legs.get(id)?;
         let Link::Lost { since, announced } = leg.link else { return None };
         let member = leg.role == Role::Member || (leg.role == Role::Admitted && self.gate.requires(&leg.replica));
-        let long = if member { announced || self.suspect } else { self.delays_only_its_rebuild(id) };
+        let suspect = self.suspect && !self.has_verdict_to_eject();
+        let long = if member { announced || suspect } else { self.delays_only_its_rebuild(id) };
         let window = if long { self.options.grace_long_ns } else { self.options.grace_ns };
         Some(since.saturating_add(window))
     }
@@ -363,7 +382,7 @@ impl Mirror {
     }
 
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
-        let update = self.gate.pending.as_ref().and_then(|s| s.retry_at);
+        let update = self.gate.retry_at();
         let lost = self.legs.iter().filter(|l| !l.is_failed()).filter_map(|l| self.grace_end(l.id));
         let later = self.lease_deadline().into_iter().chain(self.marks.check_at).chain(self.stragglers.check_at);
         let held = self.snapshot_deadline().into_iter().chain(self.revert_deadline()).chain(self.expansion_deadline());
@@ -375,6 +394,7 @@ impl Mirror {
             .chain(self.broken())
             .chain(self.checkpoints.due)
             .chain(self.verification_deadline())
+            .chain(self.verdict_deadlines())
             // An expired deadline can remain, such as that of a lost replica that may not leave. Waking up for it would
             // spin.
             .filter(|at| *at > now)
@@ -383,32 +403,31 @@ impl Mirror {
 
     /// Requests the next membership update, or retries the pending one.
     pub(crate) fn pump_update(&mut self, now: Nanos, out: &mut Vec<Action>) {
+        self.pump_majority(out);
         // Failed rebuild targets are dropped first, so that the update planned below can remove them from `R`.
         self.drop_failed_rebuild_targets(out);
         self.begin_announced(out);
-        let ask = if self.gate.pending.is_some() {
-            self.gate.retry(now)
-        } else {
-            self.plan_update().map(|(next, reason)| {
-                let next = self.with_checkpoints(next);
-                self.assert_may_propose(&next);
-                let update = self.gate.propose(next.clone(), reason);
-                (update, next, reason)
-            })
-        };
-        if let Some((update, next, reason)) = ask {
-            out.push(Action::Update { update, expect: self.gate.config.version(), next: Box::new(next), reason });
+        if let Some((next, reason)) = self.plan_update() {
+            let next = self.with_checkpoints(next);
+            self.assert_may_propose(&next, reason);
+            self.gate.propose(next, reason);
             // The new replica is required as soon as the update is sent, because it may commit without a response
             // (rules 7 and 10).
             if reason == UpdateReason::Join {
                 self.update_expected();
             }
         }
+        out.extend(self.gate.request(now));
     }
 
     fn plan_update(&mut self) -> Option<(Config, UpdateReason)> {
         let recorded = &self.gate.config.rebuilding;
         self.abandoned.retain(|r| recorded.contains(r));
+        if !self.gate.is_caught_up() {
+            // Nothing follows a close or a revert, which end the mirror and delay no host.
+            let is_ending = self.gate.is_pending(UpdateReason::Close) || self.gate.is_pending(UpdateReason::Revert);
+            return if is_ending { None } else { self.plan_leave() };
+        }
         // Removals come first, because acknowledgements are waiting for them (rule 6).
         self.plan_leave()
             .or_else(|| self.plan_snapshot())
@@ -421,7 +440,7 @@ impl Mirror {
     }
 
     pub(crate) fn next_config(&self) -> Config {
-        let mut next = self.gate.config.clone();
+        let mut next = self.gate.latest().clone();
         #[cfg(feature = "injected-bugs")]
         if self.options.bug == Some(crate::InjectedBug::Rule08SameNumber) {
             return next;
@@ -432,17 +451,25 @@ impl Mirror {
 
     /// Plans the removal of ejected replicas, without shrinking `S` below its minimum (rule 6).
     fn plan_leave(&self) -> Option<(Config, UpdateReason)> {
-        if self.leaving() == 0 || self.may_leave() == 0 {
-            return None; // Common case: avoids cloning the record.
+        if self.absent.is_empty() && self.legs.iter().all(|l| l.eject.is_none()) {
+            return None; // The usual case.
         }
-        let leaving = self.legs.iter().filter(|l| l.role == Role::Member && l.eject.is_some());
-        let mut next = self.next_config();
+        let latest = &self.gate.latest().in_sync;
+        let is_marked = |l: &&Leg| l.eject.is_some() && latest.contains(&l.replica);
+        let marked = |role| self.legs.iter().filter(is_marked).filter(move |l| l.role == role).map(|l| &l.replica);
+        let sent = self.legs.mask(|l| l.role == Role::Member && !latest.contains(&l.replica)).len();
         // A failed write can mark more replicas than strict mode lets leave. The others stay required, so the volume
-        // freezes instead of acknowledging on too few replicas.
-        for leg in leaving.take(self.may_leave()) {
-            next.in_sync.remove(&leg.replica);
+        // freezes instead of acknowledging on too few replicas. A replica whose join is unsettled leaves like the others,
+        // but does not replace one, because it is not a source yet.
+        let members = marked(Role::Member).take(self.may_leave().saturating_sub(sent));
+        let leaving = self.absent.intersection(latest).chain(members).chain(marked(Role::Admitted));
+        let mut leaving = leaving.take(latest.len().saturating_sub(self.members_min())).peekable();
+        leaving.peek()?;
+        let mut next = self.next_config();
+        for replica in leaving {
+            next.in_sync.remove(replica);
         }
-        (next.in_sync != self.gate.config.in_sync).then_some((next, UpdateReason::Leave))
+        Some((next, UpdateReason::Leave))
     }
 
     fn plan_abandon(&self) -> Option<(Config, UpdateReason)> {
@@ -481,7 +508,7 @@ impl Mirror {
         Some((next, UpdateReason::Join))
     }
 
-    /// Drops failed rebuild targets that are not in `S` of the committed or the pending record.
+    /// Drops failed rebuild targets that are not in any unsettled set.
     fn drop_failed_rebuild_targets(&mut self, out: &mut Vec<Action>) {
         let gate = &self.gate;
         let failed = |l: &Leg| l.eject.is_some() && l.role != Role::Member && !gate.requires(&l.replica);
@@ -498,7 +525,8 @@ impl Mirror {
         }
         let recorded = &self.gate.config.rebuilding;
         let abandoned = &self.abandoned;
-        let may = |r: &ReplicaId| recorded.contains(r) && !abandoned.contains(r);
+        let latest = &self.gate.latest().rebuilding;
+        let may = |r: &ReplicaId| recorded.contains(r) && latest.contains(r) && !abandoned.contains(r);
         let begin = self.legs.mask(|l| l.role == Role::Announced && l.eject.is_none() && may(&l.replica));
         for id in begin.without(self.slowness.probed).iter() {
             let Some(leg) = self.legs.get_mut(id) else { continue };
@@ -513,7 +541,7 @@ impl Mirror {
         }
     }
 
-    /// Drops a leg whose replica is not in `S` of the committed or the pending record.
+    /// Drops a leg whose replica is not in any unsettled set.
     fn drop_leg(&mut self, id: LegId, out: &mut Vec<Action>) {
         // The copy ends before the leg ID is freed, so that a new leg cannot inherit its windows.
         self.end_copy(id);
@@ -556,71 +584,80 @@ impl Mirror {
         outcome: UpdateOutcome,
         out: &mut Vec<Action>,
     ) {
-        let retry_at = now.saturating_add(self.options.update_retry_ns);
-        match self.gate.answer(update, outcome, retry_at) {
-            UpdateResult::Committed(reason) => self.committed(reason, out),
+        // No host waits for a catch-up, so it is retried less often during an outage of the store.
+        let pause = if self.gate.is_settled() { self.options.grace_ns } else { self.options.update_retry_ns };
+        let before = self.gate.config.clone();
+        let was_ahead = self.gate.is_ahead_of_record();
+        let mut result = self.gate.answer(update, outcome, now.saturating_add(pause));
+        if matches!(result, UpdateResult::Unsettled { unknown: true }) {
+            out.push(Action::Event(Event::UpdateUnknown { update }));
+            if injected!(self.options, Rule07AssumeCommitted) {
+                result = self.gate.record(self.gate.sent().len());
+            }
+        }
+        match result {
+            UpdateResult::Recorded(reason) => {
+                if was_ahead && !self.gate.is_ahead_of_record() {
+                    out.push(Action::Event(Event::RecordCaughtUp));
+                }
+                self.recorded(reason, &before, out);
+            }
             UpdateResult::Superseded(current) => {
                 self.stop(StopReason::Superseded { current: current.version() }, out);
             }
-            UpdateResult::Unsettled { unknown: true } => {
-                out.push(Action::Event(Event::UpdateUnknown { update }));
-                self.inject_assumed_commit(out);
-            }
-            UpdateResult::Unsettled { unknown: false } | UpdateResult::Ignored => {}
+            UpdateResult::Unsettled { .. } | UpdateResult::Ignored => {}
         }
     }
 
-    /// Injected bug (rule 7): treats an unknown outcome as committed.
-    fn inject_assumed_commit(&mut self, out: &mut Vec<Action>) {
-        #[cfg(feature = "injected-bugs")]
-        if self.options.bug == Some(crate::InjectedBug::Rule07AssumeCommitted)
-            && let UpdateResult::Committed(reason) = self.gate.commit()
-        {
-            self.committed(reason, out);
+    /// Acts on an update that the store has applied. `before` is the configuration that was committed until now.
+    fn recorded(&mut self, reason: UpdateReason, before: &Config, out: &mut Vec<Action>) {
+        if reason == UpdateReason::Expand {
+            self.expansion_recorded();
         }
-        let _ = out;
+        if self.gate.config == *before {
+            // The superblocks have committed the update already. They now learn that the record must have it (rule 21).
+            self.meta.refresh();
+        } else {
+            self.committed(out);
+        }
+        // Checkpoints that were reported while a join was pending did not include the new replica.
+        if reason == UpdateReason::Join && self.record() != self.gate.config {
+            out.push(Action::Event(Event::Checkpointed));
+        }
+        // The operation ends after `ConfigChanged`, so that the driver sees the new record before the result.
+        match reason {
+            UpdateReason::Snapshot => self.snapshot_recorded(out),
+            UpdateReason::Revert => self.revert_recorded(out),
+            UpdateReason::Close => self.closed(out),
+            _ => {}
+        }
     }
 
-    fn committed(&mut self, reason: UpdateReason, out: &mut Vec<Action>) {
+    /// Adapts the legs to a new committed configuration.
+    fn committed(&mut self, out: &mut Vec<Action>) {
         let config = self.gate.config.clone();
-        if reason == UpdateReason::Join {
+        let joined = self.legs.mask(|l| l.role == Role::Admitted && config.in_sync.contains(&l.replica));
+        if !joined.is_empty() {
             self.refresh_grace(self.now); // Legs that were lost together get a full grace window from now.
         }
-        let gone = self.legs.mask(|l| l.role == Role::Member && !config.in_sync.contains(&l.replica));
+        self.absent.retain(|replica| self.gate.requires(replica));
+        let gone = self.legs.mask(|l| !self.gate.requires(&l.replica)).and(self.lease.required);
         self.meta.shrunk |= !gone.is_empty();
         for id in gone.iter() {
             // Recorded before the drop, which may free the leg.
             self.note_gone(id);
             self.drop_leg(id, out);
         }
-        for leg in self.legs.iter_mut() {
-            if leg.role == Role::Admitted && config.in_sync.contains(&leg.replica) {
-                leg.role = Role::Member;
-                out.push(Action::Event(Event::Joined { leg: leg.id, replica: leg.replica.clone() }));
-            }
+        for leg in self.legs.iter_mut().filter(|l| joined.contains(l.id)) {
+            leg.role = Role::Member;
+            out.push(Action::Event(Event::Joined { leg: leg.id, replica: leg.replica.clone() }));
         }
         // Regions that may differ need a generation under the new record before acknowledgements resume (rule 9).
         self.advance_stamps();
-        if reason == UpdateReason::Expand {
-            self.expansion_recorded();
-        }
         // Acknowledgements stop waiting for removed legs here, but stay blocked until the survivors have stored the
         // record (rule 6).
         self.update_expected();
         self.meta.outdate();
-        // Checkpoints that were reported while a join was pending did not include the new replica.
-        let behind = reason == UpdateReason::Join && self.record() != config;
         out.push(Action::Event(Event::ConfigChanged { config: Box::new(config) }));
-        out.extend(behind.then_some(Action::Event(Event::Checkpointed)));
-        // The operation ends after `ConfigChanged`, so that the driver sees the new record before the result.
-        if reason == UpdateReason::Snapshot {
-            self.snapshot_recorded(out);
-        }
-        if reason == UpdateReason::Revert {
-            self.revert_recorded(out);
-        }
-        if reason == UpdateReason::Close {
-            self.closed(out);
-        }
     }
 }

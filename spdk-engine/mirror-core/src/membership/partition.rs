@@ -15,8 +15,8 @@
 //!   loss by `grace_long_ns` or more do not count.
 //!
 //! *Invariants.* A responsive replica causes no delay, so a single failure is handled within `grace_ns`. Each leg has
-//! at most one probe in flight. No probe is sent while all legs are connected. If most replicas really have failed,
-//! they are ejected after the long window.
+//! at most one probe in flight. No probe is sent while all legs are connected. If half or more of the replicas are
+//! unreachable, [`super::verdict`] decides whether they are ejected.
 //!
 //! *Failures.* A late response from a silent replica ends the suspicion. If it never responds, its initiator times out,
 //! and it counts as lost.
@@ -122,7 +122,10 @@ impl Mirror {
     }
 
     /// Returns the legs that are *silent*, as defined in the module documentation.
-    fn silent(&self, now: Nanos) -> LegMask {
+    pub(crate) fn silent(&self, now: Nanos) -> LegMask {
+        if self.injects_isolated_losses() {
+            return LegMask::EMPTY;
+        }
         let over = |since: &Nanos| since.saturating_add(self.options.grace_ns) <= now;
         let last = self.legs.iter().filter_map(lost_since).filter(over).max();
         self.legs.mask(|l| l.is_up() && l.confirmed < last)

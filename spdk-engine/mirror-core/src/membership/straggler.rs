@@ -16,7 +16,7 @@
 //!
 //! *Failures.* If most replicas are hung, they get an extra `grace_long_ns`, as when most are lost. If all are hung, or
 //! if they may not leave, the mirror waits indefinitely. A rebuild target that nothing else waits for also gets an
-//! extra `grace_long_ns`.
+//! extra `grace_long_ns`. Half or more of the in-sync replicas are ejected only as [`super::verdict`] allows.
 //!
 //! [`partition`]: crate::membership::partition
 
@@ -35,6 +35,8 @@ pub(crate) struct Stragglers {
     pub(crate) check_at: Option<Nanos>,
     /// End of the engine's last suspension. Earlier I/O counts as sent at this time.
     since: Nanos,
+    /// The legs that were hung at the last check, and those that were about to be (rule 34).
+    pub(crate) unresponsive: LegMask,
 }
 
 /// Outstanding I/O of a leg.
@@ -69,6 +71,7 @@ impl Mirror {
     pub(crate) fn pump_stragglers(&mut self, now: Nanos, out: &mut Vec<Action>) {
         let Some(at) = self.stragglers.check_at.filter(|at| *at <= now) else { return };
         self.stragglers.check_at = None;
+        self.stragglers.unresponsive = LegMask::EMPTY;
         if now > at.saturating_add(self.check_interval()) {
             self.stragglers.since = now; // The check is late, so completions may have arrived without being processed.
             return;
@@ -76,15 +79,30 @@ impl Mirror {
         let outstanding = self.outstanding();
         let pending_io = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
         let hung = self.legs.mask(|l| l.is_sendable() && pending_io(l).is_some_and(|d| d.due <= now));
-        let Some(first) = hung.iter().filter_map(|id| outstanding[id.0 as usize]).map(|d| d.sent).min() else { return };
         let soon = now.saturating_add(self.options.hung_ns / 2);
         let slow = self.legs.mask(|l| pending_io(l).is_some_and(|d| d.due <= soon));
+        let of = |legs: LegMask| legs.iter().filter_map(move |id| outstanding[id.0 as usize]);
+        let Some(first) = of(if hung.is_empty() { slow } else { hung }).map(|d| d.sent).min() else { return };
+        // Idle peers are probed early, and the next check is due when a leg becomes hung, so that hosts wait no longer
+        // than `hung_ns` for one dead replica (rule 33).
         let unheard = self.legs.mask(|l| l.confirmed.is_none_or(|at| at < first));
         self.probe_unheard(unheard.without(slow), out);
+        let next_check = now.saturating_add(self.check_interval());
+        self.stragglers.check_at = of(slow).map(|d| d.due).filter(|due| (now + 1..next_check).contains(due)).min();
+        if hung.is_empty() {
+            return;
+        }
         let bad = slow.or(unheard);
-        let timeout = if self.most_are_unhealthy(first, bad) { self.options.grace_long_ns } else { 0 };
         let any_healthy = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
-        for id in hung.iter().filter(|_| timeout == 0 || any_healthy) {
+        // If the replica on this node is as slow as all others, the cause is not a link, and no move would help.
+        if any_healthy || !self.legs.iter().any(|l| l.local && l.is_healthy_member() && slow.contains(l.id)) {
+            self.stragglers.unresponsive = slow;
+        }
+        self.update_verdict_wait(now, out);
+        let is_suspect = self.most_are_unhealthy(first, bad);
+        let timeout = if is_suspect && !self.has_verdict_to_eject() { self.options.grace_long_ns } else { 0 };
+        let kept = self.legs.mask(|l| l.eject.is_none() && self.is_kept_for_verdict(l.id));
+        for id in hung.without(kept).iter().filter(|_| !is_suspect || any_healthy) {
             let timeout = if self.delays_only_its_rebuild(id) { self.options.grace_long_ns } else { timeout };
             if outstanding[id.0 as usize].is_some_and(|d| d.due.saturating_add(timeout) <= now) {
                 self.end_hung(now, id, out);

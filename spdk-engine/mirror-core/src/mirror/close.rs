@@ -30,6 +30,7 @@ impl Mirror {
             && self.scrub.is_quiesced()
             && self.pages_are_saved()
             && self.barrier.is_none()
+            && !self.expansion_is_deferred()
             // Evaluated last, because it starts a checkpoint and requires that no write is in flight.
             && self.cover_writes()
         {

@@ -14,7 +14,7 @@ pub(crate) mod new;
 pub(crate) mod params;
 pub(crate) mod status;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::bitmap::Bitmap;
 use crate::bitmap::persist::MetaState;
@@ -34,8 +34,9 @@ use crate::io::write_repair::Repairs;
 use crate::membership::partition::Gone;
 use crate::membership::record::{Epoch, ReplicaId, VolumeId};
 use crate::membership::straggler::Stragglers;
+use crate::membership::verdict::Verdicts;
 use crate::mirror::legs::{IoEntry, IoIds, IoTable, LegMask, Legs, MetaPart, Owner, Role};
-use crate::mirror::new::{CoreError, check_bounds, open_bitmap, open_legs};
+use crate::mirror::new::{CoreError, check_bounds, open_bitmap, open_gate, open_legs};
 use crate::mirror::params::{OpenParams, Options};
 use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
@@ -134,6 +135,10 @@ pub struct Mirror {
     pub(crate) barrier: Option<LockKey>,
     /// Replicas whose rebuild was abandoned but that are still in `R`.
     pub(crate) abandoned: Vec<ReplicaId>,
+    /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are ejected.
+    pub(crate) absent: BTreeSet<ReplicaId>,
+    /// State of the wait for a verdict (rule 34).
+    pub(crate) verdicts: Verdicts,
     pub(crate) frozen: bool,
     pub(crate) suspect: bool,
     /// Replicas that recently left the in-sync set (rule 12).
@@ -172,9 +177,16 @@ impl Mirror {
         let served = params.meta.as_ref().and_then(|m| m.served);
         let reverted_and_outdated = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
         let bitmap = open_bitmap(&mut params)?;
-        let legs = open_legs(&params, bitmap.as_ref())?;
+        let gate = open_gate(&params)?;
+        let legs = open_legs(&params, &gate, bitmap.as_ref())?;
+        let lacks_leg = |replica: &&ReplicaId| params.log.is_some() && legs.iter().all(|leg| leg.replica != **replica);
+        let absent: BTreeSet<ReplicaId> = gate.unsettled().flatten().filter(lacks_leg).cloned().collect();
+        let mut meta = MetaState::new(reverted_and_outdated);
+        meta.outdated |= !absent.is_empty();
+        meta.shrunk = !absent.is_empty();
+        let reopens = params.reopens();
         let options = params.options;
-        let opened_single = params.config.in_sync.len() == 1;
+        let opened_single = params.config.in_sync.len() == 1 && gate.is_caught_up();
         let region_slots = if bitmap.is_some() { options.copy_queue_depth } else { 0 };
         let regions = bitmap.as_ref().map_or(0, |w| w.geometry.regions());
         let unit = bitmap.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
@@ -188,10 +200,10 @@ impl Mirror {
             block_size: params.block_size,
             num_blocks: params.num_blocks,
             options,
-            checkpoints: Checkpointer::new(&params.config),
+            checkpoints: Checkpointer::new(&params.config, reopens),
             writes_wait,
             flushes_wait,
-            gate: Gate::new(params.config),
+            gate,
             legs,
             io: IoTable::default(),
             locks: RangeLocks::new(
@@ -204,7 +216,7 @@ impl Mirror {
             repairs: Repairs::default(),
             lease: Lease::default(),
             bitmap,
-            meta: MetaState::new(reverted_and_outdated),
+            meta,
             served,
             marks: Marks::default(),
             regions: Regions::new(region_slots, regions),
@@ -225,6 +237,8 @@ impl Mirror {
             rescan: true,
             barrier: None,
             abandoned: Vec::new(),
+            absent,
+            verdicts: Verdicts::new(reopens),
             frozen: false,
             suspect: false,
             gone: Gone::default(),
@@ -293,6 +307,9 @@ impl Mirror {
             Input::ReplicaCount { count } => self.replica_count = Some(count),
             Input::KeepSlow { keep } => self.slowness.keeps = keep,
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),
+            Input::Movable { movable } => self.apply_movable(movable),
+            Input::Verdict { round, verdict } => self.apply_verdict(round, verdict),
+            Input::UpdateLogged { update } => self.gate.logged(update),
             Input::UpdateAnswer { update, outcome } => self.apply_update_answer(now, update, outcome, out),
             Input::AddLeg { leg, replica, local, meta } => self.apply_add_leg(leg, replica, (local, meta), out),
             Input::RemoveLeg { leg } => self.apply_remove_leg(leg, out),
@@ -371,6 +388,10 @@ impl Mirror {
             // Ejections come before the rescan, so that waiting commands are evaluated against the new set of legs.
             self.expire(now, out);
             self.pump_stragglers(now, out);
+            self.give_up_close(now, out);
+            if self.life == Lifecycle::Stopped {
+                return;
+            }
             self.pump_slowness(out);
             if std::mem::take(&mut self.rescan) {
                 self.rescan_hosts(out);

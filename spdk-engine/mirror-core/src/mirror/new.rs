@@ -8,6 +8,7 @@ use crate::bitmap::persist::LegMeta;
 use crate::events::Nanos;
 use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, STAMPS_PER_BLOCK, page_tag};
 use crate::integrity::checksums::Sums;
+use crate::io::ack_gate::Gate;
 use crate::membership::record::{ConfigError, Lineage, ReplicaId, VolumeId};
 use crate::mirror::legs::{Leg, Legs, Link, Role};
 use crate::mirror::params::{LegInit, OpenParams, Options};
@@ -53,6 +54,9 @@ pub enum CoreError {
         /// Replica of the leg.
         replica: ReplicaId,
     },
+    /// The owner cannot reopen the volume from its log.
+    #[error("the volume cannot be reopened from the update log, because {0}: open it through the membership store")]
+    Log(&'static str),
     /// The resync source is not in sync.
     #[error("the resync source is leg {0}, whose replica is not in in_sync")]
     ResyncFrom(u32),
@@ -129,6 +133,7 @@ pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, Cor
         params.legs.iter().any(|leg| leg.changed || (leg.rolled_back && params.config.in_sync.contains(&leg.replica)));
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
     let mut bitmap = Bitmap::new(geometry, inherited, options, params.config.epoch);
+    bitmap.stamps.skip_reopens(params.reopens());
     bitmap.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
     #[cfg(feature = "injected-bugs")]
     {
@@ -172,13 +177,44 @@ pub(crate) fn known_instance(instance: &str) -> String {
     if instance.len() > INSTANCE_BYTES_MAX { String::new() } else { instance.to_owned() }
 }
 
-pub(crate) fn open_legs(params: &OpenParams, bitmap: Option<&Bitmap>) -> Result<Legs, CoreError> {
+/// Creates the gate from the stored record, or from the log if the owner reopens the volume.
+pub(crate) fn open_gate(params: &OpenParams) -> Result<Gate, CoreError> {
+    let Some(log) = &params.log else { return Ok(Gate::new(params.config.clone())) };
+    let latest = log.latest();
+    let mut steps = std::iter::once(&log.recorded).chain(&log.sent).zip(&log.sent);
+    steps.try_for_each(|(before, next)| before.check_successor(next))?;
+    if !log.may_reopen() {
+        return Err(CoreError::Log(
+            "it contains a close, a revert or an expansion, or its count of reopens is invalid",
+        ));
+    }
+    if latest.version() != params.config.version() || latest.in_sync != params.config.in_sync {
+        return Err(CoreError::Log("config is not its latest entry"));
+    }
+    let mut gate = Gate::reopen(log);
+    gate.config.keep_checkpoints(&params.config);
+    let staying = || params.legs.iter().filter(|leg| latest.in_sync.contains(&leg.replica));
+    // A replica whose join is unsettled is neither a source nor the target of a resync.
+    let is_member = |leg: &LegInit| gate.config.in_sync.contains(&leg.replica);
+    let has_source =
+        staying().any(is_member) && staying().all(|leg| is_member(leg) || !(leg.changed || leg.rolled_back));
+    if !has_source || staying().count() < latest.members_min().min(latest.in_sync.len()) {
+        return Err(CoreError::Log("too few in-sync replicas are usable"));
+    }
+    Ok(gate)
+}
+
+pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: Option<&Bitmap>) -> Result<Legs, CoreError> {
     let mut legs = Legs::new();
     for LegInit { leg, replica, local, up, meta, instance, changed, rolled_back } in &params.legs {
-        let role = if params.config.in_sync.contains(replica) { Role::Member } else { Role::Announced };
+        let role = match params.config.in_sync.contains(replica) {
+            true if gate.config.in_sync.contains(replica) => Role::Member,
+            true => Role::Admitted,
+            false => Role::Announced,
+        };
         // The grace window of a leg that is down starts with the first input, which provides the time.
         let link = if *up { Link::Up } else { Link::Lost { since: Nanos::MAX, announced: false } };
-        let known = role == Role::Member || params.config.rebuilding.contains(replica);
+        let known = role != Role::Announced || params.config.rebuilding.contains(replica);
         let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link);
         fresh.instance = known_instance(instance);
         // The leg is not read until all regions are resynchronized.
@@ -194,7 +230,7 @@ pub(crate) fn open_legs(params: &OpenParams, bitmap: Option<&Bitmap>) -> Result<
         }
     }
     let without = params.config.in_sync.iter().find(|r| !legs.iter().any(|l| l.replica == **r));
-    match without {
+    match without.filter(|_| params.log.is_none()) {
         // Injected bug (rule 15): opens with in-sync replicas that have no leg.
         #[cfg(feature = "injected-bugs")]
         Some(_) if params.options.bug == Some(crate::InjectedBug::Rule15OpenKeepsUnpromoted) => Ok(legs),

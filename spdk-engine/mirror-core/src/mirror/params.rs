@@ -3,6 +3,7 @@
 use crate::events::{LegId, Nanos};
 use crate::format::{RegionBits, STAMPS_PER_BLOCK};
 use crate::integrity::checksums::SumOptions;
+use crate::membership::log::UpdateLog;
 use crate::membership::record::{Config, Epoch, ReplicaId};
 
 /// A leg at the time of opening.
@@ -119,7 +120,8 @@ impl Default for Options {
             sums: None,
             paced: false,
             prefer_local: true,
-            lease_ns: 10_000_000_000,
+            // A failover waits for the lease, which runs out while the failure is being detected.
+            lease_ns: 2_000_000_000,
             // The typical command timeout, after which a host resets the path itself.
             lease_hold_ns: 30_000_000_000,
             region_blocks: 0,
@@ -150,8 +152,11 @@ pub struct OpenParams {
     pub block_size: u32,
     /// Size of the volume in blocks; equals `config.size_blocks`.
     pub num_blocks: u64,
-    /// The stored membership record, at this engine's epoch.
+    /// The stored membership record, at this engine's epoch. With `log`, the latest entry of the log.
     pub config: Config,
+    /// The log of this engine, if it reopens the volume without the membership store (rule 33). The mirror settles the
+    /// logged updates. It ejects in-sync replicas that have no leg, and no command succeeds until that is committed.
+    pub log: Option<UpdateLog>,
     /// One leg for every replica in `S`, and one for each connected replica in `R`.
     pub legs: Vec<LegInit>,
     /// Source of a full resync, which is copied to the other in-sync replicas before any host command is served. Used
@@ -167,4 +172,11 @@ pub struct OpenParams {
     pub hosts_must_detach: bool,
     /// Limits and timeouts.
     pub options: Options,
+}
+
+impl OpenParams {
+    /// Returns how many earlier mirrors may have run in this epoch.
+    pub(crate) fn reopens(&self) -> u8 {
+        self.log.as_ref().map_or(0, |log| log.reopens)
+    }
 }

@@ -6,18 +6,24 @@ use crate::events::{HostId, IoId, LegId, Nanos};
 use crate::integrity::checksum_io::PageSpace;
 use crate::integrity::scrub::ScrubStatus;
 use crate::membership::record::{Config, ReplicaId};
+use crate::membership::verdict::VerdictWait;
 use crate::mirror::legs::{Leg, Owner, Role};
 use crate::rebuild::CopyProgress;
 
 /// Status report of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// The committed record, with the checkpoints that are confirmed by now.
+    /// The committed configuration, with the checkpoints that are confirmed by now. While `updating` is set, it may
+    /// contain ejections that the membership store does not have (rule 33).
     pub config: Config,
     /// Host commands in flight.
     pub inflight: usize,
-    /// A membership update is pending.
+    /// The membership store has not confirmed the latest update.
     pub updating: bool,
+    /// Whether the attachment can move to another node, as the driver has reported.
+    pub movable: bool,
+    /// The wait for a verdict, if half or more of the in-sync replicas are unreachable (rule 34).
+    pub verdict_wait: Option<VerdictWait>,
     /// `S` may not shrink further and acknowledgements wait.
     pub frozen: bool,
     /// Hosts are waiting for a resync.
@@ -157,7 +163,9 @@ impl Mirror {
         Status {
             config: self.record(),
             inflight: self.host.len(),
-            updating: self.gate.pending.is_some(),
+            updating: !self.gate.is_caught_up(),
+            movable: self.verdicts.movable,
+            verdict_wait: self.verdicts.wait.clone(),
             frozen: self.frozen,
             resyncing: self.barrier.is_some() || self.writes_wait,
             held_reads: self.lease.held,

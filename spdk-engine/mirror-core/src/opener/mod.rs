@@ -529,6 +529,7 @@ impl Opener {
             block_size: self.params.block_size,
             num_blocks: config.size_blocks,
             config,
+            log: None,
             legs,
             resync_from: self.resync_from,
             meta,

@@ -12,12 +12,16 @@
 //! have stored the record in the new layout. Earlier writes need no write-intent bit, because they are flushed and
 //! covered by a checkpoint (rule 24).
 //!
+//! Writes are not paused for a membership store that is late (rule 33). The expansion is then *deferred*: hosts continue
+//! in the old layout, and the stages start again when the store has responded. If the new size is recorded by then,
+//! `Recording` is skipped.
+//!
 //! *Invariants.*
 //! - The new size is recorded only when every replica in `S` has been expanded.
 //! - The new size is reported ([`Action::ExpandDone`](crate::Action::ExpandDone)) only when every replica in `S` has
 //!   stored it.
-//! - No metadata is written from `Settling` until the outcome of the update is known, so a write in the old layout
-//!   cannot corrupt the new one.
+//! - No metadata is written from `Settling` until the layout changes or the expansion is deferred, so a write in the old
+//!   layout cannot corrupt the new one.
 //! - An expansion starts only when there is no dirty region, rebuild, snapshot or revert. No replica joins while it
 //!   runs.
 //!
@@ -30,7 +34,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::bitmap::Bitmap;
 use crate::bitmap::persist::LegMeta;
 use crate::bitmap::resync::Regions;
-use crate::events::{Action, BlockRange, ExpandError, LegError, LegId, Nanos, Op, Payload, UpdateReason};
+use crate::events::{Action, BlockRange, DropReason, ExpandError, LegError, LegId, Nanos, Op, Payload, UpdateReason};
 use crate::format::{Geometry, RegionBits};
 use crate::invariants::{Violation, ensure};
 use crate::io::host::Stage as HostStage;
@@ -41,6 +45,8 @@ use crate::mirror::{Lifecycle, Mirror};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// Waits for the membership store, without pausing writes.
+    Deferred,
     /// Waits for in-flight writes.
     Draining,
     /// Waits for every in-sync replica to flush.
@@ -68,7 +74,25 @@ pub(crate) struct Expansion {
 impl Mirror {
     /// Whether writes are paused for an expansion.
     pub(crate) fn expansion_holds(&self) -> bool {
+        self.expansion.as_ref().is_some_and(|e| !matches!(e.stage, Stage::Deferred | Stage::Publishing))
+    }
+
+    /// Whether the new size is or may be recorded, although the mirror has continued in the old layout.
+    pub(crate) fn expansion_is_deferred(&self) -> bool {
+        let is_old_layout = |e: &Expansion| !matches!(e.stage, Stage::Recording | Stage::Publishing);
+        self.expansion.as_ref().is_some_and(is_old_layout) && !self.expansion_is_early()
+    }
+
+    /// Whether the record has a size whose layout the mirror does not use yet.
+    fn is_new_size_recorded(&self) -> bool {
+        self.gate.config.size_blocks != self.num_blocks
+    }
+
+    /// Whether an expansion is in progress whose membership update has not been requested yet.
+    fn expansion_is_early(&self) -> bool {
         self.expansion.as_ref().is_some_and(|e| e.stage != Stage::Publishing)
+            && !self.gate.is_pending(UpdateReason::Expand)
+            && !self.is_new_size_recorded()
     }
 
     /// Pauses a command until the new size is recorded.
@@ -85,7 +109,9 @@ impl Mirror {
     }
 
     pub(crate) fn expansion_deadline(&self) -> Option<Nanos> {
-        self.expansion.as_ref().filter(|e| e.is_early()).map(|e| e.until)
+        let until = self.expansion.as_ref().filter(|_| self.expansion_is_early()).map(|e| e.until);
+        let late_at = self.store_late_at().filter(|at| self.expansion_holds() && *at > self.now);
+        until.into_iter().chain(late_at).min()
     }
 
     pub(crate) fn apply_expand(
@@ -155,9 +181,10 @@ impl Mirror {
     pub(crate) fn pump_expand(&mut self, out: &mut Vec<Action>) {
         let Some(expansion) = &self.expansion else { return };
         // The timeout does not apply once the membership update may have been sent, because it could still commit.
-        if expansion.is_early() && expansion.until <= self.now {
+        if self.expansion_is_early() && expansion.until <= self.now {
             return self.end_expansion(Err(ExpandError::TooSlow), out);
         }
+        self.defer_or_resume_expansion();
         // Drain before flushing, because a flush covers only completed writes.
         self.drain_for_expansion();
         self.flush_for_expansion(out);
@@ -165,8 +192,31 @@ impl Mirror {
         if expansion.stage == Stage::Settling && self.is_quiesced() {
             // The layout may change only when no metadata write in the old layout is in flight.
             self.set_expansion(Stage::Recording);
+            if self.is_new_size_recorded() {
+                self.expansion_recorded();
+                self.update_expected();
+                self.meta.outdate();
+            }
         } else if expansion.stage == Stage::Publishing && (self.meta.carried || self.injects_publish_before_stored()) {
             self.end_expansion(Ok(()), out);
+        }
+    }
+
+    /// Lets writes continue while the expansion would pause them without a limit, and starts it again afterwards.
+    fn defer_or_resume_expansion(&mut self) {
+        let is_recorded = self.is_new_size_recorded();
+        let must_wait = if is_recorded { self.inherited_left() > 0 } else { self.is_store_late() };
+        if must_wait && self.expansion_holds() {
+            self.set_expansion(Stage::Deferred);
+            self.release_for_expansion();
+            self.meta.pump = true;
+            self.rescan = true;
+        } else if !must_wait
+            && self.expansion.as_ref().is_some_and(|e| e.stage == Stage::Deferred)
+            // A flush of the earlier attempt does not cover the writes since.
+            && !self.io.in_flight().any(|entry| entry.owner == Owner::ExpandFlush)
+        {
+            self.set_expansion(Stage::Draining);
         }
     }
 
@@ -182,7 +232,8 @@ impl Mirror {
         }
         let drained = self.host.changes_are_drained();
         let idle = self.repairs.is_idle() && self.regions.is_idle() && self.inherited_left() == 0;
-        if drained && idle && self.gate.pending.is_none() && self.cover_writes() {
+        let is_settled = self.gate.is_caught_up() || self.is_new_size_recorded();
+        if drained && idle && is_settled && self.cover_writes() {
             self.set_expansion(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
     }
@@ -197,7 +248,8 @@ impl Mirror {
                 self.send(leg, Owner::ExpandFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
-        let flushed = need.without(done).is_empty() && self.no_ejection_pending();
+        // A round that has begun meanwhile must end first, because it writes metadata.
+        let flushed = need.without(done).is_empty() && self.no_ejection_pending() && self.marks.is_idle();
         self.set_expansion(if flushed { Stage::Settling } else { Stage::Flushing { sent, done } });
     }
 
@@ -216,12 +268,20 @@ impl Mirror {
     }
 
     pub(crate) fn expand_flush_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        if !self.expansion.as_ref().is_some_and(|e| matches!(e.stage, Stage::Flushing { .. })) {
+            return;
+        }
+        let flushed = match result {
+            Ok(()) => true,
+            Err(LegError::Gone) => false,
+            Err(error) if self.expansion_is_early() => return self.end_expansion(Err(ExpandError::Flush(error)), out),
+            // A recorded size cannot be taken back. The last in-sync replica has no peer to differ from.
+            Err(error) => !self.eject_or_drop(leg, DropReason::WriteFailed(error)),
+        };
         let Some(Stage::Flushing { sent, done }) = self.expansion.as_mut().map(|e| &mut e.stage) else { return };
         sent.remove(leg);
-        match result {
-            Ok(()) => done.insert(leg),
-            Err(LegError::Gone) => {}
-            Err(error) => self.end_expansion(Err(ExpandError::Flush(error)), out),
+        if flushed {
+            done.insert(leg);
         }
     }
 
@@ -241,15 +301,16 @@ impl Mirror {
         Some((next, UpdateReason::Expand))
     }
 
-    /// Switches to the new layout after the new size has been recorded.
+    /// Switches to the new layout after the new size has been recorded, unless the expansion was deferred.
     pub(crate) fn expansion_recorded(&mut self) {
-        let Some(expansion) = &mut self.expansion else { return };
+        let Some(expansion) = self.expansion.as_mut().filter(|e| e.stage == Stage::Recording) else { return };
         expansion.stage = Stage::Publishing;
         self.num_blocks = expansion.num_blocks;
         if let (Some(bitmap), Some(geometry)) = (&mut self.bitmap, expansion.geometry) {
             let mut fresh =
                 Bitmap::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
             fresh.copy_injected_bugs(bitmap);
+            fresh.stamps.continue_after(&bitmap.stamps);
             fresh.sums = open_sums(&self.options, &self.volume, &self.gate.config.lineage, &geometry);
             *bitmap = fresh;
             for leg in self.legs.iter_mut().filter(|l| l.meta.is_some()) {
@@ -281,7 +342,7 @@ impl Mirror {
 
     /// Aborts the expansion for a close, unless the new size may already be recorded.
     pub(crate) fn close_expansion(&mut self, out: &mut Vec<Action>) {
-        if self.expansion.as_ref().is_some_and(Expansion::is_early) {
+        if self.expansion_is_early() {
             self.end_expansion(Err(ExpandError::Closing), out);
         }
     }
@@ -298,7 +359,7 @@ impl Mirror {
     pub(crate) fn check_expansion(&self) -> Result<(), Violation> {
         let Some(expansion) = &self.expansion else { return Ok(()) };
         ensure(!self.has_rebuild_targets(), "no rebuild runs during an expansion (rule 20)")?;
-        let may_write = matches!(expansion.stage, Stage::Draining | Stage::Publishing);
+        let may_write = matches!(expansion.stage, Stage::Deferred | Stage::Draining | Stage::Publishing);
         ensure(may_write || self.host.changes_are_drained(), "writes are paused while the layout changes (rule 20)")
     }
 
@@ -336,11 +397,6 @@ impl Mirror {
 }
 
 impl Expansion {
-    /// Whether the membership update has not been requested yet.
-    fn is_early(&self) -> bool {
-        !matches!(self.stage, Stage::Recording | Stage::Publishing)
-    }
-
     /// Returns the result to report when the mirror stops. Paused commands fail together with all others.
     pub(crate) fn stopped(self) -> Action {
         Action::ExpandDone { num_blocks: self.num_blocks, result: Err(ExpandError::Stopped) }

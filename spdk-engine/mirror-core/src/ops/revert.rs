@@ -120,7 +120,7 @@ impl Mirror {
         if !self.injects_unprepared_replica() {
             // If the engine may be partitioned, the replicas that lack the head may be healthy, so they are not ejected
             // (rule 12).
-            let suspect = self.suspect && !missed.is_empty();
+            let suspect = self.may_be_cut_off_from(missed);
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
                 return self.end_revert(RevertError::MayNotShrink { missed }, out);
@@ -160,7 +160,7 @@ impl Mirror {
 
     /// Whether the membership update that records the revert is pending.
     fn is_recording_revert(&self) -> bool {
-        self.revert.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == UpdateReason::Revert)
+        self.revert.is_some() && self.gate.is_pending(UpdateReason::Revert)
     }
 
     /// Advances the revert in progress.
@@ -171,7 +171,7 @@ impl Mirror {
             return self.end_revert(RevertError::TooSlow, out);
         }
         // A pending update may add a replica, which must prepare the head too.
-        if revert.stage != Stage::Waiting || self.gate.pending.is_some() {
+        if revert.stage != Stage::Waiting || !self.gate.is_caught_up() {
             return;
         }
         let id = revert.head.id.clone();

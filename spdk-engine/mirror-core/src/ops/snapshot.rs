@@ -20,6 +20,9 @@
 //! *Failures.* See [`SnapshotError`]. Writes resume immediately, and the driver must delete any snapshots that were
 //! taken. The pause ends at its deadline regardless of the driver. If the membership update is still pending at the
 //! deadline, writes resume and the update continues, because all in-sync replicas already have the snapshot.
+//!
+//! Writes are not paused for a membership store that is late (rule 33). A snapshot that has not been taken yet pauses
+//! them again when the record has caught up.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -80,9 +83,11 @@ impl Mirror {
         }
     }
 
-    /// Returns the deadline of the pause.
+    /// Returns the time at which the snapshot times out or its pause may end.
     pub(crate) fn snapshot_deadline(&self) -> Option<Nanos> {
-        self.snapshot.as_ref().filter(|s| s.holds).map(|s| s.until)
+        let snapshot = self.snapshot.as_ref().filter(|s| s.holds || !self.is_recording())?;
+        let late_at = self.store_late_at().filter(|at| snapshot.holds && *at > self.now);
+        Some(late_at.map_or(snapshot.until, |at| at.min(snapshot.until)))
     }
 
     /// Whether a snapshot, a revert or an expansion currently blocks joins.
@@ -132,7 +137,7 @@ impl Mirror {
         if !self.injects_missed_snapshot() {
             // If the engine may be partitioned, the replicas that missed the snapshot may be healthy, so they are not
             // ejected (rule 12).
-            let suspect = self.suspect && !missed.is_empty() && !self.injects_eject_while_suspect();
+            let suspect = self.may_be_cut_off_from(missed) && !self.injects_eject_while_suspect();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
                 return self.end_snapshot(Err(SnapshotError::MayNotShrink { missed }), out);
@@ -174,18 +179,24 @@ impl Mirror {
 
     /// Whether the membership update that records the snapshot is pending.
     fn is_recording(&self) -> bool {
-        self.snapshot.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == UpdateReason::Snapshot)
+        self.snapshot.is_some() && self.gate.is_pending(UpdateReason::Snapshot)
     }
 
     /// Advances the snapshot in progress.
     pub(crate) fn pump_snapshot(&mut self, out: &mut Vec<Action>) {
         let Some(snapshot) = &self.snapshot else { return };
-        if snapshot.holds && snapshot.until <= self.now {
-            if !self.is_recording() {
-                return self.end_snapshot(Err(SnapshotError::TooSlow), out);
-            }
-            // Writes may resume before the update completes, because every in-sync replica already has the snapshot.
+        let is_expired = snapshot.until <= self.now;
+        if is_expired && !self.is_recording() {
+            return self.end_snapshot(Err(SnapshotError::TooSlow), out);
+        }
+        // Writes may resume before the replicas begin to take the snapshot, and once they have it.
+        let needs_pause = matches!(snapshot.stage, Stage::Flushing { .. } | Stage::Held);
+        if !needs_pause && (is_expired || self.is_store_late()) {
             self.release_held();
+        }
+        let may_pause = self.gate.is_caught_up() && !self.injects_no_pause();
+        if let Some(snapshot) = self.snapshot.as_mut().filter(|s| s.stage == Stage::Draining) {
+            snapshot.holds |= may_pause;
         }
         // Drain before flushing, because a flush covers only completed writes.
         self.drain_for_snapshot();
@@ -199,7 +210,7 @@ impl Mirror {
         let drained = self.host.changes_are_drained() || self.injects_no_pause();
         let equal = self.inherited_left() == 0 || self.injects_snapshot_while_dirty();
         // A pending membership update may still change the in-sync set.
-        if drained && equal && self.repairs.is_idle() && self.gate.pending.is_none() {
+        if drained && equal && self.repairs.is_idle() && self.gate.is_caught_up() {
             self.set_stage(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
     }

@@ -71,6 +71,17 @@ impl Stamps {
         }
     }
 
+    /// Skips the generations that earlier mirrors of the same epoch may have used (rule 33). A replica that is absent
+    /// now may hold one that no in-sync replica has, so the stored generations cannot tell where to continue.
+    pub(crate) fn skip_reopens(&mut self, reopens: u8) {
+        self.change = u32::from(reopens) << (u32::BITS - u8::BITS);
+    }
+
+    /// Continues the generations of `earlier` in a new layout.
+    pub(crate) fn continue_after(&mut self, earlier: &Self) {
+        self.change = earlier.change;
+    }
+
     /// Returns the current generation.
     fn now(&self) -> Stamp {
         match self.by_number {

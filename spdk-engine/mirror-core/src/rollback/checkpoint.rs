@@ -32,6 +32,10 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{LegMask, Role};
 use crate::rollback::{Checkpoint, Checkpoints, merge_checkpoints};
 
+/// Distance between the first checkpoints of two mirrors in one epoch. Checkpoints thus keep rising when the owner
+/// reopens the volume, even above those on replicas that it cannot read (rule 33).
+const CHECKPOINTS_PER_MIRROR: u64 = 1_000_000_000_000;
+
 /// Progress of the checkpoint of a round. The numbers are the versions of the superblock that the legs must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -60,15 +64,16 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(config: &Config) -> Self {
-        let current = Checkpoint { epoch: config.epoch, sequence: 0 };
+    pub(crate) fn new(config: &Config, reopens: u8) -> Self {
+        let current = Checkpoint { epoch: config.epoch, sequence: u64::from(reopens) * CHECKPOINTS_PER_MIRROR };
         let confirmed = config.checkpoints.clone();
         Self { current, confirmed, due: None, wanted: false, reports: false, unreported: false, required: 0 }
     }
 }
 
 impl Mirror {
-    /// The committed membership record with the checkpoints that are confirmed by now.
+    /// The committed configuration with the checkpoints that are confirmed by now. It may contain ejections that the
+    /// membership store does not have yet (rule 33).
     #[must_use]
     pub fn record(&self) -> Config {
         self.with_checkpoints(self.gate.config.clone())

@@ -273,7 +273,7 @@ impl Mirror {
     /// ejection is optional and must never be the one that stops the volume.
     fn may_eject_as_slow(&self, id: LegId) -> bool {
         let is_required = self.legs.get(id).is_some_and(|leg| self.gate.requires(&leg.replica));
-        let is_calm = self.gate.pending.is_none()
+        let is_calm = self.gate.is_settled()
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.expansion.is_none()

@@ -52,6 +52,7 @@ fn superblock() -> impl Strategy<Value = Superblock> {
             instance: names.4,
             checkpoint: checkpoint(99),
             page_series: numbers.4,
+            unrecorded: 0,
             sequence: numbers.3,
         }
     })
@@ -212,6 +213,7 @@ fn the_bytes_are_those_of_version_1() {
         instance: "boot".to_owned(),
         checkpoint: Default::default(),
         page_series: 0,
+        unrecorded: 0,
         sequence: 9,
     };
     let block = superblock.encode().unwrap();
@@ -270,6 +272,7 @@ fn what_does_not_fit_is_refused_by_name() {
         instance: String::new(),
         checkpoint: Default::default(),
         page_series: 0,
+        unrecorded: 0,
         sequence: 1,
     };
     assert!(matches!(superblock.encode(), Err(MetaError::Field { field: "in_sync", value: 17, .. })));

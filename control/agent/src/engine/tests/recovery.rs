@@ -34,6 +34,7 @@ fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState)
         instance: String::new(),
         checkpoint: Default::default(),
         page_series: 0,
+        unrecorded: 0,
         sequence: 1,
     }
 }

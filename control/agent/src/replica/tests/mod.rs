@@ -128,6 +128,7 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
         instance: String::new(),
         checkpoint: Default::default(),
         page_series: 0,
+        unrecorded: 0,
         sequence: 1,
     }
 }

@@ -296,6 +296,7 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
         block_size: request.block_size,
         num_blocks: request.size_bytes / u64::from(request.block_size),
         config: request.config.0.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
+        log: None,
         legs,
         resync_from,
         meta: meta_init(request)?,

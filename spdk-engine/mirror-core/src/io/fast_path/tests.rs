@@ -68,6 +68,7 @@ fn params(bits: bool) -> OpenParams {
         volume: VolumeId::new("v").unwrap(),
         block_size: 512,
         num_blocks: BLOCKS,
+        log: None,
         config: Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(5),

@@ -86,6 +86,7 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
         block_size: 512,
         num_blocks: BLOCKS,
         config: config(in_sync, rebuilding, min),
+        log: None,
         legs,
         resync_from: None,
         meta: None,
@@ -236,7 +237,7 @@ impl Bench {
                 Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashRequest { leg, io, lba, blocks }),
                 Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashRequest { leg, io, lba, blocks }),
                 Action::HostDone { id, result } => self.done.push((id, result)),
-                Action::Update { update, expect, next, reason } => {
+                Action::Update { update, expect, next, reason, .. } => {
                     self.updates.push(UpdateRequest { update, expect, next: *next, reason });
                 }
                 Action::WakeAt { at } => self.wake = Some(at),
@@ -450,6 +451,7 @@ pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
         instance: instance.to_owned(),
         checkpoint: Default::default(),
         page_series: 0,
+        unrecorded: 0,
         sequence: 4,
     }
 }

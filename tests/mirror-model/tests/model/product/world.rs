@@ -302,6 +302,7 @@ impl World {
             num_blocks: 1,
             config: record,
             legs: legs.collect(),
+            log: None,
             resync_from: None,
             flushed: true,
             hosts_must_detach: false,

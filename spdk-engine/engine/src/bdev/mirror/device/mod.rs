@@ -618,7 +618,7 @@ impl Device {
                 drop(waiting);
                 core.complete(io, result.map_or_else(host_status, |()| Status::SUCCESS));
             }
-            Action::Update { update, expect, next, reason } => {
+            Action::Update { update, expect, next, reason, .. } => {
                 let value = PendingUpdate {
                     update: update.0,
                     next: MirrorConfig::of(&next, self.block_size),

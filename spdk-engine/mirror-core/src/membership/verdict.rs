@@ -1,0 +1,192 @@
+//! The wait for a verdict on which side of a fault leaves (rule 34, ADR 61).
+//!
+//! An engine that loses its storage link sees the same as one whose remote replicas have all failed. It therefore
+//! ejects half or more of its in-sync replicas only once it knows what the other nodes reach. A replica is
+//! *unreachable* if it is lost or silent ([`super::partition`]), or hung ([`super::straggler`]). A replica that
+//! reports an error is reachable, and is ejected without a verdict.
+//!
+//! The wait begins when the ordinary grace window of one unreachable replica has ended, even if the volume is idle.
+//!
+//! | Verdict | The attachment can move | The unreachable replicas are ejected |
+//! |---|---|---|
+//! | [`Verdict::Eject`] | either | at once |
+//! | [`Verdict::EjectForHost`] | either | when a host's I/O waits |
+//! | none yet | no | when a host's I/O waits, since both verdicts would then eject them |
+//! | none yet | yes | never; the driver closes the mirror to move the volume |
+//!
+//! Except in the first row, a lost majority still gets the long grace window (rule 12).
+//!
+//! *Invariants.* A verdict applies only to its round, and a new round begins whenever the set of unreachable replicas
+//! changes. The in-sync set never shrinks to one replica through losses without this wait, however they are spread over
+//! time, because the last step removes half of a set.
+//!
+//! *Failures.* A close does not eject replicas to become clean, because the volume could then open only on this side
+//! of the fault. The mirror stops instead, and the record stays unclean.
+
+use std::collections::BTreeSet;
+
+use crate::events::{Action, DropReason, Event, Nanos, Op, StopReason};
+use crate::io::host::{HostOp, Stage};
+use crate::membership::record::ReplicaId;
+use crate::mirror::legs::{Leg, LegMask, Link, Role};
+use crate::mirror::{Lifecycle, Mirror};
+
+/// The decision that ends a wait without moving the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Verdict {
+    /// No other node can use the unreachable replicas. The engine ejects them, even if it is idle.
+    Eject,
+    /// Another node could open the volume, but the attachment cannot move. The engine ejects the unreachable replicas
+    /// only when a host's I/O waits for them.
+    EjectForHost,
+}
+
+/// An engine cannot reach half or more of its in-sync replicas, and has not ejected them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VerdictWait {
+    /// Identifies the wait. It is unique within the epoch.
+    pub round: u64,
+    /// The unreachable replicas.
+    pub lost: BTreeSet<ReplicaId>,
+    /// The verdict for this round, once it has arrived.
+    pub verdict: Option<Verdict>,
+}
+
+/// State of the wait.
+#[derive(Debug)]
+pub(crate) struct Verdicts {
+    /// Whether the attachment can move to another node.
+    pub(crate) movable: bool,
+    pub(crate) wait: Option<VerdictWait>,
+    /// The unreachable legs of the current round.
+    legs: LegMask,
+    /// Start of the wait. A new round does not change it.
+    since: Nanos,
+    last_round: u64,
+}
+
+impl Verdicts {
+    pub(crate) fn new(reopens: u8) -> Self {
+        Self { movable: false, wait: None, legs: LegMask::EMPTY, since: 0, last_round: u64::from(reopens) << u32::BITS }
+    }
+}
+
+impl Mirror {
+    pub(crate) fn apply_movable(&mut self, movable: bool) {
+        if std::mem::replace(&mut self.verdicts.movable, movable) != movable {
+            self.verdicts.legs = LegMask::EMPTY; // Starts a new round, because a verdict depends on this option.
+        }
+    }
+
+    pub(crate) fn apply_verdict(&mut self, round: u64, verdict: Verdict) {
+        if let Some(wait) = self.verdicts.wait.as_mut().filter(|wait| wait.round == round) {
+            wait.verdict = Some(verdict);
+        }
+    }
+
+    /// Whether a leg's replica may be in sync, and is not leaving for another reason than its loss.
+    fn is_electorate(&self, leg: &Leg) -> bool {
+        leg.role != Role::Dropped
+            && matches!(leg.eject, None | Some(DropReason::Lost))
+            && self.gate.requires(&leg.replica)
+    }
+
+    /// Returns the end of a lost leg's grace window, as if no other leg were lost.
+    fn ordinary_grace_end(&self, leg: &Leg) -> Option<Nanos> {
+        let Link::Lost { since, announced } = leg.link else { return None };
+        Some(since.saturating_add(if announced { self.options.grace_long_ns } else { self.options.grace_ns }))
+    }
+
+    /// Returns the unreachable legs if they need a verdict, and otherwise none.
+    fn legs_needing_verdict(&self, now: Nanos) -> LegMask {
+        let hung = self.stragglers.unresponsive;
+        let down = self.legs.mask(|leg| !leg.is_up());
+        if down.or(hung).is_empty() {
+            return LegMask::EMPTY; // The usual case.
+        }
+        let electorate = self.legs.mask(|leg| self.is_electorate(leg));
+        let unreachable = down.or(hung).or(self.silent(now)).and(electorate);
+        let is_overdue = |leg: &Leg| hung.contains(leg.id) || self.ordinary_grace_end(leg).is_some_and(|at| at <= now);
+        // A wait continues when a hung connection times out, although that starts a grace window.
+        let is_due = |leg: &Leg| leg.eject.is_none() && (self.verdicts.wait.is_some() || is_overdue(leg));
+        let is_needed =
+            2 * unreachable.len() >= electorate.len() && !self.legs.mask(is_due).and(unreachable).is_empty();
+        if is_needed && !injected!(self.options, Rule34EjectsWithoutAsking) { unreachable } else { LegMask::EMPTY }
+    }
+
+    /// Begins, renews or ends the wait.
+    pub(crate) fn update_verdict_wait(&mut self, now: Nanos, out: &mut Vec<Action>) {
+        let legs = self.legs_needing_verdict(now);
+        let state = &mut self.verdicts;
+        let previous = std::mem::replace(&mut state.legs, legs);
+        if legs.is_empty() {
+            out.extend(state.wait.take().map(|_| Action::Event(Event::VerdictWaitEnded)));
+        } else if legs != previous {
+            if state.wait.is_none() {
+                state.since = now;
+            }
+            state.last_round += 1;
+            let round = state.last_round;
+            let lost: BTreeSet<_> = legs.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
+            state.wait = Some(VerdictWait { round, lost: lost.clone(), verdict: None });
+            out.push(Action::Event(Event::VerdictNeeded { round, lost }));
+        }
+    }
+
+    /// Whether the unreachable replicas are known to have failed for every node.
+    pub(crate) fn has_verdict_to_eject(&self) -> bool {
+        self.verdicts.wait.as_ref().is_some_and(|wait| wait.verdict == Some(Verdict::Eject))
+    }
+
+    /// Whether rule 34 forbids the ejection of unreachable in-sync replicas now.
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        let Some(wait) = &self.verdicts.wait else { return false };
+        match wait.verdict {
+            Some(Verdict::Eject) => false,
+            None if self.verdicts.movable => true,
+            None | Some(Verdict::EjectForHost) => {
+                !(self.host_waits() || injected!(self.options, Rule34EjectsWhileIdle))
+            }
+        }
+    }
+
+    /// Whether legs that missed a snapshot or a revert may have missed it through a fault on this side.
+    pub(crate) fn may_be_cut_off_from(&self, missed: LegMask) -> bool {
+        let is_half = 2 * missed.len() >= self.legs.mask(|leg| self.is_electorate(leg)).len();
+        let unreachable = self.legs.mask(|leg| !leg.is_up()).or(self.stragglers.unresponsive).and(missed);
+        let needs_verdict = (is_half || self.verdicts.wait.is_some()) && !unreachable.is_empty();
+        (self.suspect && !missed.is_empty()) || (needs_verdict && !self.has_verdict_to_eject())
+    }
+
+    /// Whether any host command needs more than the reachable replica to which it was sent.
+    fn host_waits(&self) -> bool {
+        let is_reachable = |op: &HostOp| !op.sent.without(self.verdicts.legs).is_empty();
+        !self.host.iter().all(|op| op.op == Op::Read && op.stage == Stage::Running && is_reachable(op))
+    }
+
+    /// Returns the time at which a close stops waiting for a verdict.
+    fn close_gives_up_at(&self) -> Option<Nanos> {
+        let wait = self.verdicts.wait.as_ref()?;
+        let needs_legs =
+            matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta);
+        // The verdict may still allow a clean close. A volume that can move must not wait for that, since it gets none.
+        let is_undecided = wait.verdict.is_none() && !self.verdicts.movable;
+        let patience = if is_undecided { self.options.grace_long_ns } else { 0 };
+        (needs_legs && self.awaits_verdict()).then(|| self.verdicts.since.saturating_add(patience))
+    }
+
+    /// Stops the mirror if a close could complete only by an ejection that rule 34 forbids.
+    pub(crate) fn give_up_close(&mut self, now: Nanos, out: &mut Vec<Action>) {
+        if self.close_gives_up_at().is_some_and(|at| at <= now)
+            && let Some(leg) = self.verdicts.legs.iter().next()
+        {
+            self.stop(StopReason::CloseFailed { leg }, out);
+        }
+    }
+
+    /// Returns the times at which a wait may begin or a close may give up.
+    pub(crate) fn verdict_deadlines(&self) -> impl Iterator<Item = Nanos> {
+        let lost = self.legs.iter().filter(|leg| !leg.is_up() && leg.eject.is_none() && self.is_electorate(leg));
+        lost.filter_map(|leg| self.ordinary_grace_end(leg)).chain(self.close_gives_up_at())
+    }
+}
