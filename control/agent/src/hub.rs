@@ -33,6 +33,8 @@ pub enum Key {
     Replica(String),
     /// An engine by volume.
     Engine(String),
+    /// A standby path by volume.
+    Path(String),
 }
 
 /// The watcher has missed deletions and must restart its watch.
@@ -74,11 +76,12 @@ impl Hub {
         self.change(key, object, false);
     }
 
-    /// Publishes the deletion of a disk, replica or engine.
+    /// Publishes the deletion of a disk, replica, engine or path.
     pub fn remove(&self, key: Key) {
         let object = match &key {
             Key::Replica(name) => Object::ReplicaRemoved(name.clone()),
             Key::Engine(volume) => Object::EngineRemoved(volume.clone()),
+            Key::Path(volume) => Object::PathRemoved(volume.clone()),
             Key::Disk(name) => Object::DiskRemoved(name.clone()),
             Key::Info | Key::Reach => return,
         };

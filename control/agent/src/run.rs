@@ -231,6 +231,7 @@ impl Agent {
             rebuild_limit: limit.clone(),
         };
         let context = EngineContext {
+            paths: Default::default(),
             isolator: data.program.is_some().then_some(isolator),
             plane: plane.clone(),
             hub: hub.clone(),
@@ -240,10 +241,12 @@ impl Agent {
             machine,
             shutdown: shutdown.clone(),
         };
-        let engines = Engines::open(store, context);
+        let engines = Engines::open(store, context.clone());
+        tokio::spawn(crate::engine::paths::run(context));
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(limit_rebuilds(plane.clone(), limit.clone())));
         tokio::spawn(publish_info(
             config.node.clone(),
+            data.address,
             hub.clone(),
             plane.clone(),
             limit,
@@ -336,6 +339,7 @@ impl Agent {
 /// Publishes the version and status of the agent and its data plane.
 async fn publish_info(
     node: String,
+    data_address: SocketAddr,
     hub: Hub,
     mut plane: watch::Receiver<PlaneStatus>,
     mut limit: watch::Receiver<u64>,
@@ -344,7 +348,12 @@ async fn publish_info(
 ) {
     loop {
         let info = describe(&node, &plane.borrow_and_update(), *limit.borrow_and_update(), &images.borrow_and_update());
-        hub.set(Key::Info, Object::Info(info));
+        let host_listener = Some(pb::HostListener {
+            traddr: data_address.ip().to_string(),
+            trsvcid: data_address.port().into(),
+            discovery_port: plane.borrow().replica_address(data_address).port().into(),
+        });
+        hub.set(Key::Info, Object::Info(pb::Info { host_listener, ..info }));
         tokio::select! {
             () = shutdown.cancelled() => return,
             changed = plane.changed() => if changed.is_err() { return },
@@ -385,6 +394,7 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         rebuild_limit,
         image_state: status.program.clone(),
         images: images.to_vec(),
+        host_listener: None,
     }
 }
 

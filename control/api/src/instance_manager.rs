@@ -61,6 +61,14 @@ pub struct InstanceManagerStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub instances: BTreeMap<String, Instance>,
 
+    /// Addresses at which hosts reach the node's data-plane process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_listener: Option<crate::paths::HostListener>,
+
+    /// The paths that the agent offers for volumes with failover, by volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub paths: BTreeMap<String, crate::paths::PathReport>,
+
     /// Incarnation ID of the data-plane process. It changes when the process restarts.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub engine_incarnation: String,

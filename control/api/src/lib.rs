@@ -58,6 +58,7 @@ pub mod name;
 pub mod node;
 pub mod nqn;
 pub mod orphan;
+pub mod paths;
 pub mod placement;
 pub mod quantity;
 pub mod reach;

@@ -548,6 +548,15 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Endpoint>,
 
+    /// The active path and the standby paths of a volume that is attached with failover, ordered by node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<crate::paths::VolumePath>,
+
+    /// Index of the controller ID range that the next new path gets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0, max = 62))]
+    pub next_controller_id_range: u32,
+
     /// NQNs of the hosts that are connected. The client of a node-local frontend appears as
     /// `nqn.2026-11.io.addax:host:local`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -124,19 +124,23 @@ async fn ensure_csi_secret(client: &Client, node: &str) -> Result<(), Error> {
 /// The Secrets that `node` needs for one volume, given that volume's objects.
 ///
 /// A node with an attachment ticket needs them before it has the engine, so that a failover works while the cluster controller is down.
+/// A node with a standby path needs them to authenticate the hosts.
 pub fn needed_on_node<'a>(
     node: &'a str,
     engine: Option<&'a Engine>,
     volume: Option<&'a Volume>,
     attachment: Option<&'a VolumeAttachment>,
 ) -> impl Iterator<Item = &'a String> {
+    let has_path = volume.is_some_and(|volume| volume.path_on(node).is_some());
     let of_engine = engine
-        .filter(|engine| engine.spec.node_id == node)
+        .filter(|engine| has_path || engine.spec.node_id == node)
         .map(|engine| engine.spec.access_policy.host_secrets.values());
     let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
-    let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
-        let of_volume = volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values());
-        of_volume.chain(ticket.parameters.secrets().map(|(_, secret)| secret))
-    });
+    let of_tickets = tickets
+        .filter(move |ticket| ticket.node_id == node || (has_path && ticket.parameters.failover))
+        .flat_map(move |ticket| {
+            let of_volume = volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values());
+            of_volume.chain(ticket.parameters.secrets().map(|(_, secret)| secret))
+        });
     of_engine.into_iter().flatten().chain(of_tickets)
 }

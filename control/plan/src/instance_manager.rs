@@ -35,6 +35,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             status.engine_incarnation = agent.data_plane_incarnation.clone();
             status.api_version = agent.api_version;
             status.instances = instances(agent);
+            status.host_listener.clone_from(&agent.host_listener);
+            status.paths = agent.paths.iter().map(|(volume, path)| (volume.clone(), path.report.clone())).collect();
             status.version.clone_from(&agent.software.version);
             status.images = engine_image::on_node(observed, agent);
             if node == observed.this_node.name {
@@ -53,6 +55,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     let mut actions = patch::patches(old, &new);
     actions.extend(stop_old_engines(observed, node, now));
+    actions.extend(crate::paths::calls(observed, node, now));
     actions.extend(rebuilds::limit(observed, node, now));
     actions.extend(more);
     actions

@@ -34,6 +34,7 @@ pub mod model;
 pub mod node;
 mod orphan;
 pub mod ownership;
+pub mod paths;
 mod rebuilds;
 pub mod recurring;
 pub mod related;

@@ -79,11 +79,12 @@ pub fn of_report(observed: &Observed, node: &str, before: Option<&Report>) -> BT
     keys
 }
 
-/// This node's engines that have a host that uses the Secret.
+/// This node's engines that have a host that uses the Secret, and its InstanceManager for the standby paths.
 pub fn of_secret(observed: &Observed, secret: &str) -> Vec<Key> {
     let engines = observed.engines.on_node(&observed.this_node.name);
     let concerned = engines.filter(|engine| engine.spec.access_policy.host_secrets.values().any(|name| name == secret));
-    concerned.map(|engine| Key::new(Kind::Engine, &engine.reference().name)).collect()
+    let own_agent = Key::new(Kind::InstanceManager, &observed.this_node.name);
+    concerned.map(|engine| Key::new(Kind::Engine, &engine.reference().name)).chain([own_agent]).collect()
 }
 
 /// The objects affected by a change to this object. Call it with the observed state both before and after the change,
@@ -92,6 +93,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     let name = key.name.as_str();
     let mut keys = BTreeSet::from([key.clone()]);
     keys.extend(crate::image::related(observed, key));
+    keys.extend(crate::paths::related(observed, key));
     let own_agent = || Key::new(Kind::InstanceManager, &observed.this_node.name);
     match key.kind {
         Kind::Volume => {

@@ -1,6 +1,7 @@
 //! Parameters and results of the methods that apply to any bdev: QoS limits, latencies, and the exchange with SPDK.
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 /// Parameters of `addax_set_qos`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -57,4 +58,26 @@ pub struct Histogram {
 pub struct Import {
     pub name: String,
     pub spdk_name: String,
+}
+
+/// Parameters of `addax_spdk_export_bdev`, which makes a bdev available to SPDK as `name`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Export {
+    pub name: String,
+    /// The bdev that serves the I/O. Defaults to `name`. A placeholder can be replaced by repeating the call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+}
+
+/// Parameters of `addax_placeholder_set`, which creates or expands the bdev of a standby path.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetPlaceholder {
+    pub name: String,
+    /// The volume whose mirror may replace the placeholder.
+    pub volume: String,
+    pub uuid: Uuid,
+    pub sector_size: u32,
+    pub size_bytes: u64,
 }

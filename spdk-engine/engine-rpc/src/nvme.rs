@@ -12,6 +12,45 @@ pub struct SetControllerPsk {
     pub psk: Option<String>,
 }
 
+/// Parameters of `addax_nvmf_set_paths`, and an element of the result of `addax_nvmf_get_paths`: the paths of a
+/// subsystem, on any target, that the discovery log page lists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetPaths {
+    pub nqn: String,
+    pub paths: Vec<ListedPath>,
+    /// The hosts to which the paths are listed, even without authentication.
+    pub hosts: Vec<ListedHost>,
+}
+
+/// A path in [`SetPaths`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ListedPath {
+    pub address: std::net::SocketAddr,
+    /// Whether the path is known to accept connections. A change notifies the hosts, so that they try to connect again.
+    pub is_ready: bool,
+}
+
+/// A host in [`SetPaths`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ListedHost {
+    pub nqn: String,
+    pub needs_tls: bool,
+}
+
+/// Parameters of `addax_nvmf_replace_placeholder`, which puts another bdev behind the namespace of a standby path.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplacePlaceholder {
+    pub nqn: String,
+    pub nsid: u32,
+    pub bdev_name: String,
+    /// The reservations that the caller persists, if the namespace supports them.
+    pub reservations: Option<ReservationsJson>,
+}
+
 /// Parameters of `addax_nvmf_set_psk`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

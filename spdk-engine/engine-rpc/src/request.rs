@@ -107,7 +107,7 @@ pub struct Get {
 }
 
 /// Parameters of `addax_mirror_close`, `addax_mirror_delete`, `addax_mirror_hosts_detached`, `addax_mirror_scrub_end`,
-/// `addax_spdk_export_bdev`, `addax_spdk_unexport_bdev` and `addax_spdk_release_bdev`, and of SPDK's methods that take
+/// `addax_placeholder_delete`, `addax_spdk_unexport_bdev` and `addax_spdk_release_bdev`, and of SPDK's methods that take
 /// only a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -152,6 +152,7 @@ fn common_methods(cell: &Rc<OnceCell<Rc<Methods>>>) -> Methods {
     bdev::lvol::register(&mut methods);
     raid::register(&mut methods);
     mirror::register(&mut methods);
+    bdev::placeholder::register(&mut methods);
     rpc::bdev::register_examine_entry(&mut methods);
     bdev::qos::register(&mut methods);
     nvmf::register(&mut methods);

@@ -4,7 +4,8 @@
 //! target's buffer is already private, which satisfies single capture (rule 4), and the request completes only when
 //! no leg refers to the buffer any more. A dropped leg releases its buffers when its connection is closed.
 //!
-//! *States.* serving → (the Addax bdev is removed) → detached → ([`unexport`]) → gone.
+//! *States.* serving → (the Addax bdev is removed) → detached → ([`unexport`]) → gone. The export of a
+//! placeholder can switch to the mirror that replaces it.
 //!
 //! *Invariants.* SPDK's bdev outlives the Addax bdev and its own subsystem, so a host never sees its namespace
 //! disappear. A request to a detached export closes the host's connection.
@@ -18,8 +19,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_engine::app::App;
+use addax_engine::bdev::placeholder::is_placeholder;
 use addax_engine::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
-use addax_engine::bdev::{Chan, Io, IoSink, IoStatus};
+use addax_engine::bdev::{BdevInfo, Chan, Io, IoSink, IoStatus};
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_hugepages::Loan;
@@ -56,41 +58,32 @@ thread_local! {
     static PORTS: RefCell<Vec<Option<Rc<Port>>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Registers the Addax bdev `name` with SPDK under the same name, unless that has already been done.
+/// Registers the Addax bdev `source` with SPDK as `name`, unless that has already been done. If `name` exports a
+/// placeholder, `source` replaces it, and SPDK's bdev and its hosts stay.
 ///
 /// # Errors
 /// Fails if the bdev is missing or claimed, or if the export of an earlier bdev with this name still exists.
-pub async fn export(app: &App, name: &str) -> io::Result<()> {
+pub async fn export(app: &App, name: &str, source: &str) -> io::Result<()> {
     let exports = app.module(Exports::default);
     let mut exports = exports.0.lock().await;
-    if let Some((_, existing)) = exports.iter().find(|(_, export)| export.name == name) {
-        let stale = || io::Error::other("an earlier bdev with this name is still exported; unexport it first");
-        return existing.desc.borrow().as_ref().map(drop).ok_or_else(stale);
+    if let Some(existing) = exports.iter().map(|(_, export)| export).find(|export| export.name == name) {
+        let entry = existing.desc.borrow().as_ref().map(|desc| Arc::clone(desc.entry()));
+        return match entry {
+            Some(entry) if entry.is_called(source) => Ok(()),
+            Some(entry) if is_placeholder(&*entry.bdev) => {
+                existing.detach(app.core()).await;
+                let BdevInfo { num_blocks, .. } = existing.attach(app, source).await?;
+                let name = name.to_owned();
+                app::call(move |spdk| module::resize(spdk, &name, num_blocks)).await
+            }
+            _ => Err(io::Error::other("an earlier bdev with this name is still exported; unexport it first")),
+        };
     }
     let key = exports.vacant_key();
     let export = Rc::new(Export { name: name.to_owned(), key, desc: RefCell::default() });
-    let weak = Rc::downgrade(&export);
-    let core = app.core().clone();
-    let listener = move |event| match (weak.upgrade(), event) {
-        (Some(export), BdevEvent::Removing) => core.spawn(export.detach(&core)),
-        (Some(export), BdevEvent::Resized) => export.resize(),
-        (None, _) => {}
-    };
-    let desc = app.registry().open(name, Access::WriteOne("spdk"), listener).map_err(io::Error::other)?;
-    let entry = Arc::clone(desc.entry());
-    export.desc.replace(Some(desc));
-    // All messages are sent before the first wait, so that those of a removal follow them.
-    let opened = join_all(app.core().data_cores().into_iter().map(|core| {
-        let entry = Arc::clone(&entry);
-        app.core().call(core, move |core| entry.open(core).map(|chan| Port::open(key, chan)))
-    }));
-    let register = async {
-        opened.await.into_iter().flatten().collect::<Result<(), _>>().map_err(io::Error::other)?;
-        let mut info = entry.bdev.info();
-        name.clone_into(&mut info.name);
-        app::call(move |spdk| module::register(spdk, &info, key, receive)).await
-    };
-    register.await.inspect_err(|_| app.core().spawn(export.detach(app.core())))?;
+    let info = BdevInfo { name: name.to_owned(), ..export.attach(app, source).await? };
+    let registered = app::call(move |spdk| module::register(spdk, &info, key, receive)).await;
+    registered.inspect_err(|_| app.core().spawn(export.detach(app.core())))?;
     exports.insert(export);
     Ok(())
 }
@@ -123,6 +116,29 @@ pub async fn detach_all(app: App) {
 }
 
 impl Export {
+    /// Opens an Addax bdev and its ports. The export must be detached, and stays so on failure.
+    async fn attach(self: &Rc<Self>, app: &App, source: &str) -> io::Result<BdevInfo> {
+        let key = self.key;
+        let weak = Rc::downgrade(self);
+        let core = app.core().clone();
+        let listener = move |event| match (weak.upgrade(), event) {
+            (Some(export), BdevEvent::Removing) => core.spawn(export.detach(&core)),
+            (Some(export), BdevEvent::Resized) => export.resize(),
+            (None, _) => {}
+        };
+        let desc = app.registry().open(source, Access::WriteOne("spdk"), listener).map_err(io::Error::other)?;
+        let entry = Arc::clone(desc.entry());
+        self.desc.replace(Some(desc));
+        // All messages are sent before the first wait, so that those of a removal follow them.
+        let opened = join_all(app.core().data_cores().into_iter().map(|core| {
+            let entry = Arc::clone(&entry);
+            app.core().call(core, move |core| entry.open(core).map(|chan| Port::open(key, chan)))
+        }));
+        let opened = opened.await.into_iter().flatten().collect::<Result<(), _>>().map_err(io::Error::other);
+        opened.inspect_err(|_| app.core().spawn(self.detach(app.core())))?;
+        Ok(entry.bdev.info())
+    }
+
     /// Closes the ports. The future releases the Addax bdev once their I/O has completed.
     fn detach(&self, core: &Core) -> impl Future<Output = ()> + use<> {
         let desc = self.desc.take();

@@ -28,7 +28,7 @@ use addax_engine::rpc::{Methods, RpcResult, When, params};
 use addax_engine::start::{Platform, StartConfig};
 use addax_hugepages::{Hugepages, MapPolicy, Region};
 use clap::Parser;
-use engine_rpc::bdev::Import;
+use engine_rpc::bdev::{Export, Import};
 use engine_rpc::request::Name;
 use engine_rpc::{Capability, DataPlane};
 use futures::future::LocalBoxFuture;
@@ -168,8 +168,8 @@ impl Platform for Spdk {
             respond("release", &name, import::release(&app, &name).await)
         });
         methods.add("addax_spdk_export_bdev", When::Runtime, |app, params| async move {
-            let Name { name } = params::decode(params, params::invalid_parameters)?;
-            respond("export", &name, export::export(&app, &name).await)
+            let Export { name, source } = params::decode(params, params::invalid_parameters)?;
+            respond("export", &name, export::export(&app, &name, source.as_ref().unwrap_or(&name)).await)
         });
         methods.add("addax_spdk_unexport_bdev", When::Runtime, |app, params| async move {
             let Name { name } = params::decode(params, params::invalid_parameters)?;

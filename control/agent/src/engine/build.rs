@@ -59,6 +59,11 @@ pub(super) fn mirror_name(volume: &str) -> String {
     format!("v.{volume}")
 }
 
+/// Name of the placeholder of a volume's standby path.
+pub(super) fn placeholder_name(volume: &str) -> String {
+    format!("p.{volume}")
+}
+
 /// The volume of a mirror.
 pub(super) fn volume_of(mirror: &str) -> Option<&str> {
     mirror.strip_prefix("v.")
@@ -157,12 +162,21 @@ pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
     let client = &plane.client;
     // Delete the device first, because host I/O stuck in it would keep the hosts' sessions from ending.
     client.addax_mirror_delete(&mirror_name(volume)).await?;
-    plane.host_target().client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
-    if let Some(spdk) = &plane.spdk {
-        client.addax_spdk_unexport_bdev(&mirror_name(volume)).await?;
-        spdk.sweep_keys().await;
+    // A standby path belongs to no engine yet, and its hosts stay connected.
+    if client.find_bdev(&placeholder_name(volume)).await?.is_none() {
+        delete_subsystem(plane, volume).await?;
     }
     detach_others(client, volume, |_, _| false).await
+}
+
+/// Deletes a volume's subsystem, and closes the connections of its hosts.
+pub(super) async fn delete_subsystem(plane: &Plane, volume: &str) -> Result<(), RpcError> {
+    plane.host_target().client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
+    if let Some(spdk) = &plane.spdk {
+        plane.client.addax_spdk_unexport_bdev(&mirror_name(volume)).await?;
+        spdk.sweep_keys().await;
+    }
+    Ok(())
 }
 
 /// UUID of a volume's mirror device. It differs from the namespace UUID, so that both can coexist on a loopback

@@ -22,11 +22,13 @@ mod frontend;
 mod membership;
 mod open;
 mod owner;
+pub(crate) mod paths;
 mod peers;
 mod recover;
 mod stats;
 mod trim;
 
+pub use paths::Paths;
 pub use peers::Peers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,6 +124,8 @@ pub struct EngineContext {
     pub membership_store: Arc<dyn MembershipStore>,
     /// The agents of replicas.
     pub peers: Peers,
+    /// The standby paths, which engines take over.
+    pub paths: Paths,
     /// This machine.
     pub machine: Machine,
     /// Stops the owner tasks.
@@ -484,10 +488,15 @@ impl Engines {
         let handle =
             Handle { commands, uuid: desired.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
         owners.insert(desired.volume.clone(), handle.clone());
+        let claim = desired.own_port.is_none().then(|| context.paths.claim(&desired.volume));
         let owner = Owner::new(desired, asked, context, self.requests.clone(), handle.signals.clone(), image);
         let engines = self.clone();
         tokio::spawn(async move {
+            if let Some(claim) = &claim {
+                claim.granted().await;
+            }
             let is_closed = owner.run(queue).await;
+            drop(claim);
             engines.lock().retain(|_, handle| !handle.commands.is_closed());
             stop.cancel();
             if let Some((port, isolator)) = own.filter(|_| is_closed) {

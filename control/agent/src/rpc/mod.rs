@@ -15,6 +15,7 @@ mod coalesce;
 mod framing;
 mod frontends;
 mod lvol;
+mod paths;
 mod spdk;
 
 pub use addax::MirrorOptions;

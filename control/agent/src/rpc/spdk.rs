@@ -128,6 +128,7 @@ pub struct NewSubsystem<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 struct HostEntry {
     nqn: String,
+    dhchap_key: Option<String>,
 }
 
 /// A subsystem.
@@ -152,6 +153,11 @@ impl Subsystem {
     /// The NQNs of the hosts that may connect.
     pub fn hosts(&self) -> BTreeSet<String> {
         self.hosts.iter().map(|host| host.nqn.clone()).collect()
+    }
+
+    /// The NQNs of the hosts that may connect without DH-HMAC-CHAP.
+    pub fn hosts_without_key(&self) -> Vec<String> {
+        self.hosts.iter().filter(|host| host.dhchap_key.is_none()).map(|host| host.nqn.clone()).collect()
     }
 
     /// Whether it listens there.
@@ -305,9 +311,10 @@ impl Client {
         self.call("nvmf_create_transport", options, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Registers a bdev of `addax-spdk` with its SPDK, under the same name.
-    pub(crate) async fn addax_spdk_export_bdev(&self, name: &str) -> Result<(), RpcError> {
-        self.call("addax_spdk_export_bdev", json!(Name { name: name.to_owned() }), CALL_DEADLINE).await.map(drop)
+    /// Registers a bdev of `addax-spdk` with its SPDK as `name`. `source` defaults to the bdev of that name.
+    pub(crate) async fn addax_spdk_export_bdev(&self, name: &str, source: Option<&str>) -> Result<(), RpcError> {
+        let params = engine_rpc::bdev::Export { name: name.to_owned(), source: source.map(str::to_owned) };
+        self.call("addax_spdk_export_bdev", json!(params), CALL_DEADLINE).await.map(drop)
     }
 
     /// Undoes [`Self::addax_spdk_export_bdev`], if the bdev is exported. Its subsystem must have been deleted.

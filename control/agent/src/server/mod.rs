@@ -379,6 +379,15 @@ impl pb::engines_server::Engines for Services {
         answer(Ok(pb::SetRebuildLimitResponse {}))
     }
 
+    async fn set_path(&self, request: Request<pb::SetPathRequest>) -> Answer<pb::Path> {
+        answer(self.engines.set_path(request.into_inner()))
+    }
+
+    async fn remove_path(&self, request: Request<pb::RemovePathRequest>) -> Answer<pb::RemovePathResponse> {
+        self.engines.remove_path(&request.into_inner().volume);
+        answer(Ok(pb::RemovePathResponse {}))
+    }
+
     async fn recover_volume(&self, request: Request<pb::RecoverVolumeRequest>) -> Answer<pb::RecoverVolumeResponse> {
         answer(self.engines.recover(request.into_inner()).await)
     }

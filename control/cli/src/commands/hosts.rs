@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use addax_api::name::engine_name;
 use addax_api::nqn::LOCAL_HOST;
+use addax_api::paths::HostListener;
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{Engine, EngineStatus, InstanceState, Volume, VolumeAttachment};
 use anyhow::{Result, ensure};
@@ -29,8 +30,19 @@ fn describe(host: &str) -> String {
     if host == LOCAL_HOST { "a client on the engine's node".to_owned() } else { format!("host {host}") }
 }
 
-/// Prints the connected hosts of an attached volume.
+/// Prints the paths and the connected hosts of an attached volume.
 pub(super) fn print(volume: &Volume) {
+    for path in volume.paths() {
+        let mut line = format!("path on {} is {}", path.node, path.state.as_str());
+        if let Some(listener) = &path.listener {
+            let HostListener { traddr, trsvcid, discovery_port } = listener;
+            line += &format!(" (address {traddr}, port {trsvcid}, discovery port {discovery_port})");
+        }
+        if !path.message.is_empty() {
+            line += &format!(": {}", path.message);
+        }
+        println!("{}", output::printable(&line));
+    }
     let Some(status) = volume.status.as_ref().filter(|status| status.endpoint.is_some()) else { return };
     if status.connected_hosts.is_empty() {
         println!("no host is connected");

@@ -40,8 +40,8 @@ pub struct HostArgs {
     /// Allow these hosts without authentication. Any process that reaches the port and knows a host's NQN can use the volume.
     #[arg(long, conflicts_with = "host_secret", help_heading = "Host access")]
     pub no_auth: bool,
-    /// Move the volume to a node with an in-sync replica if its node is lost. The hosts must then connect to the new
-    /// address, which `addax connect` does by itself.
+    /// Move the volume to a node with an in-sync replica if its node is lost, and offer standby paths on those nodes. Hosts
+    /// follow the volume if they use `nvme connect-all` or `addax connect`.
     #[arg(long, help_heading = "Host access")]
     pub failover: bool,
     /// Skip the confirmation prompt that appears if a connected host is missing from the list.

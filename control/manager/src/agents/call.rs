@@ -62,6 +62,8 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::SetReplicaCount { .. }
         | AgentCall::SetMovable { .. }
         | AgentCall::SetVerdict { .. }
+        | AgentCall::SetPath { .. }
+        | AgentCall::RemovePath { .. }
         | AgentCall::RemoveImage(_)
         | AgentCall::UseImage(_)
         | AgentCall::TrimVolume { .. }
@@ -196,6 +198,15 @@ async fn send(
         AgentCall::TrimVolume { volume, id } => {
             engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))
         }
+        AgentCall::SetPath { volume, desired } => {
+            let message = pb::SetPathRequest { volume, spec: Some(path_spec(store, *desired)) };
+            Some(view::path_change(ask!(EnginesClient.set_path, message)))
+        }
+        AgentCall::RemovePath { volume } => {
+            let _: pb::RemovePathResponse =
+                ask!(EnginesClient.remove_path, pb::RemovePathRequest { volume: volume.clone() });
+            Some(AgentChange::Path(volume, None))
+        }
         AgentCall::PutImage { name, program, sha256 } => {
             let _: pb::ImageResponse =
                 ask!(DataPlanesClient.put_image, pb::PutImageRequest { name, binary: program, sha256 });
@@ -288,6 +299,20 @@ fn with_keys(store: &Datastore, AccessPolicy { host_secrets, qos }: AccessPolicy
             write_mib_per_second,
             burst_seconds,
         }),
+    }
+}
+
+fn path_spec(store: &Datastore, desired: addax_plan::paths::DesiredPath) -> pb::PathSpec {
+    let addresses = desired.addresses.into_iter();
+    pb::PathSpec {
+        uuid: desired.uuid,
+        size_bytes: bytes(desired.size_bytes),
+        sector_size: desired.sector_size,
+        reservations: desired.reservations,
+        controller_id_range: desired.controller_id_range,
+        allowed_hosts: desired.allowed_hosts,
+        access_policy: Some(with_keys(store, desired.access_policy)),
+        addresses: addresses.map(|(address, ready)| pb::PathAddress { address: address.to_string(), ready }).collect(),
     }
 }
 

@@ -8,6 +8,7 @@ use addax_api::facts::VolumeFacts;
 use addax_api::integrity::{Corruption, CorruptionOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
+use addax_api::paths::{HostListener, PathReport};
 use addax_api::reach::{Link, StorageNetwork};
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, Rollback};
@@ -18,6 +19,7 @@ use addax_plan::model::observed::{
     Program, Software, VerdictWait,
 };
 use addax_plan::model::reach::{AgentReach, Peer, Probes};
+use addax_plan::paths::{AgentPath, DesiredPath};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
@@ -36,7 +38,10 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
         Object::DiskRemoved(name) => AgentChange::Disk(name, None),
         Object::ReplicaRemoved(name) => AgentChange::Replica(name, None),
         Object::EngineRemoved(volume) => AgentChange::Engine(volume, None),
+        Object::Path(path) => path_change(path),
+        Object::PathRemoved(volume) => AgentChange::Path(volume, None),
         Object::Info(info) => AgentChange::Info {
+            host_listener: info.host_listener.and_then(host_listener),
             data_plane: info.data_plane,
             data_plane_incarnation: info.data_plane_incarnation,
             api_version: API_VERSION,
@@ -114,6 +119,28 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         changed_at: now,
     };
     AgentChange::Replica(replica.name, Some(seen))
+}
+
+fn host_listener(pb::HostListener { traddr, trsvcid, discovery_port }: pb::HostListener) -> Option<HostListener> {
+    let port = |port: u32| u16::try_from(port).ok().filter(|port| *port > 0);
+    Some(HostListener { traddr, trsvcid: port(trsvcid)?, discovery_port: port(discovery_port)? })
+}
+
+/// Converts the reported state of a standby path.
+pub(crate) fn path_change(pb::Path { volume, spec, ready, message }: pb::Path) -> AgentChange {
+    let access_policy = spec.as_ref().and_then(|spec| spec.access_policy.clone()).unwrap_or_default();
+    let AgentAccess { access_policy, versions, .. } = access(access_policy, String::new(), String::new());
+    let desired = spec.map(|spec| DesiredPath {
+        uuid: spec.uuid,
+        size_bytes: bytes(spec.size_bytes),
+        sector_size: spec.sector_size,
+        reservations: spec.reservations,
+        controller_id_range: spec.controller_id_range,
+        allowed_hosts: spec.allowed_hosts,
+        access_policy,
+        addresses: spec.addresses.iter().filter_map(|path| Some((path.address.parse().ok()?, path.ready))).collect(),
+    });
+    AgentChange::Path(volume, Some(AgentPath { desired, versions, report: PathReport { ready, message } }))
 }
 
 fn rollback(told: pb::Rollback) -> Rollback {

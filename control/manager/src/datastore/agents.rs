@@ -32,6 +32,8 @@ pub(crate) enum AgentInstance {
     Replica(String),
     /// An engine, by its volume.
     Engine(String),
+    /// A standby path, by its volume.
+    Path(String),
     /// A volume's membership record, which is not part of an agent's view.
     Record(String),
     /// A snapshot, by the name of its object. It is not part of an agent's view either.
@@ -44,6 +46,7 @@ impl AgentInstance {
         match target {
             CallTarget::RebuildLimit | CallTarget::Image(_) | CallTarget::Program => Self::Agent,
             CallTarget::Probes => Self::Reach,
+            CallTarget::Path(volume) => Self::Path(volume.clone()),
             CallTarget::Disk(name) => Self::Disk(name.clone()),
             CallTarget::Replica(name)
             | CallTarget::Description(name)
@@ -63,7 +66,7 @@ impl AgentInstance {
 
     fn keys(&self, node: &str) -> BTreeSet<Key> {
         match self {
-            Self::Agent => related::of_agent_instance(node, None, None),
+            Self::Agent | Self::Path(_) => related::of_agent_instance(node, None, None),
             Self::Reach | Self::Disk(_) => BTreeSet::from([Key::new(Kind::Node, node)]),
             Self::Replica(name) => related::of_agent_instance(node, Some(name), None),
             Self::Engine(volume) => related::of_agent_instance(node, None, Some(volume)),
@@ -118,8 +121,12 @@ pub(crate) enum AgentChange {
     Disk(String, Option<AgentDisk>),
     /// The probes of other nodes.
     Reach(AgentReach),
+    /// The current state of a standby path, by volume name; `None` if it was removed.
+    Path(String, Option<addax_plan::paths::AgentPath>),
     /// The agent itself.
     Info {
+        /// Addresses at which hosts reach the data plane.
+        host_listener: Option<addax_api::paths::HostListener>,
         /// Name and version of the data plane.
         data_plane: String,
         /// The data-plane process; empty while it is down.
@@ -140,6 +147,7 @@ impl AgentChange {
             Self::Engine(volume, _) => Some(AgentInstance::Engine(volume.clone())),
             Self::Disk(name, _) => Some(AgentInstance::Disk(name.clone())),
             Self::Reach(_) => Some(AgentInstance::Reach),
+            Self::Path(volume, _) => Some(AgentInstance::Path(volume.clone())),
             Self::Info { .. } => None,
         }
     }
@@ -151,7 +159,8 @@ impl AgentChange {
             Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
             Self::Reach(reach) => view.reach.replace(reach) != view.reach,
-            Self::Info { data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
+            Self::Path(volume, path) => put(&mut view.paths, volume, path, |_, _| {}),
+            Self::Info { host_listener, data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
                 let old = (
                     view.data_plane.clone(),
                     view.data_plane_incarnation.clone(),
@@ -159,8 +168,9 @@ impl AgentChange {
                     view.rebuild_limit,
                 );
                 let new = (data_plane, data_plane_incarnation, api_version, rebuild_limit);
-                let differs = old != new || view.software != software;
+                let differs = old != new || view.software != software || view.host_listener != host_listener;
                 view.software = software;
+                view.host_listener = host_listener;
                 (view.data_plane, view.data_plane_incarnation, view.api_version, view.rebuild_limit) = new;
                 differs
             }

@@ -118,6 +118,10 @@ impl Datastore {
             keys.extend(related::of_object(&state.observed, key));
             keys
         };
+        // A volume with paths affects the InstanceManagers of their nodes, which need its hosts' keys.
+        if key.kind == Kind::Volume && keys.iter().any(|key| key.kind == Kind::InstanceManager) {
+            self.attachments_changed.notify_one();
+        }
         self.wake(keys);
         match key.kind {
             Kind::InstanceManager => self.agents_changed.notify_one(),
@@ -139,7 +143,7 @@ impl State {
             (Kind::Engine, CallTarget::Member(of, _)) => of == volume,
             (Kind::Volume, CallTarget::Recovery(of, _) | CallTarget::Revert(of, _)) => of == name,
             (Kind::Volume, CallTarget::Expansion(of, _) | CallTarget::Verify(of, _)) => of == name,
-            (Kind::Volume, CallTarget::Trim(of) | CallTarget::Verdict(of))
+            (Kind::Volume, CallTarget::Trim(of) | CallTarget::Path(of) | CallTarget::Verdict(of))
             | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
             _ => false,
         };

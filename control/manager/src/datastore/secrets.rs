@@ -49,6 +49,10 @@ fn needed(observed: &Observed, source: &KeySource) -> BTreeMap<String, String> {
         let names = needed_on_node(node, Some(engine), None, None);
         needed.extend(names.map(|name| (name.clone(), engine.spec.volume_name.clone())));
     }
+    for (name, volume) in addax_plan::paths::volumes_on(observed, node) {
+        let secrets = needed_on_node(node, observed.engine_of(name), Some(volume), observed.attachments.get(name));
+        needed.extend(secrets.map(|secret| (secret.clone(), name.to_owned())));
+    }
     // A manager that reads Secrets directly can always do so when it is able to start an engine.
     if let KeySource::Controller(_) = source {
         let has_ticket =

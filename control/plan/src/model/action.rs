@@ -417,6 +417,18 @@ pub enum AgentCall {
         /// The answer.
         verdict: Verdict,
     },
+    /// Offer a volume's standby path, or update it.
+    SetPath {
+        /// The volume.
+        volume: String,
+        /// Desired state of the path.
+        desired: Box<crate::paths::DesiredPath>,
+    },
+    /// Remove a volume's standby path and discovery entries.
+    RemovePath {
+        /// The volume.
+        volume: String,
+    },
     /// Store a copy of a binary as an engine image.
     PutImage {
         /// The image.
@@ -574,6 +586,8 @@ pub enum CallTarget {
     Image(String),
     /// The image of the node's data-plane process.
     Program,
+    /// A standby path, by the volume's name.
+    Path(String),
     /// A trim, by the volume's name.
     Trim(String),
     /// A verdict or a declaration of mobility, by the volume's name.
@@ -626,6 +640,7 @@ impl AgentCall {
                 CallTarget::Member(volume.clone(), replica.clone())
             }
             AgentCall::PutImage { name, .. } | AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
+            AgentCall::SetPath { volume, .. } | AgentCall::RemovePath { volume } => CallTarget::Path(volume.clone()),
             AgentCall::UseImage(_) => CallTarget::Program,
             AgentCall::SetMovable { volume, .. } | AgentCall::SetVerdict { volume, .. } => {
                 CallTarget::Verdict(volume.clone())

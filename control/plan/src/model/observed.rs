@@ -129,6 +129,10 @@ pub struct AgentView {
     pub engines: BTreeMap<String, AgentEngine>,
     /// Its probes of other nodes; `None` if the agent is too old to probe.
     pub reach: Option<AgentReach>,
+    /// Addresses at which hosts reach the data plane; `None` if the agent does not support standby paths.
+    pub host_listener: Option<addax_api::paths::HostListener>,
+    /// Standby paths, by the volumes' names.
+    pub paths: BTreeMap<String, crate::paths::AgentPath>,
     /// Failed calls, by target.
     pub failures: BTreeMap<CallTarget, CallFailure>,
 }

@@ -91,6 +91,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     };
     let mut pass = Pass::new(observed, name, volume, now);
     pass.run();
+    let (paths, next_controller_id_range) = crate::paths::wanted(observed, &pass.new, now);
+    pass.status().paths = paths;
+    pass.status().next_controller_id_range = next_controller_id_range;
     recurring_run::step(&mut pass);
     pass.finish()
 }

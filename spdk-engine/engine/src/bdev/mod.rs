@@ -30,6 +30,7 @@ pub mod null;
 pub mod nvme;
 pub mod over;
 pub mod passthru;
+pub mod placeholder;
 pub mod qos;
 pub mod raid;
 pub mod registry;

@@ -2,7 +2,8 @@
 //!
 //! *Invariants.* The page lists only the subsystems that the host may connect to, and states for each whether TLS is
 //! required. Any peer can claim a host NQN, so a subsystem at which the host has keys is listed only if the host has
-//! authenticated to the discovery subsystem. Every change to the page increments its generation counter.
+//! authenticated to the discovery subsystem, or if `addax_nvmf_set_paths` lists the subsystem for that host. Every
+//! change to the page increments its generation counter.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
 use serde::Deserialize;
@@ -41,6 +42,7 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
     let target = &controller.target;
     let mut entries = Vec::new();
     let mut labels = Vec::new();
+    let mut listed = std::collections::BTreeSet::new();
     for subsystem in target.subsystems() {
         let has_keys = subsystem.keys_of(controller.host()).is_some_and(|keys| keys.has_any());
         if subsystem.is_deleting() || !subsystem.allows(controller.host()) || has_keys && !controller.is_authenticated()
@@ -57,6 +59,15 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
             let needs_tls = listener.is_secure || subsystem.psk_of(controller.host()).is_some();
             entries.push(with_security(entry, needs_tls));
             labels.push(subsystem.config.admin_label.clone());
+            listed.insert((subsystem.nqn().clone(), listener.address.0));
+        }
+    }
+    for (nqn, paths) in target.paths.borrow().iter() {
+        let Some(host) = paths.hosts.iter().find(|host| host.nqn == controller.host()) else { continue };
+        for (port, path) in (1..).zip(&paths.paths).filter(|(_, path)| !listed.contains(&(nqn.clone(), path.address))) {
+            let entry = DiscoveryEntry::tcp(nqn, path.address, port, controller.options.max_aq_depth);
+            entries.push(with_security(entry, host.needs_tls));
+            labels.push(None);
         }
     }
     for (port, referral) in (0..).zip(target.referrals()) {

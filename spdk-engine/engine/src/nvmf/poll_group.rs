@@ -145,7 +145,10 @@ impl NamespaceTable {
     fn add(&self, core: &Core, namespace: &NamespaceUse) {
         if let Some(open) = OpenNamespace::open(core, namespace) {
             open.has_range_lock.set(range_lock::has_any(core, self.subsystem, namespace.nsid));
-            self.namespaces.borrow_mut().insert(namespace.nsid, open);
+            let placeholder = self.namespaces.borrow_mut().insert(namespace.nsid, open);
+            if let Some(placeholder) = placeholder {
+                placeholder.chan.close(core);
+            }
         }
     }
 }

@@ -29,6 +29,7 @@ use super::controller::Controller;
 use super::masking::Visibility;
 use super::poll_group::{self, NamespaceUse};
 use super::reservation::{ReservationManager, ReservationStore};
+use crate::bdev::placeholder::is_placeholder;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
 use crate::keyring::HostKeys;
@@ -142,6 +143,8 @@ pub enum SubsystemError {
     NoNamespace(u32),
     #[error("namespace {0} is visible to all hosts; add it with no_auto_visible to select its hosts")]
     NotMasked(u32),
+    #[error("namespace {0} is not backed by a placeholder with the same block size")]
+    NoPlaceholder(u32),
     #[error("anagrpid {group}: 1 to {max} are allowed")]
     AnaGroup { group: u32, max: u32 },
     #[error("ANA is not reported by this subsystem")]
@@ -373,15 +376,57 @@ impl Subsystem {
         registry: &Rc<Registry>,
         params: NamespaceParams,
     ) -> Result<u32, SubsystemError> {
-        let (nsid, using) = self.open_namespace(core, registry, params)?;
+        let nsid = self.choose_nsid(params.nsid)?;
+        let using = self.open_namespace(core, registry, NamespaceParams { nsid, ..params })?;
+        self.publish_namespace(core, &using).await;
+        self.namespace_changed(core, nsid);
+        Ok(nsid)
+    }
+
+    /// Puts another device behind a namespace that a placeholder backs. The namespace keeps its identity, and hosts keep
+    /// their controllers. Resolves when every core with queues serves the new device.
+    pub async fn replace_placeholder(
+        self: &Rc<Self>,
+        core: &Core,
+        registry: &Rc<Registry>,
+        nsid: u32,
+        bdev_name: String,
+        reservations: ReservationStore,
+    ) -> Result<(), SubsystemError> {
+        let new = registry.find(&bdev_name).ok_or_else(|| BdevError::NotFound(bdev_name.clone()))?.bdev.info();
+        let (params, num_blocks) = {
+            let namespaces = self.namespaces.borrow();
+            let old = namespaces.get(&nsid).ok_or(SubsystemError::NoNamespace(nsid))?;
+            if !is_placeholder(&**old.bdev()) || old.info().block_size != new.block_size {
+                return Err(SubsystemError::NoPlaceholder(nsid));
+            }
+            let params = NamespaceParams {
+                nsid,
+                bdev_name,
+                nguid: Some(old.nguid),
+                eui64: Some(old.eui64),
+                uuid: Some(old.uuid),
+                ana_group: Some(old.ana_group),
+                visibility: old.visibility.clone(),
+                reservations,
+            };
+            (params, old.info().num_blocks)
+        };
+        let using = self.open_namespace(core, registry, params)?;
+        self.publish_namespace(core, &using).await;
+        if num_blocks != new.num_blocks {
+            self.namespace_changed(core, nsid);
+        }
+        Ok(())
+    }
+
+    async fn publish_namespace(&self, core: &Core, using: &NamespaceUse) {
         let id = self.id;
         let calls = core.data_cores().into_iter().map(|to| {
             let using = using.clone();
             core.call(to, move |core| poll_group::add_namespace(core, id, &using))
         });
         join_all(calls).await;
-        self.namespace_changed(core, nsid);
-        Ok(nsid)
     }
 
     fn open_namespace(
@@ -389,12 +434,12 @@ impl Subsystem {
         core: &Core,
         registry: &Rc<Registry>,
         params: NamespaceParams,
-    ) -> Result<(u32, NamespaceUse), SubsystemError> {
+    ) -> Result<NamespaceUse, SubsystemError> {
         if self.is_deleting() {
             return Err(SubsystemError::Deleting(self.nqn().clone()));
         }
         let max = self.config.max_namespaces;
-        let nsid = self.choose_nsid(params.nsid)?;
+        let nsid = params.nsid;
         let ana_group = params.ana_group.unwrap_or(nsid);
         if ana_group == 0 || ana_group > max {
             return Err(SubsystemError::AnaGroup { group: ana_group, max });
@@ -415,9 +460,10 @@ impl Subsystem {
             desc,
         };
         let using = namespace.to_use();
-        self.namespaces.borrow_mut().insert(nsid, namespace);
+        let placeholder = self.namespaces.borrow_mut().insert(nsid, namespace);
+        drop(placeholder);
         self.moved_away.set(false);
-        Ok((nsid, using))
+        Ok(using)
     }
 
     fn choose_nsid(&self, desired: u32) -> Result<u32, SubsystemError> {

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
 use std::rc::{Rc, Weak};
 
+use engine_rpc::nvme::SetPaths;
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
 use nvme_wire::features::AsyncEvent;
@@ -66,6 +67,8 @@ pub struct Target {
     /// The address whose socket stays open for probes.
     probe_address: Cell<Option<Address>>,
     referrals: RefCell<Vec<Referral>>,
+    /// The paths that the discovery log page lists in addition to the listeners, by subsystem.
+    pub(super) paths: RefCell<BTreeMap<Nqn, SetPaths>>,
     generation: Cell<u64>,
     next_id: Cell<u64>,
     next_core: Cell<usize>,
@@ -123,6 +126,7 @@ impl Target {
             discovery: Subsystem::new(app.core(), 0, discovery, true),
             sockets: RefCell::default(),
             referrals: RefCell::default(),
+            paths: RefCell::default(),
             generation: Cell::new(0),
             next_id: Cell::new(1),
             next_core: Cell::new(0),
@@ -386,6 +390,18 @@ impl Target {
             if concerns(controller.host()) {
                 controller.raise(&self.core, AsyncEvent::DiscoveryChange);
             }
+        }
+    }
+
+    /// Sets or removes the listed paths of a subsystem, and notifies its previous and current hosts of a change.
+    pub fn set_paths(&self, nqn: Nqn, paths: Option<SetPaths>) {
+        let before = match paths.clone() {
+            Some(paths) => self.paths.borrow_mut().insert(nqn, paths),
+            None => self.paths.borrow_mut().remove(&nqn),
+        };
+        if before != paths {
+            let hosts = || before.iter().chain(&paths).flat_map(|listed| &listed.hosts);
+            self.discovery_changed(|nqn| hosts().any(|host| host.nqn == nqn));
         }
     }
 

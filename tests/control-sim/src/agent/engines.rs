@@ -270,6 +270,17 @@ impl Agent {
         self.engine(&request.volume, |engine| engine.trim = Some(done))
     }
 
+    pub(super) async fn set_path(self, request: pb::SetPathRequest) -> RpcResult<pb::Path> {
+        let path = pb::Path { volume: request.volume, spec: request.spec, ready: true, message: String::new() };
+        self.change(|machine| machine.paths.insert(path.volume.clone(), path.clone()));
+        Ok(path)
+    }
+
+    pub(super) async fn remove_path(self, request: pb::RemovePathRequest) -> RpcResult<pb::RemovePathResponse> {
+        self.change(|machine| machine.paths.remove(&request.volume));
+        Ok(pb::RemovePathResponse {})
+    }
+
     pub(super) async fn set_rebuild_limit(
         self,
         request: pb::SetRebuildLimitRequest,

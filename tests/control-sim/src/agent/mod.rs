@@ -41,6 +41,8 @@ pub struct Machine {
     pub replicas: BTreeMap<String, pb::Replica>,
     /// Engines by volume name.
     pub engines: BTreeMap<String, pb::Engine>,
+    /// Standby paths by volume name.
+    pub paths: BTreeMap<String, pb::Path>,
     /// Result that a trim reports.
     pub trim: pb::Trim,
     /// Result that a scrub reports.
@@ -85,6 +87,11 @@ impl Fleet {
                 node: node.to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 data_plane: "model".to_owned(),
+                host_listener: Some(pb::HostListener {
+                    traddr: "127.0.0.1".to_owned(),
+                    trsvcid: 4420,
+                    discovery_port: 4420,
+                }),
                 data_plane_incarnation: "1".to_owned(),
                 image_state: Some(pb::ImageState::default()),
                 ..pb::Info::default()

@@ -107,6 +107,8 @@ service! {
         recover_volume(RecoverVolumeRequest) -> RecoverVolumeResponse;
         set_rebuild_limit(SetRebuildLimitRequest) -> SetRebuildLimitResponse;
         trim_volume(TrimVolumeRequest) -> Engine;
+        set_path(SetPathRequest) -> Path;
+        remove_path(RemovePathRequest) -> RemovePathResponse;
         set_movable(SetMovableRequest) -> Engine;
         set_verdict(SetVerdictRequest) -> Engine;
     } not modelled {
@@ -158,7 +160,8 @@ async fn feed(agent: Agent, watcher: mpsc::Sender<RpcResult<pb::Event>>) -> Opti
             let disks = diff_events(&mut told.disks, &now.disks, Object::Disk, Object::DiskRemoved);
             let replicas = diff_events(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaRemoved);
             let engines = diff_events(&mut told.engines, &now.engines, Object::Engine, Object::EngineRemoved);
-            (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines))
+            let paths = diff_events(&mut told.paths, &now.paths, Object::Path, Object::PathRemoved);
+            (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines).chain(paths))
         })?;
         for object in objects.chain(synced.take()) {
             watcher.send(Ok(pb::Event { object: Some(object) })).await.ok()?;

@@ -11,6 +11,7 @@ pub(super) mod connections;
 mod local;
 mod nvmf;
 pub(super) mod reservations;
+pub(super) mod standby;
 
 use std::net::SocketAddr;
 

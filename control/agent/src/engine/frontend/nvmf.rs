@@ -3,7 +3,8 @@
 //! *Paths.* To a host, an engine is one path to the volume. All engines of a volume use the same NQN, serial number and
 //! namespace, on any node. Successive engines use disjoint controller ID ranges, because a host that still has a path
 //! to the old engine would reject duplicate IDs. A path is marked inaccessible before it is closed, so that hosts queue
-//! commands that would otherwise fail with an error or a removed namespace.
+//! commands that would otherwise fail with an error or a removed namespace. An engine takes over the subsystem of a
+//! standby path, with its controller IDs (see `standby`).
 //!
 //! *Invariants.* A host is on the allow-list only together with its keys.
 
@@ -11,12 +12,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use addax_api::access::Transport;
+use addax_api::access::{Reservations, Transport};
 use addax_api::nqn::volume_nqn;
 use engine_rpc::Capability;
 
+use super::standby;
 use crate::engine::EngineContext;
-use crate::engine::build::mirror_name;
+use crate::engine::build::{mirror_name, placeholder_name};
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, serial};
@@ -24,17 +26,42 @@ use crate::rpc::{AnaState, Listener, NewSubsystem, RpcError, Subsystem};
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-/// Maximum number of controllers in one engine's subsystem.
-const CONTROLLERS_MAX: u16 = 1024;
+/// Maximum number of controllers in one subsystem.
+const CONTROLLERS_MAX: u16 = 512;
 /// Number of consecutive engines whose controller ID ranges are disjoint.
-const CONTROLLER_ID_RANGES: u64 = 63;
+const CONTROLLER_ID_RANGES: u64 = addax_api::paths::CONTROLLER_ID_RANGES as u64;
 
 /// Returns the controller ID range of the engine with this epoch.
 fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
     // The remainder is less than `CONTROLLER_ID_RANGES`, so it fits.
     let turn = u16::try_from(epoch % CONTROLLER_ID_RANGES).unwrap_or(0);
-    let first = 1 + turn * CONTROLLERS_MAX;
+    let first = 1 + turn * 2 * CONTROLLERS_MAX;
     first..=first + CONTROLLERS_MAX - 1
+}
+
+/// Returns the controller ID range of a standby path. These ranges lie between those of the engines.
+pub(super) fn standby_controller_ids(index: u32) -> RangeInclusive<u16> {
+    let before = *controller_numbers(index.into()).end();
+    before + 1..=before + CONTROLLERS_MAX
+}
+
+/// Returns the volume's subsystem, which is created with these controller IDs if it does not exist.
+pub(super) async fn create_subsystem(
+    target: &Plane,
+    volume: &str,
+    uuid: &uuid::Uuid,
+    controller_ids: RangeInclusive<u16>,
+) -> Result<Subsystem, AgentError> {
+    let nqn = volume_nqn(volume);
+    if let Some(found) = target.client.find_subsystem(&nqn).await? {
+        return Ok(found);
+    }
+    let serial = serial(uuid);
+    let path = Some(controller_ids);
+    let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
+    target.client.nvmf_create_subsystem(&new).await?;
+    let found = target.client.find_subsystem(&nqn).await?;
+    found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))
 }
 
 /// Exports the mirror to the allowed hosts as an optimized path.
@@ -54,38 +81,42 @@ pub(super) async fn export(
             "cannot listen for NVMe/RDMA at {address}: {error}; check with `addax doctor` that an RDMA device has this address"
         )),
     };
+    let listener = Listener::new(transport, address);
+    if plane.client.find_bdev(&placeholder_name(&desired.volume)).await?.is_some() {
+        let reservations = read_reservations(plane, desired, context).await?;
+        standby::take_over(plane, desired, &listener, reservations, context).await?;
+    }
     if plane.spdk.is_some() {
         client.ensure_host_transport(transport).await.map_err(cannot_listen)?;
-        plane.client.addax_spdk_export_bdev(&mirror_name(&desired.volume)).await?;
+        plane.client.addax_spdk_export_bdev(&mirror_name(&desired.volume), None).await?;
     }
-    if client.find_subsystem(&nqn).await?.is_none() {
-        let serial = serial(&desired.uuid);
-        let path = Some(controller_numbers(epoch));
-        let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
-        client.nvmf_create_subsystem(&new).await?;
-    }
-    let found = client.find_subsystem(&nqn).await?;
     let found =
-        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
+        create_subsystem(plane.host_target(), &desired.volume, &desired.uuid, controller_numbers(epoch)).await?;
     if found.namespaces.is_empty() {
-        let kept = match desired.reservations && plane.can(Capability::Reservations) {
-            true => Some(context.membership_store.reservations(&desired.volume).await),
-            false => None,
-        };
-        let kept = kept
-            .transpose()
-            .map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
+        let kept = read_reservations(plane, desired, context).await?;
         client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
     }
     set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await?;
-    let listener = Listener::new(transport, address);
     if found.listens(&listener) {
-        // A failed close may have left the path inaccessible.
+        // A standby path is inaccessible, and so is one whose close has failed.
         client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Optimized).await?;
     } else {
         client.nvmf_subsystem_add_listener(&nqn, &listener).await.map_err(cannot_listen)?;
     }
     Ok(())
+}
+
+/// Returns the volume's reservations, if its namespace supports them.
+async fn read_reservations(
+    plane: &Plane,
+    desired: &DesiredEngine,
+    context: &EngineContext,
+) -> Result<Option<Reservations>, AgentError> {
+    if !desired.reservations || !plane.can(Capability::Reservations) {
+        return Ok(None);
+    }
+    let kept = context.membership_store.reservations(&desired.volume).await;
+    kept.map(Some).map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))
 }
 
 /// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error
@@ -109,7 +140,11 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<(), 
     set_hosts(plane, &found, desired.admitted_hosts()).await
 }
 
-async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&str, Keys>) -> Result<(), AgentError> {
+pub(super) async fn set_hosts(
+    plane: &Plane,
+    subsystem: &Subsystem,
+    mut wanted: BTreeMap<&str, Keys>,
+) -> Result<(), AgentError> {
     let nqn = &subsystem.nqn;
     let has = subsystem.hosts();
     wanted.retain(|_, keys| plane.check_can_enforce(keys).is_ok());
@@ -131,8 +166,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consecutive_engines_use_disjoint_controller_ids() {
-        let all: Vec<_> = (7..7 + CONTROLLER_ID_RANGES).map(controller_numbers).collect();
+    fn consecutive_engines_and_standby_paths_use_disjoint_controller_ids() {
+        let standby = (0..addax_api::paths::CONTROLLER_ID_RANGES).map(standby_controller_ids);
+        let all: Vec<_> = (7..7 + CONTROLLER_ID_RANGES).map(controller_numbers).chain(standby).collect();
         for (index, one) in all.iter().enumerate() {
             assert!(*one.start() >= 1 && *one.end() <= 0xFFEF, "{one:?}");
             assert!(all[..index].iter().all(|other| other.end() < one.start() || one.end() < other.start()), "{one:?}");

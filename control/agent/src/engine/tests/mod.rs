@@ -204,6 +204,7 @@ async fn parts(
     ready_disk(&disks, &dir.join("disk")).await;
     let context = EngineContext {
         isolator: None,
+        paths: Default::default(),
         plane,
         hub: hub.clone(),
         data_address,

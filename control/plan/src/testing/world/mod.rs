@@ -39,6 +39,7 @@ mod kubernetes;
 mod maintenance;
 mod mishaps;
 mod network;
+mod paths;
 mod placement;
 mod recovery;
 mod slow;
@@ -291,6 +292,14 @@ impl World {
             }
             AgentCall::SetProbes(probes) => {
                 self.agent(node).reach.get_or_insert_default().probes = probes.clone();
+                Ok(())
+            }
+            AgentCall::SetPath { volume, desired } => {
+                self.set_path(node, volume, desired);
+                Ok(())
+            }
+            AgentCall::RemovePath { volume } => {
+                self.agent(node).paths.remove(volume);
                 Ok(())
             }
             AgentCall::SetRebuildLimit { bytes_per_second } => {
@@ -567,6 +576,7 @@ impl World {
         }
         self.check_snapshots();
         self.check_clones();
+        self.check_controller_id_ranges();
         self.check_unconfirmed_deletions();
     }
 
@@ -594,6 +604,7 @@ impl World {
         let agent = self.agent(node);
         agent.replicas.clear();
         agent.engines.clear();
+        agent.paths.clear();
         agent.failures.clear();
     }
 

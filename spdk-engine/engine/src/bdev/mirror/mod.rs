@@ -198,7 +198,8 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     }
     let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
     mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
-    let home = app.core().data_cores().into_iter().min_by_key(load).unwrap_or(CONTROL);
+    let least_loaded = || app.core().data_cores().into_iter().min_by_key(load);
+    let home = super::placeholder::home_of(app, &request.volume).or_else(least_loaded).unwrap_or(CONTROL);
     let info = BdevInfo {
         name: request.name.clone(),
         product_name: "Addax Mirror",

@@ -1,6 +1,6 @@
 //! Listeners of subsystems, their ANA states, and discovery referrals.
 
-use engine_rpc::nvme::SubsystemName;
+use engine_rpc::nvme::{SetPaths, SubsystemName};
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
 use serde::Deserialize;
@@ -154,6 +154,27 @@ pub fn register(methods: &mut Methods) {
         Ok(json!(true))
     });
     register_referrals(methods);
+    register_paths(methods);
+}
+
+fn register_paths(methods: &mut Methods) {
+    methods.add("addax_nvmf_set_paths", When::Runtime, |app, params| async move {
+        let paths: SetPaths = decode(params, invalid_parameters)?;
+        let nqn = Nqn::new(&paths.nqn).map_err(|_| invalid_parameters())?;
+        named_target(&app, None)?.set_paths(nqn, Some(paths));
+        Ok(json!(true))
+    });
+    methods.add("addax_nvmf_remove_paths", When::Runtime, |app, params| async move {
+        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
+        let nqn = Nqn::new(&nqn).map_err(|_| invalid_parameters())?;
+        named_target(&app, tgt_name.as_deref())?.set_paths(nqn, None);
+        Ok(json!(true))
+    });
+    methods.add("addax_nvmf_get_paths", When::Runtime, |app, _| async move {
+        let target = named_target(&app, None)?;
+        let all: Vec<SetPaths> = target.paths.borrow().values().cloned().collect();
+        Ok(json!(all))
+    });
 }
 
 fn register_referrals(methods: &mut Methods) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReservationStatus, ReservationsJson};
+use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReplacePlaceholder, ReservationStatus, ReservationsJson};
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
@@ -82,6 +82,17 @@ pub fn register(methods: &mut Methods) {
         };
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))
+    });
+    methods.add("addax_nvmf_replace_placeholder", When::Runtime, |app, params| async move {
+        let ReplacePlaceholder { nqn, nsid, bdev_name, reservations: kept } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, None)?;
+        let subsystem = subsystem_or_enodev(&target, &nqn)?;
+        let store = match kept {
+            Some(kept) => ReservationStore::Outside(app.events().clone(), reservations(kept)?),
+            None => ReservationStore::Nowhere,
+        };
+        let replaced = subsystem.replace_placeholder(app.core(), target.registry(), nsid, bdev_name, store).await;
+        replaced.map(|()| json!(true)).map_err(|e| refused(&e))
     });
     methods.add("nvmf_subsystem_remove_ns", When::Runtime, |app, params| async move {
         let NamespaceName { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;

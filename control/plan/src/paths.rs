@@ -1,0 +1,200 @@
+//! Standby paths: the nodes that offer a volume with failover to its hosts, and what each of them offers (ADR 64).
+//!
+//! *Flow.* The volume's plan writes [`wanted`] to `status.paths`. The plan of each InstanceManager passes the paths of
+//! its node to the agent ([`calls`]), and copies the agent's reports to its own status, from which [`wanted`] reads them.
+//!
+//! *Rules.* A node gets a path when it runs the engine or has an in-sync replica. It keeps the path while it has any
+//! replica of the volume, so that hosts do not lose a controller during a rebuild. A path admits the hosts of the Engine's
+//! spec that are not denied (rules 1 and 30). Between two engines it stays as it is, so that hosts stay connected.
+//!
+//! *Invariants.* The paths of a volume have distinct controller ID ranges. Ranges are assigned in rotation, because a
+//! host may still have a controller of a path that was removed, and would reject a second one with the same ID.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use addax_api::access::{AccessPolicy, Frontend};
+use addax_api::paths::{CONTROLLER_ID_RANGES, HostListener, PathReport, PathState, VolumePath};
+use addax_api::volume::VolumeState;
+use addax_api::{Engine, ResourceExt, Volume};
+use jiff::Timestamp;
+
+use crate::model::action::{Action, AgentCall, Key, Kind};
+use crate::model::observed::{AgentView, Observed, Tabled};
+
+/// What a node offers for one volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DesiredPath {
+    /// UUID of the namespace.
+    pub uuid: String,
+    /// Size of the namespace in bytes.
+    pub size_bytes: i64,
+    /// The logical sector size in bytes, or 0 for the default.
+    pub sector_size: u32,
+    /// Whether the volume supports reservations.
+    pub reservations: bool,
+    /// Index of the controller ID range. `None` if the node only lists the volume in its discovery log page.
+    pub controller_id_range: Option<u32>,
+    /// The hosts that may connect, and to which discovery lists the volume.
+    pub allowed_hosts: Vec<String>,
+    /// The hosts' Secrets. The executor adds their keys.
+    pub access_policy: AccessPolicy,
+    /// The addresses that discovery lists, and whether each is known to accept connections.
+    pub addresses: BTreeMap<SocketAddr, bool>,
+}
+
+/// A path as reported by an agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentPath {
+    /// The last request. `None` if a restarted agent has found the path in its data plane.
+    pub desired: Option<DesiredPath>,
+    /// The version of each host's Secret that was sent with the request.
+    pub versions: BTreeMap<String, String>,
+    /// Whether the data plane has applied a request.
+    pub report: PathReport,
+}
+
+/// The nodes for which a host has requested the volume with failover.
+fn failover_nodes<'a>(observed: &'a Observed, volume: &Volume) -> impl Iterator<Item = &'a str> + use<'a> {
+    let attachment = observed.attachments.get(&volume.name_any());
+    let tickets = attachment.into_iter().flat_map(|found| found.spec.tickets.values());
+    let tickets = tickets.filter(|ticket| ticket.type_.is_for_hosts() && ticket.parameters.failover);
+    tickets.map(|ticket| ticket.node_id.as_str())
+}
+
+fn needs_paths(observed: &Observed, volume: &Volume) -> bool {
+    let engine = observed.engine_of(&volume.name_any());
+    let frontend = engine.map_or(volume.spec.frontend, |engine| engine.spec.frontend);
+    frontend == Frontend::Nvmf && !volume.is_being_erased() && failover_nodes(observed, volume).next().is_some()
+}
+
+/// Returns the paths of a volume, whose status is otherwise up to date, and the controller ID range to assign next.
+pub(crate) fn wanted(observed: &Observed, volume: &Volume, now: Timestamp) -> (Vec<VolumePath>, u32) {
+    let mut next = volume.status.as_ref().map_or(0, |status| status.next_controller_id_range);
+    let name = volume.name_any();
+    let Some(config) = observed.config_of(&name).filter(|_| needs_paths(observed, volume)) else {
+        return (Vec::new(), next);
+    };
+    let engine = observed.engine_of(&name);
+    let replicas = observed.replicas.of_volume(&name).filter(|replica| {
+        let has_path = volume.path_on(&replica.spec.node_id).is_some() && !replica.is_deleting();
+        has_path || config.is_in_sync(&replica.name_any())
+    });
+    let nodes = replicas.map(|replica| replica.spec.node_id.as_str());
+    let nodes: BTreeSet<&str> = nodes.chain(engine.map(|engine| engine.spec.node_id.as_str())).collect();
+    let mut used: BTreeSet<u32> = volume.paths().iter().map(|path| path.controller_id_range).collect();
+    let mut assign = || {
+        let mut ranges = (0..CONTROLLER_ID_RANGES).map(|step| next.wrapping_add(step) % CONTROLLER_ID_RANGES);
+        let range = ranges.find(|range| !used.contains(range)).unwrap_or_default();
+        used.insert(range);
+        next = (range + 1) % CONTROLLER_ID_RANGES;
+        range
+    };
+    let path = |node: &str| {
+        let controller_id_range = volume.path_on(node).map_or_else(&mut assign, |path| path.controller_id_range);
+        VolumePath { node: node.to_owned(), controller_id_range, ..describe(observed, volume, node, now) }
+    };
+    let paths = nodes.into_iter().map(path).collect();
+    (paths, next)
+}
+
+/// Returns the state, the addresses and the message of the path on a node.
+fn describe(observed: &Observed, volume: &Volume, node: &str, now: Timestamp) -> VolumePath {
+    let name = volume.name_any();
+    let unavailable = |message: &str| VolumePath { message: message.to_owned(), ..VolumePath::default() };
+    let agent = observed.instance_managers.get(node).and_then(|found| found.status.as_ref());
+    let Some(agent) = agent.filter(|_| observed.is_alive(node, now)) else {
+        return unavailable("the node does not respond");
+    };
+    let Some(listener) = agent.host_listener.clone() else {
+        return unavailable("the node's agent does not support standby paths; upgrade it");
+    };
+    let is_active =
+        |status: &&addax_api::VolumeStatus| status.state == VolumeState::Attached && status.current_node_id == node;
+    if let Some(endpoint) = volume.status.as_ref().filter(is_active).and_then(|status| status.endpoint.as_ref()) {
+        let listener = Some(HostListener { trsvcid: endpoint.trsvcid, ..listener });
+        return VolumePath { state: PathState::Active, listener, ..VolumePath::default() };
+    }
+    let is_isolated = || crate::model::predicates::wants_own_process(volume, &observed.settings_in_force());
+    if observed.engine_of(&name).map_or_else(is_isolated, |engine| engine.spec.isolated) {
+        return unavailable("a volume with a dedicated process has no standby paths");
+    }
+    let PathReport { ready, message } = agent.paths.get(&name).cloned().unwrap_or_default();
+    let state = if ready { PathState::Standby } else { PathState::Unavailable };
+    VolumePath { state, listener: Some(listener), message, ..VolumePath::default() }
+}
+
+fn desired(volume: &Volume, engine: &Engine, path: &VolumePath) -> Option<DesiredPath> {
+    let mut allowed_hosts = engine.spec.allowed_hosts.clone();
+    allowed_hosts.retain(|host| volume.facts().is_none_or(|facts| !facts.denied_hosts.contains(host)));
+    let mut host_secrets = engine.spec.access_policy.host_secrets.clone();
+    host_secrets.retain(|host, _| allowed_hosts.contains(host));
+    let listed = |path: &VolumePath| Some((path.listener.as_ref()?.address()?, path.state != PathState::Unavailable));
+    Some(DesiredPath {
+        uuid: engine.spec.uuid.clone(),
+        // Only the record has the size that hosts see; the Engine's spec is ahead during an expansion.
+        size_bytes: volume.status.as_ref()?.config.as_ref()?.size,
+        sector_size: engine.spec.sector_size,
+        reservations: engine.spec.reservations,
+        controller_id_range: (!engine.spec.isolated).then_some(path.controller_id_range),
+        allowed_hosts,
+        access_policy: AccessPolicy { host_secrets, ..AccessPolicy::default() },
+        addresses: volume.paths().iter().filter_map(listed).collect(),
+    })
+}
+
+/// The names of the volumes that can have a path on a node, with repetitions.
+fn candidates<'a>(observed: &'a Observed, node: &str) -> Vec<&'a str> {
+    let of_replicas = observed.replicas.on_node(node).map(|replica| replica.spec.volume_name.as_str());
+    of_replicas.chain(observed.engines.on_node(node).map(|engine| engine.spec.volume_name.as_str())).collect()
+}
+
+/// The volumes whose status has a path on a node.
+pub fn volumes_on<'a>(observed: &'a Observed, node: &str) -> BTreeMap<&'a str, &'a Volume> {
+    let volumes = candidates(observed, node).into_iter().filter_map(|name| Some((name, observed.volumes.get(name)?)));
+    volumes.filter(|(_, volume)| volume.path_on(node).is_some()).collect()
+}
+
+/// The objects whose paths a change to this object affects.
+pub(crate) fn related(observed: &Observed, key: &Key) -> Vec<Key> {
+    let volume = match key.kind {
+        Kind::InstanceManager => {
+            return volumes_on(observed, &key.name).into_keys().map(|name| Key::new(Kind::Volume, name)).collect();
+        }
+        Kind::Volume | Kind::VolumeAttachment => observed.volumes.get(&key.name),
+        Kind::Engine => observed.engines.get(&key.name).and_then(|found| observed.volumes.get(&found.spec.volume_name)),
+        _ => None,
+    };
+    volume.into_iter().flat_map(Volume::paths).map(|path| Key::new(Kind::InstanceManager, &path.node)).collect()
+}
+
+/// Returns the calls that bring the paths of a node's agent up to date.
+pub(crate) fn calls(observed: &Observed, node: &str, now: Timestamp) -> Vec<Action> {
+    let Some(agent) = observed.agent(node).filter(|agent| agent.host_listener.is_some()) else { return Vec::new() };
+    let offered = agent.paths.keys().map(String::as_str);
+    let names: BTreeSet<&str> = volumes_on(observed, node).into_keys().chain(offered).collect();
+    let calls = names.into_iter().filter_map(|name| call(observed, node, agent, name));
+    calls.map(|call| agent.ask(node, call, now)).collect()
+}
+
+fn call(observed: &Observed, node: &str, agent: &AgentView, name: &str) -> Option<AgentCall> {
+    let seen = agent.paths.get(name);
+    let volume = observed.volumes.get(name).filter(|volume| needs_paths(observed, volume));
+    let Some((volume, path)) = volume.and_then(|volume| Some((volume, volume.path_on(node)?))) else {
+        return seen.map(|_| AgentCall::RemovePath { volume: name.to_owned() });
+    };
+    // An engine whose tickets have moved is about to close, and its spec may no longer list their hosts.
+    let is_requested = |engine: &&Engine| failover_nodes(observed, volume).any(|node| node == engine.spec.node_id);
+    let desired = desired(volume, observed.engine_of(name).filter(is_requested)?, path)?;
+    let is_current = |seen: &AgentPath| {
+        // If the Secret is not in the cache yet, the agent may have a newer version than this manager knows.
+        let has_keys = |(host, secret): (&String, &String)| {
+            observed.kubernetes.secrets.get(secret).is_none_or(|version| seen.versions.get(host) == Some(version))
+        };
+        seen.desired.as_ref() == Some(&desired) && desired.access_policy.host_secrets.iter().all(has_keys)
+    };
+    if seen.is_some_and(is_current) {
+        return None;
+    }
+    Some(AgentCall::SetPath { volume: name.to_owned(), desired: Box::new(desired) })
+}
