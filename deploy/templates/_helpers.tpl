@@ -88,6 +88,11 @@ securityContext:
   expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
 {{- end }}
 
+{{/* Non-empty if fast pod failover is enabled. */}}
+{{- define "addax.fastPodFailover" -}}
+{{- if eq (get .Values.settings "fast-pod-failover" | toString) "true" }}true{{ end }}
+{{- end }}
+
 {{/* Admission rules for the accounts that create PersistentVolumes. */}}
 {{- define "addax.persistentVolumeRules" -}}
 # A hostPath volume would give a pod the file system of its node.

@@ -86,7 +86,17 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
+          {{- if include "addax.fastPodFailover" . }}
+          {{- if lt (int .Values.csi.controllerReplicas) 2 }}
+          {{- fail "settings.fast-pod-failover needs a CSI controller that survives the loss of a node; set csi.controllerReplicas to 2 or more" }}
+          {{- end }}
+          # A replacement pod cannot attach its volume while all CSI controllers are on the lost node.
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
+          {{- else }}
           whenUnsatisfiable: ScheduleAnyway
+          {{- end }}
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
       {{- if $metadata }}
       securityContext: { fsGroup: 65532 }

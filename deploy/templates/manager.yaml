@@ -24,12 +24,16 @@ kind: ClusterRole
 metadata: { name: addax-manager }
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
-  {{- if has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both") }}
+  {{- $fast := include "addax.fastPodFailover" . }}
+  {{- if or $fast (has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both")) }}
   - { apiGroups: [""], resources: [pods], verbs: [delete] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete] }
   {{- end }}
-  {{- if eq (get .Values.settings "node-down-out-of-service-taint" | toString) "true" }}
+  {{- if or $fast (eq (get .Values.settings "node-down-out-of-service-taint" | toString) "true") }}
   - { apiGroups: [""], resources: [nodes], verbs: [get, patch] }
+  {{- end }}
+  {{- if $fast }}
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   {{- end }}
 ---
 apiVersion: apps/v1

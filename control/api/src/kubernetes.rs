@@ -10,6 +10,8 @@ pub const CSI_DRIVER: &str = "csi.addax.io";
 /// Label of the guard pod that represents a node's agent. Its value is the node name. A drain can evict this pod only
 /// when the node is safe to stop.
 pub const LABEL_AGENT_OF: &str = "addax.io/agent-of";
+/// Key of the `NoSchedule` taint that keeps replacement pods off a node that is down or cut off from the storage network.
+pub const TAINT_UNREACHABLE: &str = "addax.io/unreachable";
 /// ConfigMap whose entries are applied to the settings of the same names.
 pub const SETTINGS_CONFIG_MAP: &str = "addax-settings";
 /// Name of the webhooks' Service, Secret, and validating and mutating configurations.

@@ -147,6 +147,8 @@ pub const REPLICA_TRAFFIC_ENCRYPTION: &str = "replica-traffic-encryption";
 pub const DEFAULT_ENGINE_IMAGE: &str = "default-engine-image";
 /// Default process isolation of engines.
 pub const ENGINE_ISOLATION: &str = "engine-isolation";
+/// Whether pods leave a failed node without waiting for Kubernetes.
+pub const FAST_POD_FAILOVER: &str = "fast-pod-failover";
 /// Longest hold-back of a node or replica that fails repeatedly.
 pub const HOLD_BACK_MAX_SECONDS: &str = "hold-back-max-seconds";
 /// Whether nodes that are down are tainted.
@@ -200,6 +202,13 @@ pub const SETTINGS: &[SettingInfo] = &[
         default: "600",
         doc: "Maximum time, in seconds, that a node delays its engine upgrade for volumes that are being opened \
          or rebuilt.",
+    },
+    SettingInfo {
+        name: FAST_POD_FAILOVER,
+        type_: SettingType::Bool,
+        default: "false",
+        doc: "Whether the pods of StatefulSets and Deployments are force-deleted within seconds when their node is down \
+         or cut off from the storage network, so that they start on another node.",
     },
     SettingInfo {
         name: HOLD_BACK_MAX_SECONDS,
@@ -524,6 +533,8 @@ pub struct Settings {
     pub engine_isolation: Isolation,
     /// See [`ENGINE_UPGRADE_WAIT_SECONDS`].
     pub engine_upgrade_wait_seconds: i64,
+    /// See [`FAST_POD_FAILOVER`].
+    pub fast_pod_failover: bool,
     /// See [`HOLD_BACK_MAX_SECONDS`].
     pub hold_back_max_seconds: i64,
     /// See [`NODE_DOWN_OUT_OF_SERVICE_TAINT`].
@@ -609,6 +620,7 @@ impl Settings {
             default_replica_count: count(DEFAULT_REPLICA_COUNT),
             engine_isolation: word(text(ENGINE_ISOLATION)),
             engine_upgrade_wait_seconds: number(ENGINE_UPGRADE_WAIT_SECONDS),
+            fast_pod_failover: text(FAST_POD_FAILOVER) == "true",
             hold_back_max_seconds: number(HOLD_BACK_MAX_SECONDS),
             node_down_out_of_service_taint: text(NODE_DOWN_OUT_OF_SERVICE_TAINT) == "true",
             node_down_pod_deletion_policy: word(text(NODE_DOWN_POD_DELETION_POLICY)),

@@ -44,7 +44,9 @@ fn owned<K: Tabled + 'static>(observed: &Observed) -> impl Iterator<Item = Key> 
 /// The objects affected by a change to a Kubernetes Node, its pods or its PodDisruptionBudget.
 pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
     let volumes = observed.volumes.on_node(node).map(|volume| Key::new(Kind::Volume, &volume.reference().name));
-    volumes.chain([Key::new(Kind::Node, node)]).collect()
+    // The pods determine whether an engine's volume can move.
+    let engines = observed.engines.on_node(node).map(|engine| Key::new(Kind::Engine, &engine.reference().name));
+    volumes.chain(engines).chain([Key::new(Kind::Node, node)]).collect()
 }
 
 /// The objects affected by a change to a node's report about the storage network, in addition to those of its Node.

@@ -49,8 +49,9 @@ const MESSAGE_MAX: usize = 512;
 /// Maximum size of a restored object in bytes.
 const OBJECT_BYTES_MAX: usize = 64 << 10;
 /// The settings that a restore leaves to the administrator, because they can delete data, evict pods or stop repairs.
-const WITHHELD_SETTINGS: [&str; 11] = [
+const WITHHELD_SETTINGS: [&str; 12] = [
     setting::CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT,
+    setting::FAST_POD_FAILOVER,
     setting::NODE_DOWN_OUT_OF_SERVICE_TAINT,
     setting::NODE_DOWN_POD_DELETION_POLICY,
     setting::NODE_DOWN_WAIT_SECONDS,

@@ -1,7 +1,7 @@
 //! Writes to built-in Kubernetes objects. Their results are not put into the cache, so a write may be repeated until
 //! its watch reports it.
 
-use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, budget_name};
+use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, TAINT_UNREACHABLE, budget_name};
 use addax_api::support_bundle::{PART_KEY, part_name};
 use addax_api::{GROUP, LABEL_NODE, VERSION};
 use addax_plan::model::action::{Kind, ObjectRef};
@@ -45,7 +45,18 @@ impl Actor {
                     false => remove(request, &budgets, &name, &DeleteParams::default()).await?,
                 }
             }
-            Write::Taint { node, holds } => self.taint(request("write the taints of", node), *holds).await?,
+            Write::Taint { node, holds } => {
+                let (key, ours) = OUT_OF_SERVICE;
+                let taint = json!({"key": key, "value": ours, "effect": "NoExecute"});
+                self.taint(request("write the taints of", node), taint, *holds).await?;
+            }
+            Write::TaintUnreachable { node, holds } => {
+                let taint = json!({"key": TAINT_UNREACHABLE, "effect": "NoSchedule"});
+                self.taint(request("write the taints of", node), taint, *holds).await?;
+            }
+            Write::ReleaseVolumes { node, volumes } => {
+                self.release(request("release the volumes of", node), volumes).await?
+            }
             Write::DeletePod { node, uid, pod, volumes } => {
                 let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::default().grace_period(0).preconditions(only);
@@ -75,14 +86,31 @@ impl Actor {
         Ok(())
     }
 
-    async fn taint(&self, request: Request<'_>, holds: bool) -> Result<(), ActError> {
+    async fn release(&self, request: Request<'_>, volumes: &[String]) -> Result<(), ActError> {
         let nodes = Untyped::of::<Node>(&self.client, None).api;
-        let (key, ours) = OUT_OF_SERVICE;
+        let node = request.send(nodes.get(request.name)).await?;
+        // This is how Kubernetes names CSI volumes.
+        let names: Vec<Value> =
+            volumes.iter().map(|volume| json!(format!("kubernetes.io/csi/{CSI_DRIVER}^{volume}"))).collect();
+        let in_use = node.data["status"]["volumesInUse"].as_array().cloned().unwrap_or_default();
+        let (released, kept): (Vec<Value>, Vec<Value>) = in_use.into_iter().partition(|name| names.contains(name));
+        if !released.is_empty() {
+            let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "status": {"volumesInUse": kept}});
+            request
+                .send(nodes.patch_status(request.name, &PatchParams::apply(FIELD_MANAGER), &Patch::Merge(patch)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a taint unless the node has one with its key, or removes the one with its key and value.
+    async fn taint(&self, request: Request<'_>, ours: Value, holds: bool) -> Result<(), ActError> {
+        let nodes = Untyped::of::<Node>(&self.client, None).api;
         let node = request.send(nodes.get(request.name)).await?;
         let mut taints = node.data["spec"]["taints"].as_array().cloned().unwrap_or_default();
-        taints.retain(|taint| holds || taint["key"] != key || taint["value"] != ours);
-        if holds && taints.iter().all(|taint| taint["key"] != key) {
-            taints.push(json!({"key": key, "value": ours, "effect": "NoExecute"}));
+        taints.retain(|taint| holds || taint["key"] != ours["key"] || taint["value"] != ours["value"]);
+        if holds && taints.iter().all(|taint| taint["key"] != ours["key"]) {
+            taints.push(ours);
         }
         let patch =
             json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints}});

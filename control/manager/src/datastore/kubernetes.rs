@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::NAMESPACE;
-use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, budget_name};
+use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
 use addax_plan::model::observed::{Observed, Tabled};
@@ -169,6 +169,7 @@ fn node(object: &DynamicObject) -> Option<KubeNode> {
         cordoned: spec["unschedulable"] == true,
         zone: object.labels().get("topology.kubernetes.io/zone").cloned().unwrap_or_default(),
         out_of_service: items(&spec["taints"]).find(|taint| taint["key"] == key).map(|taint| taint["value"] == ours),
+        tainted_unreachable: items(&spec["taints"]).any(|taint| taint["key"] == TAINT_UNREACHABLE),
     })
 }
 
@@ -185,7 +186,8 @@ fn pod(object: &DynamicObject) -> Option<Pod> {
     // A force-deleted pod may remain because of its finalizers.
     let is_over = matches!(object.data["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
         || object.metadata.deletion_grace_period_seconds == Some(0);
-    (!claims.is_empty() && !is_over).then_some(Pod { namespace, name, controller, claims })
+    let running = object.data["status"]["phase"] == "Running";
+    (!claims.is_empty() && !is_over).then_some(Pod { namespace, name, controller, claims, running })
 }
 
 fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume)> {

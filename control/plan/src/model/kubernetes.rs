@@ -50,6 +50,8 @@ pub struct KubeNode {
     pub zone: String,
     /// `Some` if it has the out-of-service taint. The value is whether a manager added the taint.
     pub out_of_service: Option<bool>,
+    /// Whether it has the taint of fast pod failover.
+    pub tainted_unreachable: bool,
 }
 
 /// A pod.
@@ -63,6 +65,8 @@ pub struct Pod {
     pub controller: String,
     /// Its PersistentVolumeClaims, as `namespace/name`.
     pub claims: Vec<String>,
+    /// Whether it has started.
+    pub running: bool,
 }
 
 /// A PersistentVolume.
@@ -92,6 +96,21 @@ pub enum Write {
         node: String,
         /// Whether the taint should be present.
         holds: bool,
+    },
+    /// Add or remove the taint that keeps new pods off a node.
+    TaintUnreachable {
+        /// The node.
+        node: String,
+        /// Whether the taint should be present.
+        holds: bool,
+    },
+    /// Remove volumes from `status.volumesInUse` of a Kubernetes Node. Kubernetes does not detach a volume that is listed
+    /// there, and a lost kubelet cannot remove it.
+    ReleaseVolumes {
+        /// The node.
+        node: String,
+        /// The volumes.
+        volumes: Vec<String>,
     },
     /// Force-delete a pod without waiting for its kubelet, and delete the Kubernetes VolumeAttachments of its volumes.
     DeletePod {
@@ -128,6 +147,35 @@ impl Kubernetes {
         pods.truncate(PODS_MAX);
         Some(Workload { persistent_volume: name, persistent_volume_claim: claim, pods })
     }
+}
+
+/// Whether fast pod failover may delete this pod of a failed node (ADR 65).
+///
+/// A pod that has not started is deleted only together with the addition of the taint. One that appears later has ignored
+/// the taint, and its replacement would do so too.
+pub(crate) fn is_pod_movable(observed: &Observed, node: &str, seen: &KubeNode, pod: &Pod) -> bool {
+    let has_replica_elsewhere = |volume: &String| {
+        let in_sync = observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync);
+        in_sync.filter_map(|name| observed.replicas.get(name)).any(|replica| replica.spec.node_id != node)
+    };
+    matches!(pod.controller.as_str(), "StatefulSet" | "ReplicaSet")
+        && (pod.running || (seen.ready && !seen.tainted_unreachable))
+        && observed.kubernetes.volumes_of(pod).all(has_replica_elsewhere)
+}
+
+/// Whether fast pod failover moves all pods that use the volume if its node fails (rule 34). This stays true after they
+/// have been deleted, so that the engine ejects no replica for their last writes.
+pub(crate) fn moves_pods(observed: &Observed, volume: &Volume) -> bool {
+    let kubernetes = &observed.kubernetes;
+    let node = &volume.spec.node_id;
+    let claim = kubernetes.volumes.as_ref().and_then(|all| all.get(&volume.name_any())).map(|found| &found.claim);
+    let (Some(claim), Some(NodeView { node: Some(Some(seen)), pods: Some(pods), .. })) =
+        (claim, kubernetes.nodes.get(node))
+    else {
+        return false;
+    };
+    observed.settings_in_force().fast_pod_failover
+        && pods.values().filter(|pod| pod.claims.contains(claim)).all(|pod| is_pod_movable(observed, node, seen, pod))
 }
 
 /// Whether the replica must be evicted because its node is cordoned.

@@ -16,6 +16,8 @@ impl World {
         match write {
             Write::Budget { node, holds, .. } => self.view(node).has_budget = Some(*holds),
             Write::Taint { node, holds } => self.kube_node(node).out_of_service = holds.then_some(true),
+            Write::TaintUnreachable { node, holds } => self.kube_node(node).tainted_unreachable = *holds,
+            Write::ReleaseVolumes { .. } => {}
             Write::DeletePod { node, uid, .. } => {
                 self.view(node).pods.as_mut().unwrap().retain(|other, _| other != uid)
             }

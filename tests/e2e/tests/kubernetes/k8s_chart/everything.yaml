@@ -3,7 +3,7 @@ image: { registry: registry.example/storage, tag: v1, pullPolicy: Always, pullSe
 stateDir: /srv/addax
 kubeletDir: /var/lib/k0s/kubelet
 firstDiskSize: ""
-settings: { node-down-pod-deletion-policy: both, node-down-out-of-service-taint: true, rebuild-bandwidth-cluster-limit: 1000000 }
+settings: { fast-pod-failover: true, node-down-pod-deletion-policy: both, node-down-out-of-service-taint: true, rebuild-bandwidth-cluster-limit: 1000000 }
 log: { filter: "info,addax_agent=debug", format: json, otlpEndpoint: "http://192.0.2.1:4317" }
 hosts: [store-1]
 agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskDirs: [/mnt/a, /mnt/b] }

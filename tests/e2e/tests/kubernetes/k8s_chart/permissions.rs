@@ -84,7 +84,7 @@ fn every_service_account_can_send_only_the_requests_that_it_needs() {
     let clients = ACCOUNTS.map(|account| Objects::of(&site.credentials("a", account)).unwrap());
     // The API server takes a moment to load new policies and roles.
     wait(|| violations(&site, &clients, false), Vec::is_empty);
-    let settings = "settings.node-down-pod-deletion-policy=both,settings.node-down-out-of-service-taint=true";
+    let settings = "settings.node-down-pod-deletion-policy=both,settings.node-down-out-of-service-taint=true,settings.fast-pod-failover=true";
     site.helm(&format!("upgrade addax ./deploy --reuse-values --set {settings}"));
     wait(|| violations(&site, &clients, true), Vec::is_empty);
 }
