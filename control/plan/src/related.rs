@@ -11,6 +11,7 @@ use addax_api::setting::{DEFAULT_ENGINE_IMAGE, SETTINGS};
 use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
 use crate::model::action::{Key, Kind};
+use crate::model::kubernetes::NodeView;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::reach::Report;
 use crate::{rebuilds, recurring};
@@ -155,6 +156,10 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
             keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
+            // The taint of fast pod failover depends on what the other nodes report.
+            let is_tainted = |view: &NodeView| matches!(&view.node, Some(Some(node)) if node.tainted_unreachable);
+            let tainted = observed.kubernetes.nodes.iter().filter(|(_, view)| is_tainted(view));
+            keys.extend(tainted.map(|(node, _)| Key::new(Kind::Node, node)));
             // The deletion of a local replica may be waiting for a healthy copy of its snapshots on another replica,
             // whose health depends on the changed node's disks.
             let blocked = observed.replicas.on_node(&observed.this_node.name).filter(|replica| replica.is_deleting());

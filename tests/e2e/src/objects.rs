@@ -14,12 +14,14 @@ use tokio::runtime::Runtime;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Additional kinds: the word used in paths, then API version, kind, plural and namespace.
-pub const FOREIGN: [[&str; 5]; 12] = [
+pub const FOREIGN: [[&str; 5]; 14] = [
     ["kubenodes", "v1", "Node", "nodes", ""],
     ["pods", "v1", "Pod", "pods", NAMESPACE],
     ["pvs", "v1", "PersistentVolume", "persistentvolumes", ""],
     ["budgets", "policy/v1", "PodDisruptionBudget", "poddisruptionbudgets", NAMESPACE],
     ["kubeattachments", "storage.k8s.io/v1", "VolumeAttachment", "volumeattachments", ""],
+    ["pvcs", "v1", "PersistentVolumeClaim", "persistentvolumeclaims", NAMESPACE],
+    ["statefulsets", "apps/v1", "StatefulSet", "statefulsets", NAMESPACE],
     ["configmaps", "v1", "ConfigMap", "configmaps", NAMESPACE],
     ["secrets", "v1", "Secret", "secrets", NAMESPACE],
     ["events", "v1", "Event", "events", NAMESPACE],

@@ -20,13 +20,14 @@ pub(crate) mod verdict;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::reach::{CONDITION_STORAGE_REACHABLE, Link};
-use addax_api::volume_attachment::Ticket;
+use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{ConditionStatus, InstanceState, Node, Replica, ResourceExt, Volume, condition};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::health::{self, Cause};
 use crate::injected::Bug;
 use crate::model::hash::hash;
+use crate::model::kubernetes::moves_pods;
 use crate::model::observed::Observed;
 
 /// Time within which a running node confirms a loss that another node has reported: one round of probes, and the
@@ -171,7 +172,9 @@ pub(crate) fn may_move_tickets(observed: &Observed, volume: &Volume, node: &str)
 
 /// Whether the volume's hosts leave the node if it is faulty, by a failover of their tickets or of their pods.
 pub(crate) fn is_movable(observed: &Observed, volume: &Volume, node: &str) -> bool {
-    may_move_tickets(observed, volume, node)
+    let local = || host_tickets(observed, volume).filter(|ticket| ticket.node_id == node);
+    let has_only_pods = local().next().is_some() && local().all(|ticket| ticket.type_ == TicketType::CsiAttacher);
+    may_move_tickets(observed, volume, node) || (has_only_pods && moves_pods(observed, volume))
 }
 
 /// The node whose manager moves the volume's tickets, because the node of their usual owner is faulty.

@@ -4,7 +4,7 @@ use addax_api::kubernetes::KubernetesNode;
 use addax_api::{Node, ResourceExt};
 use jiff::Timestamp;
 
-use super::{drain, loss};
+use super::{drain, loss, pods};
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 
@@ -30,5 +30,10 @@ pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<
     if stored.deleted && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
         return vec![Action::Delete { object: node.reference() }];
     }
-    [drain::step(observed, view, node, now), loss::step(observed, view, node, now)].concat()
+    [
+        drain::step(observed, view, node, now),
+        loss::step(observed, view, node, now),
+        pods::step(observed, view, node, now),
+    ]
+    .concat()
 }

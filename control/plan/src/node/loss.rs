@@ -12,7 +12,7 @@ use addax_api::{Node, ResourceExt, condition};
 use jiff::Timestamp;
 
 use crate::model::action::{Action, Severity};
-use crate::model::kubernetes::{NodeView, Write};
+use crate::model::kubernetes::{NodeView, Pod, Write};
 use crate::model::observed::Observed;
 use crate::model::patch;
 
@@ -25,7 +25,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     if seen.out_of_service == Some(true) && (seen.ready || !settings.node_down_out_of_service_taint) {
         return vec![taint(false)];
     }
-    if seen.ready || observed.is_alive(&name, now) || observed.live_nodes(now).count() * 2 < observed.nodes.len() {
+    if seen.ready || observed.is_alive(&name, now) || are_most_nodes_missing(observed, now) {
         return Vec::new();
     }
     let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
@@ -57,16 +57,20 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     for (uid, pod) in view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str())) {
         let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
         if !volumes.is_empty() {
-            let message =
-                format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
-            actions.push(Action::Kubernetes(Write::DeletePod {
-                node: name.clone(),
-                uid: uid.clone(),
-                pod: pod.clone(),
-                volumes,
-            }));
-            actions.push(patch::event(node, Severity::Warning, "PodDeleted", message));
+            actions.extend(delete_pod(node, uid, pod, volumes));
         }
     }
     actions
+}
+
+/// Whether so many leases have expired that a network problem is more likely than the failure of nodes.
+pub(super) fn are_most_nodes_missing(observed: &Observed, now: Timestamp) -> bool {
+    observed.live_nodes(now).count() * 2 < observed.nodes.len()
+}
+
+/// Returns the actions that force-delete a pod and report that.
+pub(super) fn delete_pod(node: &Node, uid: &str, pod: &Pod, volumes: Vec<String>) -> [Action; 2] {
+    let message = format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
+    let write = Write::DeletePod { node: node.name_any(), uid: uid.to_owned(), pod: pod.clone(), volumes };
+    [Action::Kubernetes(write), patch::event(node, Severity::Warning, "PodDeleted", message)]
 }

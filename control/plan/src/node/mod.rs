@@ -21,6 +21,7 @@ mod events;
 mod kubernetes;
 mod loss;
 pub(crate) mod moves;
+mod pods;
 mod reach;
 
 use addax_api::condition;

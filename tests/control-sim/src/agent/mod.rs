@@ -33,6 +33,8 @@ pub struct Machine {
     pub cut_off: bool,
     /// Rebuilds on this node's engines never complete.
     pub slow_rebuilds: bool,
+    /// The latest request for probes; `None` if the agent does not probe. A link is lost while either node is cut off.
+    pub probes: Option<pb::Probes>,
     /// Information that the agent reports about itself.
     pub info: pb::Info,
     /// Disks by name.
@@ -125,6 +127,20 @@ impl Fleet {
         !lock(&self.machines).values().any(is_lost)
     }
 
+    /// The results of a node's probes, which are always current.
+    fn probe(&self, node: &str) -> Option<pb::Reach> {
+        let machines = lock(&self.machines);
+        let probes = machines.get(node)?.probes.clone()?;
+        let is_cut_off = |node: &str| machines.get(node).is_some_and(|machine| machine.cut_off);
+        let links = probes.peers.iter().map(|peer| {
+            let is_lost = is_cut_off(node) || is_cut_off(&peer.node);
+            let state = if is_lost { pb::LinkState::Unreachable } else { pb::LinkState::Reached };
+            pb::PeerLink { node: peer.node.clone(), state: state.into() }
+        });
+        let links = links.collect();
+        Some(pb::Reach { address: format!("{node}:4420"), links, completed_round: probes.round, probes: Some(probes) })
+    }
+
     fn change_replica(&self, name: &str, change: impl FnOnce(&mut pb::Replica)) {
         lock(&self.machines).values_mut().find_map(|machine| machine.replicas.get_mut(name)).map(change);
         self.changed.send_replace(());
@@ -134,6 +150,11 @@ impl Fleet {
 impl Agent {
     fn change<T>(&self, change: impl FnOnce(&mut Machine) -> T) -> T {
         self.fleet.change(&self.node, change)
+    }
+
+    async fn set_probes(self, request: pb::Probes) -> RpcResult<pb::SetProbesResponse> {
+        self.change(|machine| machine.probes = machine.probes.take().and(Some(request)));
+        Ok(pb::SetProbesResponse {})
     }
 }
 

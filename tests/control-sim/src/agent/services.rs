@@ -125,9 +125,9 @@ service! {
         remove_image(ImageRequest) -> ImageResponse;
         use_image(ImageRequest) -> ImageResponse;
         diagnose(DiagnoseRequest) -> DiagnoseResponse;
+        set_probes(Probes) -> SetProbesResponse;
     } not modelled {
         get_io_stats(GetIoStatsRequest) -> GetIoStatsResponse;
-        set_probes(Probes) -> SetProbesResponse;
     }
 }
 
@@ -153,7 +153,12 @@ async fn feed(agent: Agent, watcher: mpsc::Sender<RpcResult<pb::Event>>) -> Opti
     let mut changed = agent.fleet.changed.subscribe();
     let mut told = Machine::default();
     let mut synced = Some(Object::Synced(true));
+    let mut told_reach = None;
     loop {
+        let reach = agent.fleet.probe(&agent.node);
+        let is_new = std::mem::replace(&mut told_reach, reach.clone()) != reach;
+        // A report without an address withdraws the previous one.
+        let reach = is_new.then(|| Object::Reach(reach.unwrap_or_default()));
         let objects = agent.fleet.look(&agent.node, |now| {
             let info = (std::mem::replace(&mut told.info, now.info.clone()) != now.info)
                 .then(|| Object::Info(now.info.clone()));
@@ -163,7 +168,7 @@ async fn feed(agent: Agent, watcher: mpsc::Sender<RpcResult<pb::Event>>) -> Opti
             let paths = diff_events(&mut told.paths, &now.paths, Object::Path, Object::PathRemoved);
             (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines).chain(paths))
         })?;
-        for object in objects.chain(synced.take()) {
+        for object in objects.chain(reach).chain(synced.take()) {
             watcher.send(Ok(pb::Event { object: Some(object) })).await.ok()?;
         }
         changed.changed().await.ok()?;

@@ -94,6 +94,20 @@ impl Cluster {
         self.real.is_some()
     }
 
+    /// Starts more of Kubernetes' own controllers.
+    pub fn start_controllers(&mut self, names: &str) {
+        self.real.as_mut().unwrap().start_these_controllers(names).unwrap();
+    }
+
+    /// Makes the agents probe each other, and waits for their reports.
+    pub fn enable_probes(&self) {
+        NODES.iter().for_each(|node| self.fleet.change(node, |machine| machine.probes = Some(pb::Probes::default())));
+        for node in NODES {
+            let peers = || self.get(&format!("nodes/{node}"))["status"]["storageNetwork"]["peers"].clone();
+            wait(peers, |peers| peers.as_object().is_some_and(|peers| peers.len() == NODES.len() - 1));
+        }
+    }
+
     pub fn manager(&self, node: &str) -> RunningManager {
         let config = |client| ManagerConfig {
             node: node.to_owned(),
@@ -366,6 +380,7 @@ impl Cluster {
         let path = format!("nodes/{node}");
         let disk = json!({"storageScheduled": 0, "storageAvailable": 100 * GIB});
         let found = self.until(&path, json!({"status": {"ownerID": node, "diskStatus": {"d": disk}}}));
+        wait(|| self.get(&path)["status"]["storageNetwork"]["address"].clone(), Value::is_null);
         if found["status"]["kubernetes"].is_object() {
             self.status(&path, json!({"kubernetes": {"deleted": true}}));
             self.patch(&format!("{path}/status"), json!({"status": {"kubernetes": null}}));

@@ -265,6 +265,49 @@ fn a_lost_node_is_tainted_until_its_kubelet_is_back(c: &mut Cluster) {
     wait(|| is_tainted(c), |tainted| !tainted);
 }
 
+fn is_avoided(c: &Cluster) -> bool {
+    c.get(K)["spec"]["taints"].to_string().contains("addax.io/unreachable")
+}
+
+/// The workload with fast pod failover. The kubelet of n1 stays ready throughout.
+fn fast_workload(c: &Cluster) {
+    c.set("fast-pod-failover", "true");
+    c.enable_probes();
+    workload(c);
+    let in_use = ["kubernetes.io/csi/csi.addax.io^v", "kubernetes.io/csi/other^v"];
+    c.patch("kubenodes/n1/status", json!({"status": {"volumesInUse": in_use}}));
+}
+
+fn fast_failover_moves_pods_before_kubernetes_notices_the_loss(c: &mut Cluster) {
+    fast_workload(c);
+    c.lose("n1");
+    pods_left(c, &["bare", "other"]);
+    c.until(ATTACHMENT, GONE);
+    c.status(K, json!({"volumesInUse": ["kubernetes.io/csi/other^v"]}));
+    assert!(is_avoided(c));
+    c.bring("n1");
+    wait(|| is_avoided(c), |avoided| !avoided);
+}
+
+fn fast_failover_leaves_the_pods_of_a_node_whose_data_plane_responds(c: &mut Cluster) {
+    fast_workload(c);
+    c.forget("n1");
+    pods_left(c, &["bare", "db", "other", "web"]);
+    assert!(!is_avoided(c));
+}
+
+fn fast_failover_moves_pods_off_a_failed_storage_link(c: &mut Cluster) {
+    fast_workload(c);
+    c.delete("pods/bare");
+    c.fleet.change("n1", |machine| machine.cut_off = true);
+    c.says(N, "StorageReachable", "Unreachable", "n2, n3");
+    c.says("nodes/n2", "StorageReachable", "PartlyReachable", "n1");
+    pods_left(c, &["other"]);
+    assert!(is_avoided(c));
+    c.bring("n1");
+    wait(|| is_avoided(c), |avoided| !avoided);
+}
+
 fn the_taint_of_an_administrator_stays(c: &mut Cluster) {
     join(c, "n1");
     c.edit(K, json!({"taints": [{"key": "node.kubernetes.io/out-of-service", "value": "nodeshutdown", "effect": "NoExecute"}]}));
@@ -294,5 +337,8 @@ scenarios![
     no_pod_is_deleted_while_the_kubelet_answers,
     no_pod_is_deleted_while_most_nodes_are_missed,
     a_lost_node_is_tainted_until_its_kubelet_is_back,
+    fast_failover_moves_pods_before_kubernetes_notices_the_loss,
+    fast_failover_leaves_the_pods_of_a_node_whose_data_plane_responds,
+    fast_failover_moves_pods_off_a_failed_storage_link,
     the_taint_of_an_administrator_stays,
 ];

@@ -20,6 +20,7 @@ mod kubernetes;
 mod losses;
 mod managers;
 mod placement;
+mod pods;
 mod snapshots;
 mod upkeep;
 mod volumes;
@@ -72,6 +73,13 @@ fn main() -> ExitCode {
             trials.push(Trial::test(name.replacen("controllers", server, 1), test).with_ignored_flag(is_real));
         }
     }
+    let test = || {
+        pods::kubernetes_attaches_the_volume_for_the_replacement_while_the_lost_node_is_still_ready();
+        Ok(())
+    };
+    trials.push(
+        Trial::test("real::pods::kubernetes_attaches_the_volume_for_the_replacement", test).with_ignored_flag(true),
+    );
     let conclusion = libtest_mimic::run(&Arguments { test_threads: Some(4), ..Arguments::from_args() }, trials);
     CLUSTERS.iter().for_each(|place| drop(place.lock().unwrap_or_else(PoisonError::into_inner).take()));
     conclusion.exit_code()

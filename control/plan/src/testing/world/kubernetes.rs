@@ -27,7 +27,10 @@ impl World {
 
 /// A volume with replicas on these nodes that serves one pod of each controller kind on n1.
 fn in_kubernetes(copies: &[&str]) -> World {
-    let mut world = World::new();
+    with_pods(World::new(), copies)
+}
+
+fn with_pods(mut world: World, copies: &[&str]) -> World {
     let node = Some(Some(KubeNode { ready: true, ..KubeNode::default() }));
     world.truth.kubernetes.nodes = NODES
         .map(|name| (name.to_owned(), NodeView { node: node.clone(), has_budget: Some(false), pods: None }))
@@ -102,6 +105,107 @@ fn pods_are_deleted_and_the_node_is_tainted_only_after_the_wait() {
         world.kube_node("n1").ready = true;
         world.tick();
         assert_eq!(world.kube_node("n1").out_of_service, None);
+    }
+}
+
+/// A volume with replicas on these nodes that serves running pods of these controller kinds on n1, with probes and with
+/// fast pod failover.
+fn with_fast_failover(copies: &[&str], kinds: &[&str]) -> World {
+    let mut world = World::new();
+    world.network.is_modeled = true;
+    let mut world = with_pods(world, copies);
+    world.choose("fast-pod-failover", "true");
+    world.truth.edit::<addax_api::VolumeAttachment>("v", |attachment| {
+        attachment.spec.tickets.values_mut().for_each(|ticket| ticket.type_ = TicketType::CsiAttacher);
+    });
+    let pods = world.view("n1").pods.as_mut().unwrap();
+    pods.retain(|kind, _| kinds.contains(&kind.as_str()));
+    pods.values_mut().for_each(|pod| pod.running = true);
+    world.settle();
+    world
+}
+
+impl World {
+    /// The pods of n1, and whether it has the taint of fast pod failover.
+    fn pods_and_taint(&mut self) -> (String, bool) {
+        let pods: Vec<String> = self.view("n1").pods.iter().flatten().map(|(uid, _)| uid.clone()).collect();
+        (pods.join(" "), self.kube_node("n1").tainted_unreachable)
+    }
+}
+
+const THREE: [&str; 3] = ["n1", "n2", "n3"];
+
+#[test]
+fn pods_leave_a_dead_node_that_kubernetes_still_considers_ready_and_no_taint_remains() {
+    let recoveries: [fn(&mut World); 3] = [
+        |world| world.power_on("n1"),
+        |world| world.kube_node("n1").ready = false,
+        |world| world.choose("fast-pod-failover", "false"),
+    ];
+    for recover in recoveries {
+        let mut world = with_fast_failover(&THREE, &["Job", "ReplicaSet", "StatefulSet"]);
+        world.crash("n1");
+        world.seconds(14);
+        assert_eq!(world.pods_and_taint(), ("Job".to_owned(), true));
+        recover(&mut world);
+        world.seconds(10);
+        assert_eq!(world.pods_and_taint(), ("Job".to_owned(), false));
+    }
+}
+
+#[test]
+fn a_pod_that_returns_to_the_failed_node_is_not_deleted_in_a_loop() {
+    let mut world = with_fast_failover(&THREE, &["StatefulSet"]);
+    let pending = Pod { running: false, ..world.view("n1").pods.as_ref().unwrap()["StatefulSet"].clone() };
+    world.view("n1").pods = Some([("early".to_owned(), pending.clone())].into());
+    world.crash("n1");
+    world.seconds(14);
+    assert_eq!(world.pods_and_taint(), (String::new(), true));
+    world.view("n1").pods = Some([("pinned".to_owned(), pending)].into());
+    world.seconds(30);
+    world.kube_node("n1").ready = false;
+    world.seconds(30);
+    assert_eq!(world.pods_and_taint(), ("pinned".to_owned(), false));
+}
+
+#[test]
+fn a_pod_stays_with_the_only_replica_of_its_volume() {
+    let mut world = with_fast_failover(&["n1"], &["StatefulSet"]);
+    world.crash("n1");
+    world.seconds(30);
+    assert_eq!(world.pods_and_taint(), ("StatefulSet".to_owned(), false));
+}
+
+#[test]
+fn rule_34_a_pod_leaves_a_node_whose_storage_link_has_failed() {
+    let mut world = with_fast_failover(&THREE, &["StatefulSet"]);
+    world.set_links("n1", false);
+    world.seconds(3);
+    world.set_links("n1", true);
+    world.seconds(10);
+    assert_eq!(world.pods_and_taint(), ("StatefulSet".to_owned(), false), "a short loss costs only a pause");
+    world.set_links("n1", false);
+    world.seconds(7);
+    assert_eq!(world.pods_and_taint(), (String::new(), true));
+    assert_eq!((world.truth.agents["n1"].engines["v"].movable, world.in_sync()), (Some(true), 3));
+    world.want("v", Some("n2"));
+    world.seconds(4);
+    assert_eq!((world.server(), world.in_sync()), (Some("n2"), 2));
+    assert!(world.kube_node("n1").tainted_unreachable);
+    world.set_links("n1", true);
+    world.seconds(10);
+    assert!(!world.kube_node("n1").tainted_unreachable);
+}
+
+#[test]
+fn rule_34_a_volume_is_not_movable_without_the_setting_or_with_a_pod_that_stays() {
+    for (setting, kinds) in [("false", &["StatefulSet"][..]), ("true", &["Job", "StatefulSet"])] {
+        let mut world = with_fast_failover(&THREE, kinds);
+        world.choose("fast-pod-failover", setting);
+        world.set_links("n1", false);
+        world.seconds(30);
+        assert_eq!(world.pods_and_taint(), (kinds.join(" "), false));
+        assert_eq!(world.truth.agents["n1"].engines["v"].movable, Some(false));
     }
 }
 

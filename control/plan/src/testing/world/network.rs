@@ -113,17 +113,17 @@ impl World {
         self.network.changed_at = self.second;
     }
 
-    fn set_links(&mut self, node: &str, work: bool) {
+    pub(super) fn set_links(&mut self, node: &str, work: bool) {
         NODES.iter().for_each(|other| self.set_link(node, other, work));
     }
 
-    fn crash(&mut self, node: &str) {
+    pub(super) fn crash(&mut self, node: &str) {
         self.power_off(node);
         self.network.changed_at = self.second;
     }
 
     /// Like [`World::ticks`], with managers that finish all their work within each second.
-    fn seconds(&mut self, count: u32) {
+    pub(super) fn seconds(&mut self, count: u32) {
         for _ in 0..count {
             let mut is_busy = self.tick();
             for _ in 0..20 {
@@ -133,13 +133,13 @@ impl World {
     }
 
     /// The node whose engine has the current epoch and all of its in-sync replicas.
-    fn server(&self) -> Option<&'static str> {
+    pub(super) fn server(&self) -> Option<&'static str> {
         let serves =
             |node: &&str| self.is_current(node, "v") && self.truth.agents[*node].engines["v"].verdict_wait.is_none();
         NODES.into_iter().find(serves)
     }
 
-    fn in_sync(&self) -> usize {
+    pub(super) fn in_sync(&self) -> usize {
         self.config("v").unwrap().in_sync.len()
     }
 }
