@@ -131,9 +131,11 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "cluster::rollback::",
     "cluster::sectors::",
     "cluster::snapshots::",
+    "cluster::standby_paths::",
     "faults::crash_table::",
     "faults::fencing::",
     "faults::power::",
+    "guest::guest_standby::",
 ];
 
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.

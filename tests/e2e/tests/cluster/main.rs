@@ -33,6 +33,7 @@ mod rollback;
 mod sectors;
 mod snapshots;
 mod space;
+mod standby_paths;
 mod system_backups;
 mod untrusted_store;
 mod upgrade;

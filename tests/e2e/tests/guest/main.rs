@@ -14,6 +14,7 @@ mod guest_nvme;
 mod guest_paths;
 mod guest_share;
 mod guest_spdk;
+mod guest_standby;
 mod guest_tls;
 mod guest_volume;
 mod kubelet;

@@ -1,0 +1,134 @@
+//! Standby paths as a host in user space sees them: discovery, access control, and the switch to an engine (ADR 64).
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use e2e::cluster::{HOST, LocalCluster};
+use e2e::objects::wait;
+use nix::sys::signal::Signal;
+use nvme_test_host::{Host, Names, Queue, WireError};
+use nvme_wire::admin::{AdminCommand, GetLogPage};
+use nvme_wire::discovery::{DiscoveryLog, subtype};
+use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
+use nvme_wire::log::lid;
+use nvme_wire::{DISCOVERY_NQN, Sgl};
+use serde_json::{Value, json};
+
+const NQN: &str = "nqn.2026-11.io.addax:volume:v";
+const OTHER_HOST: &str = "nqn.2026-11.io.addax:host:other";
+const BLOCK: u32 = 4096;
+
+/// Waits until the paths, which are ordered by node, have these states.
+fn wait_states(cluster: &LocalCluster, states: [&str; 3]) -> Vec<Value> {
+    let has_states = |found: &Value| (0..3).all(|index| found["status"]["paths"][index]["state"] == states[index]);
+    let found = cluster.wait("v", &format!("offered as {states:?}"), has_states).unwrap();
+    found["status"]["paths"].as_array().unwrap().clone()
+}
+
+fn address(path: &Value, port: &str) -> SocketAddr {
+    format!("{}:{}", path["listener"]["traddr"].as_str().unwrap(), path["listener"][port]).parse().unwrap()
+}
+
+/// Returns the addresses of the subsystems that the discovery service of a path's node lists for a host.
+fn discover(path: &Value, host: &str) -> Result<BTreeSet<SocketAddr>, WireError> {
+    let mut admin = Queue::open(address(path, "discoveryPort"))?;
+    let connect = Connect { sqsize: 31, ..Connect::default() };
+    let (sqe, data) = Names::new(DISCOVERY_NQN, host).connect_command(connect, CNTLID_DYNAMIC)?;
+    admin.execute(sqe, &data)?;
+    let enable = nvme_test_host::configure(nvme_wire::property::Configuration::enabled());
+    admin.execute(enable.to_sqe(0, Sgl::NONE), &[])?;
+    let page = GetLogPage { lid: lid::DISCOVERY, bytes: 8192, ..GetLogPage::default() };
+    let (_, log) = admin.execute(AdminCommand::GetLogPage(page).to_sqe(0, 0, Sgl::transport(8192)), &[])?;
+    let entries = DiscoveryLog::parse(&log).unwrap().entries;
+    Ok(entries.iter().filter(|entry| entry.subtype == subtype::NVM).filter_map(|entry| entry.address()).collect())
+}
+
+/// Connects a controller and one I/O queue, without a key.
+fn connect(path: &Value, host: &str) -> Result<(Host, Queue), WireError> {
+    let host = Host::connect(address(path, "trsvcid"), Names::new(NQN, host), 0)?;
+    let queue = host.io_queue(1, 8)?;
+    Ok((host, queue))
+}
+
+fn write(queue: &mut Queue, byte: u8) -> Result<(), WireError> {
+    queue.write(0, 1, &[byte; BLOCK as usize])
+}
+
+fn is_inaccessible(queue: &mut Queue) -> bool {
+    matches!(write(queue, 0), Err(WireError::Refused { status, .. }) if status.is_path_error())
+}
+
+fn wait_closed(host: Host) {
+    let host = RefCell::new(host);
+    wait(|| host.borrow_mut().keep_alive().is_err(), |is_closed| *is_closed);
+}
+
+#[test]
+fn every_path_is_discovered_and_enforces_the_access_policy() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create("v", 16).unwrap();
+    let attach = ["volume", "attach", "v", "--node", "node-1", "--failover", "--yes", "--host-nqn"];
+    cluster.cli(&[&attach[..], &[HOST, "--no-auth"]].concat()).unwrap();
+    let paths = wait_states(&cluster, ["active", "standby", "standby"]);
+    assert!(cluster.cli(&["volume", "show", "v"]).unwrap().contains("path on node-2 is standby"));
+    let all: BTreeSet<SocketAddr> = paths.iter().map(|path| address(path, "trsvcid")).collect();
+    let lists = |path: &Value, host: &str, expected: &BTreeSet<SocketAddr>| {
+        drop(wait(|| discover(path, host), |listed| listed.as_ref().is_ok_and(|listed| listed == expected)));
+    };
+    for path in &paths {
+        lists(path, HOST, &all);
+        lists(path, OTHER_HOST, &BTreeSet::new());
+        assert!(connect(path, OTHER_HOST).is_err());
+    }
+
+    // A controller of a standby path serves I/O after a move, at the size of the expanded volume.
+    let (_first, mut first) = connect(&paths[0], HOST).unwrap();
+    let (_second, mut second) = connect(&paths[1], HOST).unwrap();
+    write(&mut first, 1).unwrap();
+    assert!(is_inaccessible(&mut second));
+    cluster.cli(&["volume", "expand", "v", "32MiB"]).unwrap();
+    let placeholder = || cluster.rpc("node-3", "bdev_get_bdevs", json!({"name": "p.v"})).unwrap();
+    wait(placeholder, |found| found[0]["num_blocks"] == 8192);
+    cluster.cli(&["volume", "move", "v", "--node", "node-2"]).unwrap();
+    wait_states(&cluster, ["standby", "active", "standby"]);
+    write(&mut second, 2).unwrap();
+    second.read(8191, 1, BLOCK).unwrap();
+
+    // A write that was delayed on a connection to the first engine does not reach a later engine on that node (rule 17).
+    let (_again, mut again) = wait(|| connect(&paths[0], HOST), Result::is_ok).unwrap();
+    assert!(is_inaccessible(&mut again));
+    cluster.cli(&["volume", "move", "v", "--node", "node-1"]).unwrap();
+    wait_states(&cluster, ["active", "standby", "standby"]);
+    assert!(write(&mut first, 1).is_err());
+    assert_eq!(again.execute(Queue::read_command(0, 1, BLOCK), &[]).unwrap().1, [2; BLOCK as usize]);
+
+    // A standby path returns with its data plane.
+    let (before, _queue) = connect(&paths[2], HOST).unwrap();
+    LocalCluster::signal(&[cluster.engine("node-3").unwrap()], Signal::SIGKILL).unwrap();
+    wait_closed(before);
+    let (third, _queue) = wait(|| connect(&paths[2], HOST), Result::is_ok).unwrap();
+
+    // A host that needs a key, or is no longer allowed, loses its controllers on standby paths.
+    cluster.cli(&["host-secret", "create", "s"]).unwrap();
+    cluster.cli(&[&attach[..], &[HOST, "--host-secret", "s"]].concat()).unwrap();
+    wait_closed(third);
+    lists(&paths[2], HOST, &all);
+    assert!(connect(&paths[2], HOST).is_err());
+    cluster.cli(&[&attach[..], &[OTHER_HOST, "--no-auth"]].concat()).unwrap();
+    let (other, _queue) = wait(|| connect(&paths[2], OTHER_HOST), Result::is_ok).unwrap();
+    lists(&paths[2], HOST, &BTreeSet::new());
+
+    // A detach removes all paths, even one whose agent has restarted since it was created.
+    let agent = cluster.processes_of_role("node-3", "agent");
+    LocalCluster::signal(&agent, Signal::SIGKILL).unwrap();
+    wait(|| cluster.processes_of_role("node-3", "agent"), Vec::is_empty);
+    cluster.cli(&["volume", "detach", "v", "--yes"]).unwrap();
+    cluster.start("agent", Some("node-3")).unwrap();
+    wait_closed(other);
+    cluster.wait("v", "without paths", |found| found["status"]["paths"].is_null()).unwrap();
+    for path in &paths {
+        lists(path, OTHER_HOST, &BTreeSet::new());
+        wait(|| connect(path, OTHER_HOST).is_err(), |is_refused| *is_refused);
+    }
+}
