@@ -2,7 +2,8 @@
 //!
 //! This node's own lease counts from the last renewal that the watch has shown, and expires one renewal interval
 //! earlier here than for other managers. If the watch stalls silently, this manager therefore stops acting before the
-//! other leases expire in its cache, and never acts on a live node as if it were dead.
+//! other leases expire in its cache, and never acts on a live node as if it were dead. When it resumes, the
+//! other nodes get time to renew their leases.
 //!
 //! A renewal that does not change liveness triggers nothing. One timer waits for the earliest expiry and then
 //! recomputes the live nodes.
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use addax_api::setting::Settings;
 use addax_plan::model::observed::NodeLease;
 use addax_plan::{ownership, related};
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
 use tokio_util::sync::CancellationToken;
@@ -29,11 +30,29 @@ impl State {
     fn lease_watched(&mut self, lease: &Lease) -> bool {
         let name = lease.name_any();
         let was_alive = self.is_alive(&name);
+        let before = self.observed.leases.get(&name).map(|lease| lease.renewed_at);
         match self.time_lease(&name, &lease.spec.clone().unwrap_or_default()) {
             Some(timed) => self.observed.leases.insert(name.clone(), timed),
             None => self.observed.leases.remove(&name),
         };
-        was_alive != self.is_alive(&name)
+        let is_alive = self.is_alive(&name);
+        if let Some(before) = before.filter(|_| name == self.observed.this_node.name && is_alive && !was_alive) {
+            self.extend_leases_after_outage(before);
+        }
+        was_alive != is_alive
+    }
+
+    /// Restarts the leases that were valid at `last_renewal` of this manager's own lease, which has lapsed since. After
+    /// an outage of the API server, the first manager to return would otherwise take all other nodes for dead (rule 33).
+    fn extend_leases_after_outage(&mut self, last_renewal: Timestamp) {
+        let now = self.now;
+        for (node, lease) in &mut self.observed.leases {
+            let is_other = *node != self.observed.this_node.name;
+            let is_overdue = is_other && now.duration_since(lease.renewed_at) > lease.duration / 2;
+            if is_overdue && last_renewal.duration_since(lease.renewed_at) < lease.duration {
+                lease.renewed_at = now;
+            }
+        }
     }
 
     /// Returns a lease as timed by this manager's clock, or `None` if it cannot make its node count as alive.
@@ -149,7 +168,6 @@ pub(crate) fn renew_interval(settings: &Settings) -> SignedDuration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jiff::Timestamp;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
     use kube::api::ObjectMeta;
     use std::time::{Duration, Instant};
@@ -251,6 +269,17 @@ mod tests {
             cache.at(113).lease_watched(&held_by("me", 113 + step));
             assert!(cache.alive("n1", 113), "{step}");
         }
+    }
+
+    #[test]
+    fn rule_33_after_an_outage_the_other_nodes_get_time_to_renew_their_leases() {
+        let mut cache = Cache::new();
+        cache.at(50).lease_watched(&lease("dead", 50));
+        cache.at(99).lease_watched(&lease("n2", 99));
+        cache.at(100).lease_watched(&held_by("me", 100));
+        cache.at(170).lease_watched(&held_by("me", 170));
+        assert!(cache.alive("n1", 170) && !cache.alive("dead", 170));
+        assert!(cache.alive("n2", 181) && !cache.alive("n2", 182));
     }
 
     #[test]
