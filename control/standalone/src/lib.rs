@@ -8,6 +8,7 @@
 //! that the cluster created. `restart` replaces all processes except the data planes and the supervisor.
 //!
 //! A machine that has [joined](join) another one's cluster has the same layout and flow, without the CA and the API server.
+//! It starts its processes even if the API server does not respond.
 //!
 //! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status
 //! that an earlier manager or agent left behind.
@@ -80,6 +81,12 @@ pub struct UpOptions {
 
 /// Starts the processes of the cluster in `layout` that are not running, and waits until the cluster is ready.
 pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
+    start(layout, options, true).await
+}
+
+/// As [`up`]. Unless `waits_for_api_host` is set, a joined machine that does not reach the API server only starts its
+/// processes.
+async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -> Result<Cluster> {
     let (_lock, is_new_directory) = loop {
         let is_new = !layout.dir().exists();
         // The options are checked before anything is created.
@@ -159,22 +166,34 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         api.start().await?;
     }
     let client = client(layout).await?;
+    let daemons = |node: &str| Daemon::of(layout, node);
+    let down_reason = |node: &str| match daemons(node).map(|daemon| daemon.find().is_some()) {
+        [_, false] => Some("ManagerDown"),
+        [false, true] => Some("AgentDown"),
+        [true, true] => None,
+    };
+    let down_reasons: Vec<_> = cluster.nodes.iter().map(|node| down_reason(&node.name)).collect();
+    // The volumes of a joined machine do not need the API server to resume (rule 33).
+    if cluster.is_joined && !api_responds(client.clone()).await {
+        for node in &cluster.nodes {
+            start_node(layout, &node.name).await?;
+        }
+        if !options.quiet {
+            progress.suspend(|| eprintln!("warning: the node's processes are running, but the API server does not respond"));
+        }
+        if !waits_for_api_host {
+            progress.finish_and_clear();
+            return Ok(cluster);
+        }
+    }
     wait_for(&progress, api.as_slice(), "the API server", || api_responds(client.clone())).await?;
     lower_free_space_threshold(&client).await?;
-    let daemons = |node: &str| Daemon::of(layout, node);
-    for node in &cluster.nodes {
+    for (node, down_reason) in cluster.nodes.iter().zip(down_reasons) {
         progress.set_message(format!("starting node {}", node.name));
-        let [agent, manager] = daemons(&node.name);
-        if manager.find().is_none() {
-            mark_not_ready(&client, &node.name, "ManagerDown").await?;
-        } else if agent.find().is_none() {
-            mark_not_ready(&client, &node.name, "AgentDown").await?;
+        if let Some(reason) = down_reason {
+            mark_not_ready(&client, &node.name, reason).await?;
         }
-        if agent.find().is_none() {
-            process::forget_foreign_data_planes(layout, &node.name)?;
-        }
-        agent.start().await?;
-        manager.start().await?;
+        start_node(layout, &node.name).await?;
     }
     for node in &cluster.nodes {
         progress.set_message(format!("waiting until node {} is ready", node.name));
@@ -182,6 +201,17 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     }
     progress.finish_and_clear();
     Ok(cluster)
+}
+
+/// Starts the agent and the manager of a node, unless they are running.
+async fn start_node(layout: &Layout, node: &str) -> Result<()> {
+    let [agent, manager] = Daemon::of(layout, node);
+    if agent.find().is_none() {
+        process::forget_foreign_data_planes(layout, node)?;
+    }
+    agent.start().await?;
+    manager.start().await?;
+    Ok(())
 }
 
 /// Plans a new cluster, unless the directory holds something that it would overwrite.

@@ -24,7 +24,7 @@ pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationTo
         if socket.is_some() && process::runs_in_other_cgroup(layout) {
             crate::stop_and_delete(layout, false, true).await?;
         }
-        let cluster = crate::up(layout, options).await?;
+        let cluster = crate::start(layout, options, false).await?;
         if let Some(socket) = socket {
             UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
         }
