@@ -28,7 +28,7 @@ use crate::membership_store::{KubeStore, MembershipStore};
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::authorize::authorize;
 use crate::server::{Declarations, Services};
-use crate::state::{DiskStore, EngineStore, reserve};
+use crate::state::{BootFiles, DiskStore, EngineStore, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
@@ -215,6 +215,7 @@ impl Agent {
             node: config.node.clone(),
             membership_store: membership_store.clone(),
             directory: config.runtime_dir.join("replicas"),
+            boot_files: BootFiles::new(&config.runtime_dir, &machine),
             plane: plane.clone(),
             hub: hub.clone(),
             data_address: data.address,
@@ -233,6 +234,7 @@ impl Agent {
         let context = EngineContext {
             paths: Default::default(),
             isolator: data.program.is_some().then_some(isolator),
+            boot_files: BootFiles::new(&config.runtime_dir, &machine),
             plane: plane.clone(),
             hub: hub.clone(),
             data_address: data.address,

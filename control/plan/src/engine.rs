@@ -333,6 +333,12 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Whether the engine's node is known not to reach a replica.
+    fn is_unreachable(&self, replica: &str) -> bool {
+        let node = self.observed.replicas.get(replica).map(|replica| replica.spec.node_id.as_str());
+        node.is_some_and(|node| crate::failover::is_cut(self.observed, self.node, node, self.now))
+    }
+
     fn start(&self) -> Action {
         let spec = &self.engine.spec;
         let replicas: Vec<(String, ReplicaAddress)> =
@@ -351,6 +357,7 @@ impl<'a> Pass<'a> {
             sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             replica_count: self.replica_count(),
+            unreachable: spec.replica_addresses.keys().filter(|name| self.is_unreachable(name)).cloned().collect(),
             movable: self.is_movable(),
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })

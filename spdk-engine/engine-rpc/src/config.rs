@@ -68,6 +68,47 @@ pub struct SnapshotTree {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestConfig(#[serde(with = "StrictConfig")] pub MirrorConfig);
 
+/// The membership updates that an engine has sent in its epoch. See [`mirror_core::UpdateLog`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateLog {
+    /// The latest record that is known to be in the membership store.
+    pub recorded: RequestConfig,
+    /// The updates that were sent since, oldest first.
+    pub sent: Vec<RequestConfig>,
+    /// The latest configuration number that is known to be committed.
+    pub committed: u64,
+    /// How often the volume was reopened from this log.
+    pub reopens: u8,
+}
+
+impl UpdateLog {
+    /// Converts the log of a volume whose blocks have `block_size` bytes.
+    #[must_use]
+    pub fn of(log: &mirror_core::UpdateLog, block_size: u32) -> Self {
+        let entry = |config: &Config| RequestConfig(MirrorConfig::of(config, block_size));
+        Self {
+            recorded: entry(&log.recorded),
+            sent: log.sent.iter().map(entry).collect(),
+            committed: log.committed.0,
+            reopens: log.reopens,
+        }
+    }
+
+    /// Converts the log to that of the mirror state machine. `block_size` must not be 0.
+    ///
+    /// # Errors
+    /// Returns an error if a name is invalid.
+    pub fn parse(&self, block_size: u32) -> Result<mirror_core::UpdateLog, ConfigError> {
+        Ok(mirror_core::UpdateLog {
+            recorded: self.recorded.0.parse(block_size)?,
+            sent: self.sent.iter().map(|entry| entry.0.parse(block_size)).collect::<Result<_, _>>()?,
+            committed: ConfigNumber(self.committed),
+            reopens: self.reopens,
+        })
+    }
+}
+
 // Serde sets `deny_unknown_fields` per type, so the strict encoding needs its own definitions. The compiler checks that
 // their fields match those of the public types.
 

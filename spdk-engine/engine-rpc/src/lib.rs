@@ -24,7 +24,7 @@ mod states;
 #[cfg(test)]
 mod tests;
 
-pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree};
+pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree, UpdateLog};
 pub use event::{Event, EventBatch};
 pub use response::{
     Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, MetadataBlocks,

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::RequestConfig;
+use crate::{RequestConfig, UpdateLog};
 
 /// Parameters of `addax_mirror_create`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +48,9 @@ pub struct CreateMirror {
     /// Whether every replica may lack acknowledged writes. The caller then rejects hosts until they have detached.
     #[serde(default)]
     pub hosts_must_detach: bool,
+    /// The updates of this epoch, if its owner reopens the volume without the membership store (consistency rule 33).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<UpdateLog>,
     /// Settings of the mirror.
     #[serde(default)]
     pub options: CreateOptions,
@@ -205,6 +208,16 @@ pub enum Verdict {
     Eject,
     /// Only when a host's I/O waits for them.
     EjectWhenAwaited,
+}
+
+/// Parameters of `addax_mirror_update_logged`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateLogged {
+    /// The name of the mirror.
+    pub name: String,
+    /// The ID of the pending membership update, which the mirror may now commit on its replicas (consistency rule 33).
+    pub update: u64,
 }
 
 /// Parameters of `addax_mirror_complete_update`.

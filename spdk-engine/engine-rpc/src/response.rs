@@ -55,8 +55,11 @@ pub struct MirrorStatus {
     pub name: String,
     /// The lifecycle state.
     pub state: MirrorState,
-    /// The current membership record.
+    /// The committed membership. It is ahead of the stored record after an ejection on the replicas.
     pub config: MirrorConfig,
+    /// Whether the stored record is known to contain every update that was sent. An older engine omits it.
+    #[serde(default)]
+    pub caught_up: bool,
     /// The legs of the mirror.
     #[serde(default)]
     pub legs: Vec<LegStatus>,
@@ -190,6 +193,10 @@ pub struct PendingUpdate {
     /// The configuration number that the current record must have.
     #[serde(default)]
     pub expect_config_number: Option<u64>,
+    /// The latest configuration number that is committed, in the record or on the replicas. An engine that omits it
+    /// does not know `addax_mirror_update_logged`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub committed: Option<u64>,
     /// Why the update is needed.
     #[serde(default)]
     pub reason: UpdateReason,

@@ -5,13 +5,15 @@
 //!
 //! *Invariants.* Neither host I/O nor a membership update waits for this task.
 //!
-//! *Failures.* The update is retried with exponential backoff, each time with the mirror's latest checkpoints.
+//! *Failures.* The update is retried with exponential backoff, each time with the mirror's latest checkpoints, so
+//! nothing queues up during an outage. The engine's log keeps them meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Signals;
 use super::device::Device;
+use super::log::EngineLog;
 use crate::membership_store::{MembershipStore, WriteOutcome, mirror_to_config};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -22,17 +24,21 @@ pub(super) async fn keep_recorded(
     volume: String,
     device: Device,
     membership_store: Arc<dyn MembershipStore>,
+    log: EngineLog,
     signals: Arc<Signals>,
 ) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        match record(&volume, &device, &*membership_store).await {
+        match record(&volume, &device, &*membership_store, &log).await {
             WriteOutcome::Refused => return,
             WriteOutcome::Done => {
                 backoff = BACKOFF_MIN;
                 signals.checkpoints.notified().await;
             }
             WriteOutcome::Unknown => {
+                if let Err(error) = log.save().await {
+                    tracing::warn!(volume, %error, "cannot log the checkpoints");
+                }
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
@@ -42,11 +48,19 @@ pub(super) async fn keep_recorded(
 
 /// Records the mirror's checkpoints once. No request is sent if the mirror has no checkpoint in this epoch, or if its
 /// clean close has already recorded them.
-pub(super) async fn record(volume: &str, device: &Device, membership_store: &dyn MembershipStore) -> WriteOutcome {
+pub(super) async fn record(
+    volume: &str,
+    device: &Device,
+    membership_store: &dyn MembershipStore,
+    log: &EngineLog,
+) -> WriteOutcome {
     let Ok(mirror) = device.get().await else { return WriteOutcome::Unknown };
     let record = mirror.and_then(|mirror| mirror_to_config(&mirror.config).ok());
     match record.filter(|record| !record.clean && record.checkpoints.values().any(|at| at.epoch == record.epoch)) {
-        Some(record) => membership_store.record_checkpoints(volume, &record).await,
+        Some(record) => {
+            log.change(record.engine_incarnation.as_str(), |logged| logged.checkpoints = Some(record.clone()));
+            membership_store.record_checkpoints(volume, &record).await
+        }
         None => WriteOutcome::Done,
     }
 }

@@ -51,14 +51,20 @@ pub(super) async fn merge(
     Ok(facts)
 }
 
+/// Returns the facts that the agent has kept for the engine in `config`, if that engine has served here before.
+pub(super) fn of_epoch(desired: &DesiredEngine, config: &Config) -> Option<VolumeFacts> {
+    let is_same = desired.facts.epoch == config.epoch.0 && desired.facts.lineage == config.lineage.as_str();
+    is_same.then(|| desired.facts.clone())
+}
+
 /// Returns the facts of a running mirror that the agent adopts after a restart.
 pub(super) async fn of_adopted(
     context: &EngineContext,
     desired: &DesiredEngine,
     config: &Config,
 ) -> Result<VolumeFacts, AgentError> {
-    if desired.facts.epoch == config.epoch.0 && desired.facts.lineage == config.lineage.as_str() {
-        return Ok(desired.facts.clone());
+    if let Some(facts) = of_epoch(desired, config) {
+        return Ok(facts);
     }
     let members = config.in_sync.iter().filter_map(|replica| desired.members.get(replica.as_str()));
     let found = join_all(members.map(|member| context.peers.replica(member))).await;

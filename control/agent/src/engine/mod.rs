@@ -10,6 +10,7 @@
 //! ```
 //! *Invariants.* Each volume has one owner. A manager's request is durable before work on it starts. The agent reopens
 //! a volume on its own only if the membership record names one of its engines. Otherwise, another node has taken over.
+//! If the record cannot be read, the agent continues the epoch from its `log`.
 //!
 //! *Failures.* Calls return [`AgentError`]. An engine's status message gives the reason for its state.
 
@@ -19,6 +20,7 @@ mod device;
 mod events;
 mod facts;
 mod frontend;
+mod log;
 mod membership;
 mod open;
 mod owner;
@@ -55,7 +57,7 @@ use crate::membership_store::MembershipStore;
 use crate::replica::check_size;
 use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
-use crate::state::{AccessPolicy, DesiredEngine, DesiredMember, EngineStore};
+use crate::state::{AccessPolicy, BootFiles, DesiredEngine, DesiredMember, EngineStore};
 use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
@@ -122,6 +124,8 @@ pub struct EngineContext {
     pub isolator: Option<Isolator>,
     /// The membership store.
     pub membership_store: Arc<dyn MembershipStore>,
+    /// Holds the engines' update logs.
+    pub boot_files: BootFiles,
     /// The agents of replicas.
     pub peers: Peers,
     /// The standby paths, which engines take over.
@@ -599,6 +603,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         replica_count: request.replica_count,
         keep_slow: false,
         movable: request.movable,
+        unreachable: request.unreachable,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
         leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
         image: request.image,

@@ -15,6 +15,8 @@
 //! - If an attempt raises the epoch but fails before a mirror exists, it reports that epoch as unused. The next attempt
 //!   then knows that nothing was written in that epoch, and still trusts the write-intent bitmap of the last engine
 //!   that served. This report is cleared as soon as a mirror may be created.
+//! - A reopen from the engine's log (rule 33) continues its epoch, and never calls the membership store. The log counts
+//!   the reopen and names the new process before the mirror exists.
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
 //!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no in-sync
@@ -46,6 +48,7 @@ use tokio::time::Instant;
 
 use super::build::{self, Identity};
 use super::device::Device;
+use super::log::{EngineLog, Logged};
 use super::peers::Peers;
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror};
@@ -53,6 +56,9 @@ use crate::replica::{DesiredHead, Promotion};
 use crate::rpc::{CreateMirror, LegParams};
 use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
+
+/// Timeout of a reopen from the log. The next attempt uses the API server if it has returned, and needs fewer replicas.
+const REOPEN_GIVE_UP_NS: u64 = 10_000_000_000;
 
 /// Inputs of one attempt to open a volume.
 #[derive(Clone, Debug)]
@@ -70,6 +76,9 @@ pub(super) struct Attempt {
     /// The incarnation ID of the engine that last served the volume on this node. It is set only if that engine is
     /// known to have ended, or if it runs in `plane` and will be removed first.
     pub(super) ended: Option<String>,
+    pub(super) log: EngineLog,
+    /// The log as it must be once the mirror runs, if the volume is reopened from it.
+    pub(super) reopen: Option<Logged>,
 }
 
 /// State left by failed attempts, shared with later ones.
@@ -122,6 +131,8 @@ pub(super) struct Opened {
     pub(super) facts: VolumeFacts,
     /// Whether the mirror has started to close.
     pub(super) closing: bool,
+    /// Whether the stored record is known to be `config`, with no update outstanding.
+    pub(super) caught_up: bool,
 }
 
 /// Why an attempt failed.
@@ -162,6 +173,8 @@ pub(super) struct Progress {
     pub(super) raised: u64,
     /// Whether the attempt is waiting for an older engine's read lease to expire (rule 16).
     pub(super) waits_for_lease: bool,
+    /// Set while the attempt waits for more in-sync replicas (rule 33).
+    pub(super) shortfall: Option<mirror_core::Shortfall>,
     /// The replicas found to be rolled back (rule 24).
     pub(super) rollbacks: BTreeMap<String, Rollback>,
 }
@@ -174,6 +187,9 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
     build::sweep(&attempt.plane, &volume).await.map_err(AgentError::from)?;
     let steps = async {
         let (params, known) = run(attempt, progress).await?;
+        if attempt.reopen.is_some() {
+            attempt.log.replace(attempt.reopen.clone()).await?;
+        }
         create(attempt, &params, &known).await.map_err(OpenFailure::from)
     };
     let opened = tokio::select! {
@@ -209,7 +225,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         attempt,
         progress,
         known: Arc::default(),
-        config: None,
+        config: attempt.reopen.as_ref().map(|logged| logged.updates.latest().clone()),
         legs: BTreeMap::new(),
         pending: FuturesUnordered::new(),
         wake_at: Duration::MAX,
@@ -248,7 +264,13 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let served = served.map_err(OpenError::from)?;
     // Failed attempts count as dead only if the engine that served before them is dead too.
     let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
+    let mut waits = mirror_core::OpenWaits::default();
+    if attempt.reopen.is_some() {
+        waits.give_up_ns = REOPEN_GIVE_UP_NS;
+    }
     Ok(OpenerParams {
+        unreachable: desired.unreachable.iter().filter_map(|replica| ReplicaId::new(replica).ok()).collect(),
+        log: attempt.reopen.as_ref().map(|logged| logged.updates.clone()),
         volume: VolumeId::new(&desired.volume).map_err(OpenError::from)?,
         block_size: block_size(),
         engine_incarnation: EngineIncarnation::new(&attempt.instance).map_err(OpenError::from)?,
@@ -258,7 +280,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         unserved,
         previous: attempt.previous.clone(),
         options: Options::default(),
-        waits: mirror_core::OpenWaits::default(),
+        waits,
     })
 }
 
@@ -337,6 +359,8 @@ impl<'a> Run<'a> {
         self.progress.send_modify(|progress| match event {
             OpenEvent::EpochRaised { epoch, .. } => progress.raised = epoch.0,
             OpenEvent::LeaseWait { .. } => progress.waits_for_lease = true,
+            OpenEvent::QuorumWait(shortfall) => progress.shortfall = Some(shortfall.clone()),
+            OpenEvent::Promoted { .. } => progress.shortfall = None,
             OpenEvent::Decided { .. } => progress.waits_for_lease = false,
             OpenEvent::RolledBack(rollback) => {
                 let found = checkpoint_to_api(rollback.found);
@@ -434,7 +458,10 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         lineage: config.lineage.as_str().to_owned(),
         keys: desired.leg_keys.clone(),
     };
-    let facts = super::facts::merge(&*attempt.membership_store, &desired.volume, config, known.facts.clone()).await?;
+    let facts = match super::facts::of_epoch(&desired, config) {
+        Some(facts) => facts,
+        None => super::facts::merge(&*attempt.membership_store, &desired.volume, config, known.facts.clone()).await?,
+    };
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),
         bdev_name: build::leg_bdev(&identity, leg.replica.as_str()),
@@ -465,6 +492,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
         flushed: params.flushed,
         hosts_must_detach,
+        log: params.log.as_ref().map(|log| engine_rpc::UpdateLog::of(log, params.block_size)),
         options: CreateOptions {
             checksums: desired.options.checksums,
             write_through: desired.options.write_through,
@@ -486,6 +514,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         hosts_must_detach,
         facts,
         closing: false,
+        caught_up: attempt.reopen.is_none(),
     })
 }
 

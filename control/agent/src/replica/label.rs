@@ -11,16 +11,29 @@
 //!   an older image, or the disk may be a duplicate. Before the replica first admits an engine under such a record, the
 //!   agent therefore reads the membership record and the Replica object, and checks the engine's epoch and the
 //!   replica's placement against them.
+//! - The engine that a checked replica admits is also written to a [`BootFile`], which cannot roll back with the disk.
 //!
-//! *Failures.* While the API server is unreachable, a replica whose record has not been checked admits no new session.
+//! *Failures.* While the API server is unreachable, a replica whose record has not been checked admits only the engine
+//! in that file (rule 33). After a reboot, it admits none.
+
+use std::time::Duration;
 
 use mirror_core::RecordError;
 
 use super::owner::Owner;
-use super::{Promotion, restore};
+use super::{Promotion, host_nqn, restore};
 use crate::disk::ReadyDisk;
 use crate::error::{AgentError, blocking};
-use crate::state::{self, ReplicaRecord, meta_lvol_name};
+use crate::state::{self, BootFile, ReplicaRecord, meta_lvol_name};
+
+/// Deadline of reading the membership record for an engine that may be admitted without it.
+const OPTIONAL_CHECK_DEADLINE: Duration = Duration::from_millis(200);
+
+/// Identifies a replica on its disk, and the engine that it has admitted.
+fn admission(record: &ReplicaRecord) -> String {
+    let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
+    format!("{} {} {} {host}", record.disk, record.lvstore, record.uuid)
+}
 
 impl Owner {
     /// Reads the cached record.
@@ -140,6 +153,7 @@ impl Owner {
     /// Drops the record. A cached record that cannot be removed does no harm: the next agent compares it with the disk.
     pub(super) async fn forget(&mut self) {
         self.record = None;
+        self.note_admission(false).await;
         let directory = self.context.directory.clone();
         let name = self.name.clone();
         if let Ok(Err(error)) = blocking(move || state::remove_replica(&directory, &name)).await {
@@ -147,9 +161,35 @@ impl Owner {
         }
     }
 
+    fn admission_file(&self) -> BootFile {
+        self.context.boot_files.file(&format!("admission-{}", self.name))
+    }
+
+    /// Notes the engine in the record before it is admitted. `is_checked` tells whether its epoch is known to be the
+    /// highest that the replica has admitted.
+    pub(super) async fn note_admission(&self, is_checked: bool) {
+        let admission = self.record.as_ref().filter(|_| is_checked).map(admission);
+        // An outdated file does not match the record, and is not read while it cannot be written.
+        if let Err(error) = self.admission_file().put(admission.as_ref()).await {
+            tracing::warn!(replica = %self.name, %error, "cannot note which engine the replica admits");
+        }
+    }
+
+    /// Checks an engine before a record that may be stale admits it. Returns whether the record is current from now on.
+    pub(super) async fn check_fence(&self, record: &ReplicaRecord, promotion: &Promotion) -> Result<bool, AgentError> {
+        let returns = record.activated_epoch == promotion.epoch && record.activated_incarnation == promotion.instance;
+        if !returns || self.admission_file().read().await != Some(admission(record)) {
+            return self.check_membership(promotion).await;
+        }
+        match tokio::time::timeout(OPTIONAL_CHECK_DEADLINE, self.check_membership(promotion)).await {
+            Ok(Err(AgentError::Unavailable(_))) | Err(_) => Ok(false),
+            Ok(checked) => checked,
+        }
+    }
+
     /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another
     /// disk. Returns whether there was a membership record to check against; during a recovery there may be none.
-    pub(super) async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
+    async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
         let name = &self.name;
         let membership_store = &self.context.membership_store;
         let (record, placement) =

@@ -78,6 +78,8 @@ pub struct ReplicaContext {
     pub membership_store: Arc<dyn MembershipStore>,
     /// Directory of the cached replica records.
     pub directory: PathBuf,
+    /// Holds the engine that each replica has admitted during this boot.
+    pub boot_files: state::BootFiles,
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
     /// The hub to which changes are published.

@@ -610,7 +610,7 @@ impl Owner {
             Export::Waiting(reason) => return Err(AgentError::Unavailable(reason.clone())),
             Export::Damaged(reason) => return Err(AgentError::Damaged(reason.clone())),
         }
-        let is_checked = self.fenced || self.check_membership(&promotion).await?;
+        let is_checked = self.fenced || self.check_fence(&record, &promotion).await?;
         let mut next = ReplicaRecord {
             activated_epoch: promotion.epoch,
             activated_incarnation: promotion.instance.clone(),
@@ -626,8 +626,12 @@ impl Owner {
         export::drain_all(&plane, &self.name).await?;
         // Measure while no host is admitted, so that no older engine can renew its read lease afterwards.
         let idle_ns = export::idle_ns(&plane, &self.name).await;
-        if next != record {
+        let is_new = next != record;
+        if is_new {
             self.save(next).await?;
+        }
+        if is_new || is_checked != self.fenced {
+            self.note_admission(is_checked).await;
         }
         self.fenced = is_checked;
         if changes {

@@ -215,6 +215,15 @@ impl Client {
         self.call("addax_mirror_complete_update", params, CALL_DEADLINE).await.map(drop)
     }
 
+    /// Lets a mirror commit its pending membership update on the replicas (rule 33).
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_mirror_update_logged(&self, name: &str, update: u64) -> Result<(), RpcError> {
+        let params = json!(request::UpdateLogged { name: name.to_owned(), update });
+        self.call("addax_mirror_update_logged", params, CALL_DEADLINE).await.map(drop)
+    }
+
     /// Pauses host I/O for at most `hold`, and returns the replicas that must take the snapshot.
     ///
     /// # Errors

@@ -75,6 +75,9 @@ pub struct DesiredEngine {
     /// Whether the attachment can move to another node (rule 34).
     #[serde(default)]
     pub movable: bool,
+    /// Replicas for which the requested open does not wait.
+    #[serde(skip)]
+    pub unreachable: Vec<String>,
     /// Keys with which all engines of this attachment and their replicas authenticate each other.
     #[serde(default)]
     pub leg_keys: Keys,

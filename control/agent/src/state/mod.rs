@@ -3,7 +3,7 @@
 //! The directory holds the records `disks`, `engines` and `replicas/<name>`, each stored in two files (see [`slots`]).
 //! `replicas/<name>` caches a replica's [`ReplicaRecord`], which is stored on the replica's disk as its label. The
 //! cached copy lets the agent report and delete a replica while its disk is unavailable, and stands in for the label
-//! where the data plane cannot write one.
+//! where the data plane cannot write one. `boot/` holds the [`BootFiles`].
 //!
 //! *Invariants.* Data on intact disks remains usable if this directory is lost (rule 25). Managers declare disks and
 //! engines again, and replicas are found on their disks.
@@ -11,6 +11,7 @@
 //! *Failures.* A file that cannot be read or parsed counts as absent.
 
 mod access_policy;
+mod boot_files;
 mod disks;
 mod engines;
 pub(crate) mod reserve;
@@ -18,6 +19,8 @@ pub mod slots;
 mod table;
 
 pub use access_policy::AccessPolicy;
+pub(crate) use boot_files::BootFile;
+pub use boot_files::BootFiles;
 pub use disks::{DesiredDisk, DiskIdentity, DiskRecord, DiskStore, PendingFormat, Place};
 pub use engines::{DesiredEngine, DesiredMember, EngineStore, Served};
 

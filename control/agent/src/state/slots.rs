@@ -147,7 +147,7 @@ pub(super) fn sync_directory(directory: &Path) -> Result<(), SlotsError> {
     File::open(directory).and_then(|file| file.sync_all()).map_err(io_error(directory))
 }
 
-fn checksum(sequence: u64, payload: &[u8]) -> String {
+pub(super) fn checksum(sequence: u64, payload: &[u8]) -> String {
     let mut hash = Sha256::new();
     hash.update(sequence.to_le_bytes());
     hash.update(payload);

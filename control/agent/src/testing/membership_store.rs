@@ -9,13 +9,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use addax_api::access::Reservations;
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 
 use crate::membership_store::{
-    Conclusion, History, MembershipStore, UpdateDecision, WriteOutcome, decide_checkpoints, decide_update,
+    Conclusion, History, MembershipStore, READ_DEADLINE, UPDATE_DEADLINE, UpdateDecision, WriteOutcome,
+    decide_checkpoints, decide_update,
 };
 
 /// A fault injected into the next membership update.
@@ -35,6 +37,7 @@ struct Store {
     faults: VecDeque<Fault>,
     held: Vec<(String, u64, Config)>,
     away: bool,
+    hangs: bool,
     history: Vec<(String, Config)>,
     told: BTreeMap<String, History>,
     reservations: BTreeMap<String, Reservations>,
@@ -82,6 +85,20 @@ impl MemoryStore {
     /// Sets whether the store is unreachable.
     pub fn set_unreachable(&self, away: bool) {
         self.lock().away = away;
+    }
+
+    /// Sets whether the store is unreachable in such a way that reads and updates fail only at their deadline.
+    pub fn set_hanging(&self, hangs: bool) {
+        let mut store = self.lock();
+        store.away = hangs;
+        store.hangs = hangs;
+    }
+
+    async fn delay(&self, deadline: Duration) {
+        let hangs = self.lock().hangs;
+        if hangs {
+            tokio::time::sleep(deadline).await;
+        }
     }
 
     /// Delivers the delayed requests and returns how many were committed.
@@ -143,6 +160,7 @@ impl Store {
 impl MembershipStore for MemoryStore {
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>> {
         Box::pin(async move {
+            self.delay(READ_DEADLINE).await;
             let store = self.lock();
             if store.away {
                 return Err(RecordError::Unavailable);
@@ -161,7 +179,10 @@ impl MembershipStore for MemoryStore {
         expect: &'a ConfigVersion,
         next: &'a Config,
     ) -> BoxFuture<'a, UpdateOutcome> {
-        Box::pin(async move { self.lock().swap(volume, expect, next) })
+        Box::pin(async move {
+            self.delay(UPDATE_DEADLINE).await;
+            self.lock().swap(volume, expect, next)
+        })
     }
 
     fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome> {

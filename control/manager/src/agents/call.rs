@@ -140,6 +140,7 @@ async fn send(
             encrypt_replica_traffic,
             replica_count,
             movable,
+            unreachable,
             own_process,
         } => {
             let isolated = own_process.is_some();
@@ -161,6 +162,7 @@ async fn send(
                 encrypt_replica_traffic,
                 replica_count,
                 movable,
+                unreachable,
                 isolated,
                 image,
             };

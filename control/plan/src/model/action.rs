@@ -355,6 +355,8 @@ pub enum AgentCall {
         encrypt_replica_traffic: bool,
         /// The number of replicas that the volume should have.
         replica_count: u32,
+        /// Replicas that the node is known not to reach. The open tries them, but does not wait for them.
+        unreachable: Vec<String>,
         /// See [`AgentCall::SetMovable`].
         movable: bool,
         /// Engine image of a dedicated process (empty for the installed binary). `None` uses the node's shared process.

@@ -20,6 +20,8 @@ use engine_rpc::Capability;
 
 use super::EngineContext;
 use super::build::mirror_name;
+use crate::engine::build::Identity;
+use crate::engine::log::EngineLog;
 use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
@@ -40,15 +42,16 @@ pub(super) fn check_supported(plane: &Plane, desired: &DesiredEngine) -> Result<
 pub(super) async fn export(
     plane: &Plane,
     desired: &DesiredEngine,
-    epoch: u64,
+    identity: &Identity,
     context: &EngineContext,
+    log: &EngineLog,
 ) -> Result<String, AgentError> {
     if desired.frontend.is_local() {
         return admit(plane, desired).await;
     }
     check_supported(plane, desired)?;
     limit(plane, desired).await?;
-    nvmf::export(plane, desired, epoch, context).await.map(|()| String::new())
+    nvmf::export(plane, desired, identity, context, log).await.map(|()| String::new())
 }
 
 /// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].

@@ -18,7 +18,8 @@ use engine_rpc::Capability;
 
 use super::standby;
 use crate::engine::EngineContext;
-use crate::engine::build::{mirror_name, placeholder_name};
+use crate::engine::build::{Identity, mirror_name, placeholder_name};
+use crate::engine::log::EngineLog;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, serial};
@@ -68,8 +69,9 @@ pub(super) async fn create_subsystem(
 pub(super) async fn export(
     plane: &Plane,
     desired: &DesiredEngine,
-    epoch: u64,
+    identity: &Identity,
     context: &EngineContext,
+    log: &EngineLog,
 ) -> Result<(), AgentError> {
     let client = &plane.host_target().client;
     let nqn = volume_nqn(&desired.volume);
@@ -83,7 +85,7 @@ pub(super) async fn export(
     };
     let listener = Listener::new(transport, address);
     if plane.client.find_bdev(&placeholder_name(&desired.volume)).await?.is_some() {
-        let reservations = read_reservations(plane, desired, context).await?;
+        let reservations = read_reservations(plane, desired, identity, context, log).await?;
         standby::take_over(plane, desired, &listener, reservations, context).await?;
     }
     if plane.spdk.is_some() {
@@ -91,9 +93,10 @@ pub(super) async fn export(
         plane.client.addax_spdk_export_bdev(&mirror_name(&desired.volume), None).await?;
     }
     let found =
-        create_subsystem(plane.host_target(), &desired.volume, &desired.uuid, controller_numbers(epoch)).await?;
+        create_subsystem(plane.host_target(), &desired.volume, &desired.uuid, controller_numbers(identity.epoch))
+            .await?;
     if found.namespaces.is_empty() {
-        let kept = read_reservations(plane, desired, context).await?;
+        let kept = read_reservations(plane, desired, identity, context, log).await?;
         client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
     }
     set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await?;
@@ -110,13 +113,14 @@ pub(super) async fn export(
 async fn read_reservations(
     plane: &Plane,
     desired: &DesiredEngine,
+    identity: &Identity,
     context: &EngineContext,
+    log: &EngineLog,
 ) -> Result<Option<Reservations>, AgentError> {
     if !desired.reservations || !plane.can(Capability::Reservations) {
         return Ok(None);
     }
-    let kept = context.membership_store.reservations(&desired.volume).await;
-    kept.map(Some).map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))
+    super::reservations::read(&*context.membership_store, log, identity).await.map(Some)
 }
 
 /// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error

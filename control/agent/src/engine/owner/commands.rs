@@ -313,12 +313,14 @@ impl Owner {
                 }
                 // Record the checkpoints explicitly, because a close that leaves dirty regions makes no membership
                 // update that would include them.
-                checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store).await;
+                checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store, &self.log)
+                    .await;
                 open.release();
                 self.phase = closed();
             }
             Phase::Waiting { .. } | Phase::Lost(_) => {}
         }
+        self.replace_log(None).await;
         let plane = self.context.plane.borrow().plane.clone();
         frontend::withdraw(plane.as_deref(), &self.desired).await?;
         if let Some(plane) = plane {

@@ -16,7 +16,7 @@
 //! ```
 //! *Invariants.*
 //! - Before the owner opens a volume without a manager's request, it reads the membership record. It continues only if
-//!   the record names an engine that this agent started.
+//!   the record names an engine that this agent started. If the record cannot be read, see `reopening`.
 //! - In `Open`, a separate task serves membership updates, so that no call to the owner delays an acknowledgement.
 //! - A closing mirror is not exported again, even if the close call has failed. If the close completes after the stop
 //!   request has failed, the owner reopens the volume with a new mirror, unless a manager repeats the stop request.
@@ -31,7 +31,9 @@
 mod commands;
 mod expansion;
 mod facts;
+mod lookups;
 mod opening;
+mod reopening;
 mod restores;
 mod reverts;
 mod running;
@@ -56,6 +58,7 @@ use uuid::Uuid;
 
 use super::build::Identity;
 use super::device::Device;
+use super::log::EngineLog;
 use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
 use super::{BegunRestore, DesiredStore, EngineContext, FailedDeletions, RevertRequest, SettledReplicas, Signals};
 use crate::backup::JobExport;
@@ -116,6 +119,8 @@ enum Phase {
 struct Opening {
     task: JoinHandle<Result<Opened, OpenFailure>>,
     progress: watch::Receiver<Progress>,
+    /// Whether the volume is reopened from the log.
+    is_reopen: bool,
 }
 
 struct Open {
@@ -140,6 +145,8 @@ struct Open {
     verdicts: verdicts::Verdicts,
     /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
+    /// Queries to the agents of replicas that are not connected.
+    lookups: lookups::Lookups,
     /// Since when a replica has failed to store the facts.
     facts_failing_since: Option<Instant>,
     /// Why the volume is not exported yet.
@@ -183,6 +190,9 @@ pub(super) struct Owner {
     previous: Option<Config>,
     /// The process that hosted the last serving engine (`served` in the desired state), if this agent has seen it run.
     served_by: Option<ProcessId>,
+    log: EngineLog,
+    /// Whether the last open could read the membership record, but not write it.
+    is_store_read_only: bool,
     repair_at: Option<Instant>,
     repair_backoff: Duration,
     stopping: bool,
@@ -203,6 +213,8 @@ enum Wake {
     Opened(Box<Result<Opened, OpenFailure>>),
     /// An open has made progress that must be published.
     Progress,
+    /// The agent of a replica that is not connected has reported its state.
+    Found(Box<pb::Replica>),
     Timer,
     Shutdown,
 }
@@ -218,7 +230,10 @@ impl Owner {
     ) -> Self {
         let published = watch::Sender::new(desired.clone());
         let phase = Phase::Waiting { reason: "starting".to_owned(), until: Instant::now() };
+        let log = EngineLog::new(&context.boot_files, &desired.volume);
         Self {
+            log,
+            is_store_read_only: false,
             desired,
             published,
             asked,
@@ -244,6 +259,7 @@ impl Owner {
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> bool {
         let mut plane = self.context.plane.clone();
         plane.mark_changed();
+        self.load_log().await;
         loop {
             self.tell();
             match self.wait(&mut commands, &mut plane).await {
@@ -268,6 +284,7 @@ impl Owner {
                 Wake::Plane(true) => self.plane_changed(),
                 Wake::Changes => self.refresh(false).await,
                 Wake::Opened(result) => self.opened(*result).await,
+                Wake::Found(replica) => self.reconnect(*replica).await,
                 Wake::Progress | Wake::Timer => {}
             }
             self.advance().await;
@@ -281,9 +298,11 @@ impl Owner {
             Phase::Open(_) => self.repair_at,
             _ => None,
         };
-        let opening = async {
-            let Phase::Opening(Opening { task, progress }) = &mut self.phase else {
-                return std::future::pending().await;
+        let background = async {
+            let Opening { task, progress, .. } = match &mut self.phase {
+                Phase::Opening(opening) => opening,
+                Phase::Open(open) => return Wake::Found(Box::new(open.lookups.next().await)),
+                Phase::Waiting { .. } | Phase::Lost(_) => return std::future::pending().await,
             };
             tokio::select! {
                 biased;
@@ -304,7 +323,7 @@ impl Owner {
             command = commands.recv() => Wake::Command(command),
             changed = plane.changed() => Wake::Plane(changed.is_ok()),
             () = self.signals.changes.notified() => Wake::Changes,
-            wake = opening => wake,
+            wake = background => wake,
             () = sleep => Wake::Timer,
         }
     }

@@ -6,7 +6,7 @@
 //!
 //! *Invariants.*
 //! - Without a manager's request, the owner opens a volume only if the membership record names an engine that this
-//!   agent started.
+//!   agent started, or if `reopening` allows it to continue the last epoch.
 //! - An engine's incarnation ID is durable before the record can contain it, so that the agent recognizes it later.
 //! - The owner persists which engine is serving, and which hosts are denied, before it performs that engine's
 //!   membership updates.
@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::reopening::Approach;
 use super::{Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase, REPAIR_BACKOFF_MIN};
 use crate::engine::build::Identity;
 use crate::engine::device::Device;
@@ -92,17 +93,17 @@ impl Owner {
         if let Err(error) = frontend::check_supported(&plane, &self.desired) {
             return self.retry_open_later(error.to_string());
         }
-        if !self.asked {
-            match self.is_record_ours().await {
-                Ok(true) => {}
-                Ok(false) => {
-                    self.phase = Phase::Lost("another engine has opened the volume since".to_owned());
-                    return;
-                }
-                Err(error) => return self.retry_open_later(format!("cannot read the membership record: {error}")),
+        let reopen = match self.choose_approach(&plane).await {
+            Ok(Approach::NewEpoch) => None,
+            Ok(Approach::Reopen(logged)) => Some(*logged),
+            Ok(Approach::Superseded) => {
+                self.replace_log(None).await;
+                self.phase = Phase::Lost("another engine has opened the volume since".to_owned());
+                return;
             }
-        }
-        let instance = Uuid::new_v4().to_string();
+            Err(error) => return self.retry_open_later(format!("cannot read the membership record: {error}")),
+        };
+        let instance = reopen.as_ref().map_or_else(|| Uuid::new_v4().to_string(), |log| log.instance().to_owned());
         // Persist the instance before the record can name it, so that a restarted agent recognizes the record as its
         // own.
         self.desired.remember(&instance);
@@ -111,7 +112,18 @@ impl Owner {
             return self.retry_open_later(error.to_string());
         }
         let ended = self.ended_engine(&plane);
+        let mut progress = Progress::default();
+        let mut previous = self.previous.clone();
+        if let Some(logged) = &reopen {
+            tracing::warn!(volume = %self.desired.volume, "the API server does not respond; reopening the volume from the engine's log");
+            progress.raised = logged.updates.recorded.epoch.0;
+            previous.clone_from(&logged.checkpoints);
+            self.served_by = logged.process;
+        }
+        let is_reopen = reopen.is_some();
         let attempt = Attempt {
+            log: self.log.clone(),
+            reopen,
             plane,
             ended,
             membership_store: self.context.membership_store.clone(),
@@ -119,17 +131,17 @@ impl Owner {
             desired: self.published.subscribe(),
             instance,
             unserved: self.unserved.clone(),
-            previous: self.previous.clone(),
+            previous,
         };
-        let (sender, progress) = watch::channel(Progress::default());
+        let (sender, progress) = watch::channel(progress);
         let task = tokio::spawn(async move { open(&attempt, &sender).await });
-        self.phase = Phase::Opening(Opening { task, progress });
+        self.phase = Phase::Opening(Opening { task, progress, is_reopen });
     }
 
     /// Returns the incarnation ID of the engine that last served here, if that engine cannot serve I/O after the next
     /// open. This is so if the machine has rebooted, if the engine's process has exited, or if the engine runs in
     /// `plane`, where the open removes it first.
-    fn ended_engine(&self, plane: &Plane) -> Option<String> {
+    pub(super) fn ended_engine(&self, plane: &Plane) -> Option<String> {
         let served = self.desired.served.as_ref()?;
         let process_ended = self.served_by.is_some_and(|by| by == plane.process || !by.is_alive());
         let restarted = self.context.machine.has_restarted_since(&served.machine, &served.boot);
@@ -144,6 +156,7 @@ impl Owner {
         let machine = &self.context.machine;
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
         self.desired.served = Some(served);
+        self.desired.unreachable.clear();
         self.published.send_replace(self.desired.clone());
         if let Err(error) = self.requests.put(&self.desired).await {
             // If the agent restarts now, it errs on the safe side and waits for a lease unnecessarily.
@@ -151,7 +164,7 @@ impl Owner {
         }
     }
 
-    async fn is_record_ours(&mut self) -> Result<bool, RecordError> {
+    pub(super) async fn is_record_ours(&mut self) -> Result<bool, RecordError> {
         let record = self.context.membership_store.read(&self.desired.volume).await?;
         let named = record.engine_incarnation.as_str();
         let is_ours = self.desired.instances.iter().any(|instance| instance == named);
@@ -185,21 +198,40 @@ impl Owner {
         let hosts_must_detach = mirror.hosts_must_detach;
         let plane = plane.clone();
         let planes = BTreeMap::new();
-        self.enter_open(Opened { plane, device, identity, config, planes, hosts_must_detach, facts, closing }).await;
+        let caught_up = mirror.caught_up;
+        self.enter_open(Opened {
+            plane,
+            device,
+            identity,
+            config,
+            planes,
+            hosts_must_detach,
+            facts,
+            closing,
+            caught_up,
+        })
+        .await;
         Ok(true)
     }
 
     pub(super) async fn opened(&mut self, result: Result<Opened, OpenFailure>) {
-        if let Phase::Opening(opening) = &self.phase
-            && opening.progress.borrow().raised > 0
-        {
+        let Phase::Opening(opening) = &self.phase else { return };
+        let is_reopen = opening.is_reopen;
+        let progress = opening.progress.borrow().clone();
+        if progress.raised > 0 {
             self.asked = false;
-            self.rollbacks.extend(opening.progress.borrow().rollbacks.clone());
+            self.rollbacks.extend(progress.rollbacks);
         }
+        let is_superseded = matches!(&result, Err(OpenFailure::Rule(OpenError::Superseded)));
+        if is_superseded || (result.is_err() && progress.raised > 0 && !is_reopen) {
+            self.replace_log(None).await;
+        }
+        self.is_store_read_only = matches!(&result, Err(OpenFailure::Rule(OpenError::MembershipStoreTimeout)));
         self.stale_record = matches!(&result, Err(OpenFailure::Rule(OpenError::StaleRecord { .. })));
         match result {
             Ok(opened) => self.enter_open(opened).await,
-            Err(OpenFailure::Rule(OpenError::Superseded)) => {
+            // After a reopen from the log, the next attempt learns from the record whose epoch the replica has.
+            Err(OpenFailure::Rule(OpenError::Superseded)) if !is_reopen => {
                 // Engines raise the record's epoch before they fence. If the record still names an engine of this
                 // agent, a replica has a higher epoch than the record, so the record is stale.
                 self.stale_record = self.is_record_ours().await.unwrap_or(false);
@@ -213,6 +245,9 @@ impl Owner {
                         "{failure}; bring a current replica back, or detach the volume and run \
                          `addax volume force-open {volume} --replica REPLICA` to accept the older data"
                     ),
+                    OpenFailure::Rule(OpenError::NoQuorum(shortfall)) if !is_reopen => {
+                        super::status::describe_shortfall(volume, &shortfall)
+                    }
                     _ => failure.to_string(),
                 });
                 if !again {
@@ -227,6 +262,10 @@ impl Owner {
     async fn enter_open(&mut self, mut opened: Opened) {
         if opened.hosts_must_detach {
             opened.facts.deny_attached_hosts(&self.desired.allowed_hosts);
+            // An engine that continues its epoch must not record different facts under one version.
+            let is_changed =
+                opened.facts != self.desired.facts && opened.facts.version() == self.desired.facts.version();
+            opened.facts.sequence += u64::from(is_changed);
             tracing::error!(volume = %self.desired.volume, hosts = ?opened.facts.denied_hosts,
                 "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
         }
@@ -235,32 +274,39 @@ impl Owner {
             self.desired.facts_recorded = false;
         }
         self.note_served(&opened).await;
+        self.start_log(&opened).await;
         let stop_updates = self.context.shutdown.child_token();
         let server = MembershipUpdater {
             device: opened.device.clone(),
             membership_store: self.context.membership_store.clone(),
             identity: opened.identity.clone(),
             signals: self.signals.clone(),
-            stop: stop_updates.clone(),
+            log: self.log.clone(),
         };
         if self.desired.reservations && opened.plane.can(Capability::Reservations) {
             let client = opened.plane.client.clone();
             let membership_store = server.membership_store.clone();
-            let keep =
-                frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
+            let keep = frontend::reservations::keep(
+                client,
+                membership_store,
+                self.log.clone(),
+                opened.identity.clone(),
+                self.signals.clone(),
+            );
             tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));
         }
         let keep = checkpoints::keep_recorded(
             self.desired.volume.clone(),
             opened.device.clone(),
             server.membership_store.clone(),
+            self.log.clone(),
             self.signals.clone(),
         );
         tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));
         let watch = frontend::connections::watch(opened.plane.clone(), self.desired.clone(), self.signals.clone());
         tokio::spawn(stop_updates.clone().run_until_cancelled_owned(watch));
         // Serve membership updates before exporting, because host writes may have to wait for one.
-        tokio::spawn(server.run());
+        tokio::spawn(stop_updates.clone().run_until_cancelled_owned(server.run()));
         self.pause = PAUSE_MIN;
         self.repair_backoff = REPAIR_BACKOFF_MIN;
         self.phase = Phase::Open(Box::new(Open {
@@ -278,6 +324,7 @@ impl Owner {
             keep_slow: None,
             verdicts: super::verdicts::Verdicts::new(),
             departures: Vec::new(),
+            lookups: super::lookups::Lookups::default(),
             facts_failing_since: None,
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),
@@ -296,7 +343,7 @@ impl Owner {
         let recorded = self.settle_facts().await;
         let Phase::Open(open) = &mut self.phase else { return };
         let result = match recorded {
-            Ok(()) => frontend::export(&open.plane, &self.desired, open.identity.epoch, &self.context).await,
+            Ok(()) => frontend::export(&open.plane, &self.desired, &open.identity, &self.context, &self.log).await,
             Err(error) => Err(error),
         };
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());

@@ -167,6 +167,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return };
         open.release();
         self.previous = mirror_to_config(&open.config).ok();
+        self.replace_log(None).await;
         if let Err(error) = build::sweep(&open.plane, &self.desired.volume).await {
             tracing::warn!(volume = %self.desired.volume, %error, "cannot remove the stopped mirror");
         }
@@ -180,21 +181,29 @@ impl Owner {
             self.export().await;
         }
         self.settle_replica_count().await;
-        for member in self.lost_legs() {
-            self.reconnect_leg(&member).await;
-        }
-        for member in self.unconnected_targets() {
-            if let Err(error) = self.connect_leg(&member).await {
-                tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
-                if matches!(error, AgentError::Superseded(_)) {
-                    // An idle mirror may never detect that another engine has taken over.
-                    self.check_superseded().await;
-                }
-            }
+        let disconnected = [self.lost_legs(), self.unconnected_targets()].concat();
+        if let Phase::Open(open) = &mut self.phase {
+            disconnected.into_iter().for_each(|member| open.lookups.start(&self.context.peers, member));
         }
         if self.needs_repair() {
             self.repair_backoff = (self.repair_backoff * 2).min(REPAIR_BACKOFF_MAX);
             self.schedule_repair();
+        }
+    }
+
+    /// Connects a replica whose agent has responded, if the mirror still waits for it.
+    pub(super) async fn reconnect(&mut self, found: pb::Replica) {
+        let named = |members: Vec<DesiredMember>| members.into_iter().find(|member| member.replica == found.name);
+        if let Some(member) = named(self.lost_legs()) {
+            self.reconnect_leg(&member, found).await;
+        } else if let Some(member) = named(self.unconnected_targets())
+            && let Err(error) = self.connect_leg(&member).await
+        {
+            tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
+            if matches!(error, AgentError::Superseded(_)) {
+                // An idle mirror may never detect that another engine has taken over.
+                self.check_superseded().await;
+            }
         }
     }
 
@@ -203,9 +212,8 @@ impl Owner {
     /// A restarted data plane has an empty allow-list until the replica is fenced again. If the process is unchanged,
     /// the controller reconnects automatically, and fencing would only disconnect it again. The replica's machine may
     /// have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
-    async fn reconnect_leg(&mut self, member: &DesiredMember) {
+    async fn reconnect_leg(&mut self, member: &DesiredMember, found: pb::Replica) {
         let Phase::Open(open) = &mut self.phase else { return };
-        let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
         if found.activated_epoch > open.identity.epoch {
             return self.check_superseded().await;
         }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use addax_api::nqn::volume_nqn;
 use addax_proto::engine_v1 as pb;
+use mirror_core::{ReplicaId, Shortfall};
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
@@ -48,6 +49,12 @@ impl Owner {
             _ if let Some(error) = &unsupported => (pb::State::Starting, error.to_string()),
             _ if self.stopping => (pb::State::Stopping, String::new()),
             Phase::Waiting { reason, .. } => (pb::State::Starting, reason.clone()),
+            Phase::Opening(opening)
+                if !opening.is_reopen
+                    && let Some(shortfall) = opening.progress.borrow().shortfall.clone() =>
+            {
+                (pb::State::Starting, describe_shortfall(&self.desired.volume, &shortfall))
+            }
             Phase::Opening(opening) if opening.progress.borrow().waits_for_lease => {
                 (pb::State::Starting, LEASE_WAIT.to_owned())
             }
@@ -124,6 +131,19 @@ impl Owner {
         let names: BTreeSet<&String> = named.chain(self.desired.members.keys()).collect();
         names.into_iter().map(|replica| describe_replica(open, replica)).collect()
     }
+}
+
+/// Says which replicas an open lacks after an unclean shutdown, and what the operator can do (rule 33).
+pub(super) fn describe_shortfall(volume: &str, Shortfall { in_sync, usable, needed }: &Shortfall) -> String {
+    let missing: Vec<&str> = in_sync.difference(usable).map(ReplicaId::as_str).collect();
+    let chosen = usable.first().map_or("REPLICA", ReplicaId::as_str);
+    format!(
+        "the volume was not closed cleanly, so it needs {needed} of its {} in-sync replicas; bring back {} of {}, or \
+         detach the volume and run `addax volume force-open {volume} --replica {chosen}`, which can lose recent writes",
+        in_sync.len(),
+        needed.saturating_sub(usable.len()),
+        missing.join(", ")
+    )
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {

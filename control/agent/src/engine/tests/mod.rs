@@ -17,6 +17,7 @@ use serde_json::json;
 mod access;
 mod expansion;
 mod facts;
+mod outage;
 mod recovery;
 
 const SIZE: u64 = 1 << 20;
@@ -194,6 +195,7 @@ async fn parts(
         node: "n".to_owned(),
         membership_store: Arc::new(membership_store.clone()),
         directory: dir.join("replicas"),
+        boot_files: BootFiles::new(dir, machine),
         plane: plane.clone(),
         hub: hub.clone(),
         data_address,
@@ -205,6 +207,7 @@ async fn parts(
     let context = EngineContext {
         isolator: None,
         paths: Default::default(),
+        boot_files: BootFiles::new(dir, machine),
         plane,
         hub: hub.clone(),
         data_address,

@@ -70,6 +70,7 @@ async fn open_with(
         node: "n".to_owned(),
         membership_store: Arc::new(membership_store.clone()),
         directory: dir.join("replicas"),
+        boot_files: state::BootFiles::new(dir, &crate::machine::Machine::named("m", "b1")),
         plane,
         hub: hub.clone(),
         data_address: "127.0.0.1:4420".parse().unwrap(),

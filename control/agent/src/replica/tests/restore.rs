@@ -160,6 +160,39 @@ async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record
     }
 }
 
+#[tokio::test]
+async fn rule_33_a_restarted_agent_admits_its_last_engine_without_the_api_server() {
+    for is_noted in [true, false] {
+        let (mut node, _) = Node::used().await;
+        let membership_store = MemoryStore::default();
+        membership_store.set_unreachable(true);
+        node.reboot().await;
+        let change = |dir: &Path| {
+            if !is_noted {
+                fs::remove_dir_all(dir.join("boot")).unwrap();
+            }
+        };
+        node.restart(&membership_store, change).await;
+        node.running().await;
+        assert_eq!(node.replicas.promote(R, promotion(3, "e3")).await.is_ok(), is_noted);
+        assert!(matches!(node.replicas.promote(R, promotion(4, "e4")).await, Err(AgentError::Unavailable(_))));
+    }
+}
+
+#[tokio::test]
+async fn rule_25_a_fence_that_was_rolled_back_admits_no_engine_without_the_api_server() {
+    let (mut node, _) = Node::used().await;
+    let image = node.with_store(|store| store.clone());
+    node.replicas.promote(R, promotion(4, "e4")).await.unwrap();
+    node.reboot().await;
+    node.with_store(|store| *store = image);
+    let membership_store = MemoryStore::default();
+    membership_store.set_unreachable(true);
+    node.restart(&membership_store, lose_state).await;
+    assert_eq!(node.running().await.activated_epoch, 3);
+    assert!(matches!(node.replicas.promote(R, promotion(3, "e3")).await, Err(AgentError::Unavailable(_))));
+}
+
 /// The record of a replica that is being created would have its owner recreate the lvols.
 #[tokio::test]
 async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {

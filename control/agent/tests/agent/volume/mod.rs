@@ -1,6 +1,7 @@
 //! Volumes on real processes: three agents, each with its own data plane, one membership store in memory, and `addax-perf`
 //! as the host. Data planes are killed; the volume must open again, rebuild, and end with identical replicas.
 
+mod outage;
 mod reverts;
 mod snapshots;
 

@@ -33,8 +33,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::MirrorStatus;
 use engine_rpc::request::{
-    AddLeg, CompleteUpdate, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit, SetReplicaCount,
-    UpdateOutcome,
+    AddLeg, CompleteUpdate, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetMovable, SetRebuildLimit,
+    SetReplicaCount, SetVerdict, UpdateLogged, UpdateOutcome,
 };
 use mirror_core::format::{Geometry, RegionBits};
 use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, VolumeId};
@@ -64,6 +64,9 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
     m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { update_answer(&app, p).await });
     m.add("addax_mirror_set_replica_count", When::Runtime, |app, p| async move { set_replica_count(&app, p).await });
+    m.add("addax_mirror_update_logged", When::Runtime, |app, p| async move { update_logged(&app, p).await });
+    m.add("addax_mirror_set_movable", When::Runtime, |app, p| async move { set_movable(&app, p).await });
+    m.add("addax_mirror_set_verdict", When::Runtime, |app, p| async move { set_verdict(&app, p).await });
     m.add("addax_mirror_read_metadata", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
     m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
     m.add("addax_mirror_snapshot_commit", When::Runtime, |app, p| async move { snapshot::commit(&app, p).await });
@@ -292,12 +295,13 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
             Some(found.ok_or_else(|| refuse(format!("resync_from is {name:?}; it must be the replica of a leg")))?)
         }
     };
+    let log = request.log.as_ref().map(|log| log.parse(request.block_size));
     Ok(OpenParams {
+        log: log.transpose().map_err(|e| refuse(e.to_string()))?,
         volume: VolumeId::new(&request.volume).map_err(|e| refuse(e.to_string()))?,
         block_size: request.block_size,
         num_blocks: request.size_bytes / u64::from(request.block_size),
         config: request.config.0.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
-        log: None,
         legs,
         resync_from,
         meta: meta_init(request)?,
@@ -338,7 +342,8 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
     };
     let mut answer = Vec::new();
     for (name, mirror) in list {
-        let described = app.core().call(mirror.home, move |core| Table::find(core, &name).map(|d| d.describe())).await;
+        let described =
+            app.core().call(mirror.home, move |core| Table::find(core, &name).map(|d| d.describe(core))).await;
         if let Some(Some(status)) = described {
             answer.push(MirrorStatus { volume: mirror.volume.clone(), ..status });
         }
@@ -436,6 +441,34 @@ async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
     app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
+/// `addax_mirror_set_movable`: whether the attachment can move to another node (rule 34).
+async fn set_movable(app: &App, params: Option<Value>) -> RpcResult {
+    let SetMovable { name, movable } = decode(params, invalid_parameters)?;
+    let home = Mirrors::find(app, &name)?.home;
+    let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_movable(core, movable));
+    app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
+}
+
+/// `addax_mirror_set_verdict`: when the mirror may eject the replicas that it has lost (rule 34).
+async fn set_verdict(app: &App, params: Option<Value>) -> RpcResult {
+    let SetVerdict { name, round, verdict } = decode(params, invalid_parameters)?;
+    let home = Mirrors::find(app, &name)?.home;
+    let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_verdict(core, round, verdict));
+    app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
+}
+
+/// `addax_mirror_update_logged`: the pending membership update may be committed on the replicas (rule 33).
+async fn update_logged(app: &App, params: Option<Value>) -> RpcResult {
+    let UpdateLogged { name, update } = decode(params, invalid_parameters)?;
+    let home = Mirrors::find(app, &name)?.home;
+    let tell = move |core: &Core| Table::find(core, &name).is_some_and(|device| device.update_logged(core, update));
+    if app.core().call(home, tell).await == Some(true) { Ok(json!(true)) } else { Err(not_pending(update)) }
+}
+
+fn not_pending(update: u64) -> RpcError {
+    RpcError::new(-i64::from(libc::ENOENT), format!("update {update} is not waiting for an answer"))
+}
+
 async fn update_answer(app: &App, params: Option<Value>) -> RpcResult {
     let request: CompleteUpdate = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
@@ -454,11 +487,7 @@ async fn update_answer(app: &App, params: Option<Value>) -> RpcResult {
     let taken = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.update_answer(core, request.update, outcome))
     });
-    if taken.await == Some(true) {
-        Ok(json!(true))
-    } else {
-        Err(RpcError::new(-i64::from(libc::ENOENT), format!("update {} is not waiting for an answer", request.update)))
-    }
+    if taken.await == Some(true) { Ok(json!(true)) } else { Err(not_pending(request.update)) }
 }
 
 /// `addax_set_rebuild_limit`: sets the combined bandwidth limit of all rebuilds and scrubs in this process. 0 means

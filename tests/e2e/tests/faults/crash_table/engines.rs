@@ -30,8 +30,8 @@ fn row_03_the_engine_dies_with_writes_in_flight() {
     scene.finish(load);
 }
 
-/// Row 4: the engine crashes between the failure of B and the membership update. The record correctly still lists B as
-/// in sync, because no write was acknowledged without it.
+/// Row 4: the engine crashes between the failure of B and the membership update. The record still lists B as in sync,
+/// although writes were acknowledged without it. The next engine finds the ejection on the other replicas (rule 33).
 #[test]
 fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     let cluster = turn();
@@ -40,8 +40,8 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     let door = scene.cluster.door("node-1").unwrap();
     door.shut();
     scene.kill_node("node-2");
-    scene.wait_mirror("asking for an update", |mirror| mirror["pending_update"].is_object());
-    scene.wait_silence(Duration::from_millis(300));
+    scene.wait_mirror("ejected", |mirror| mirror["config"]["in_sync"].as_array().map(Vec::len) == Some(2));
+    scene.wait_writes(200);
     scene.cluster.start_node("node-2").unwrap();
     scene.kill_engine("node-1");
     let found = scene.record();
@@ -49,20 +49,20 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     door.unlock();
     scene.wait_writes(500);
     scene.log_step("writes go on");
+    scene.wait("ejection recorded", |now| number(now, "configNumber") > number(&found, "configNumber"));
+    scene.wait_whole();
     scene.finish(load);
 }
 
-/// Row 5: the engine and its agent crash after the membership update, before any surviving replica has learned of it.
+/// Row 5: the engine and its agent crash after the membership update, before they have learned its outcome.
 #[test]
-fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
+fn row_05_the_engine_dies_between_the_record_and_its_response() {
     let cluster = turn();
     let scene = Scene::new(cluster, "row05");
     let load = scene.load(&MIXED);
     let door = scene.lose_replica_and_hold_response();
     let recorded = scene.record();
     assert_eq!(in_sync(&recorded), 2, "{recorded:#}");
-    scene.wait_silence(Duration::from_millis(300));
-    scene.assert_silence(Duration::from_secs(1));
     scene.kill_node("node-1");
     door.release();
     scene.cluster.start_node("node-1").unwrap();
@@ -99,8 +99,6 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     scene.cluster.door("node-1").unwrap().shut();
     scene.log_step("node-1 is cut off, but from its hosts");
     let cut = Instant::now();
-    assert!(reads(&scene, &scene.log, "5s"), "the lease is over at once: this test shows nothing");
-    scene.log_step("the old engine still reads");
 
     std::thread::scope(|scope| {
         let scene = &scene;

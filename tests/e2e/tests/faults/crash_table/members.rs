@@ -72,24 +72,25 @@ fn row_12_the_last_member_is_unreachable_and_returns() {
 }
 
 /// Without rule 6: acknowledged writes are lost with the only replicas that have them. While the membership store
-/// cannot record the loss of a replica, no write is acknowledged, although two replicas are healthy.
+/// cannot record the loss of one of two replicas, no write is acknowledged.
 #[test]
 fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
     let cluster = turn();
     let scene = Scene::new(cluster, "rule06");
     let load = scene.load(&MIXED);
+    scene.kill_node("node-3");
+    scene.wait("without node-3's copy", |found| in_sync(found) == 2);
     let door = scene.cluster.door("node-1").unwrap();
     door.shut();
     scene.kill_node("node-2");
-    scene.wait_mirror("asking for an update", |mirror| mirror["pending_update"].is_object());
     scene.wait_silence(Duration::from_millis(500));
     scene.assert_silence(Duration::from_secs(2));
     let unrecorded = scene.record();
-    assert_eq!(in_sync(&unrecorded), 3, "{unrecorded:#}");
+    assert_eq!(in_sync(&unrecorded), 2, "{unrecorded:#}");
     door.unlock();
     scene.wait_writes(500);
     let recorded = scene.record();
-    assert_eq!(in_sync(&recorded), 2, "acknowledged before it was recorded: {recorded:#}");
+    assert_eq!(in_sync(&recorded), 1, "acknowledged before it was recorded: {recorded:#}");
     scene.wait_whole();
     scene.finish(load);
 }

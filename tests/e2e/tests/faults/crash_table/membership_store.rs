@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use super::scene::{MIXED, Scene, WAIT_TIMEOUT, in_sync, node, number, turn};
 
 /// Row 11: the membership store is unreachable. I/O continues beyond the lease duration, because the replicas grant the
-/// lease. If a replica then fails, I/O stops until the store is reachable again.
+/// lease. It also continues when a replica fails and the engine crashes (rule 33), and the record catches up later.
 #[test]
 fn row_11_the_membership_store_is_unreachable() {
     let cluster = turn();
@@ -25,11 +25,14 @@ fn row_11_the_membership_store_is_unreachable() {
     }
     scene.log_step("written for eleven seconds");
     scene.kill_node("node-3");
-    scene.wait_silence(Duration::from_secs(2));
-    doors.iter().for_each(|door| door.unlock());
     scene.wait_writes(500);
-    let found = scene.record();
-    assert_eq!(in_sync(&found), 2, "{found:#}");
+    scene.kill_engine("node-1");
+    scene.wait_writes(500);
+    let behind = scene.record();
+    assert_eq!(in_sync(&behind), 3, "{behind:#}");
+    doors.iter().for_each(|door| door.unlock());
+    let found = scene.wait("caught up", |found| in_sync(found) == 2);
+    assert_eq!(number(&found, "epoch"), number(&behind, "epoch"), "{found:#}");
     scene.wait_whole();
     scene.finish(load);
 }
@@ -78,17 +81,15 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
 }
 
 /// The same with the response delayed instead of the request: the loss of a replica is recorded, but the engine is not
-/// notified. It acknowledges nothing until it has resolved the outcome.
+/// notified. It commits the ejection on the replicas, and resolves the outcome later.
 #[test]
 fn else_rule_07_an_answer_that_is_lost_is_settled() {
     let cluster = turn();
     let scene = Scene::new(cluster, "rule07a");
     let load = scene.load(&MIXED);
     let door = scene.lose_replica_and_hold_response();
-    scene.wait_silence(Duration::from_millis(300));
-    scene.assert_silence(Duration::from_secs(2));
     scene.wait_writes(500);
-    scene.log_step("settled");
+    scene.wait_mirror("settled", |mirror| mirror["caught_up"] == true);
     door.release();
     scene.wait_whole();
     scene.finish(load);

@@ -4,8 +4,8 @@
 //! turns actions into leg I/O, timers and messages to the control core, and feeds every result back.
 //!
 //! *Invariants.* All code runs on the home core. The target captures the payload before it arrives here. Each leg I/O
-//! holds its own handles to the buffers, so they stay alive while any leg may read them. Every membership update is
-//! resolved exactly once: by the agent, or as unknown after [`UPDATE_DEADLINE_NS`].
+//! holds its own handles to the buffers, so they stay alive while any leg may read them. A membership update that is not
+//! replaced by a later one is resolved exactly once: by the agent, or as unknown after [`UPDATE_DEADLINE_NS`].
 //!
 //! *Late completions.* A process that was suspended (SIGSTOP, a frozen machine) can find completions in its sockets
 //! that arrived before another engine took over the volume. A completion that took longer than [`LATE_NS`] therefore
@@ -30,6 +30,7 @@ mod revert;
 mod snapshot;
 mod split;
 pub(super) mod sums;
+mod verdicts;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -198,6 +199,8 @@ pub struct Device {
     departures: RefCell<departures::Departures>,
     /// The latest rollback detected on each replica, formatted for RPC responses.
     rollbacks: RefCell<BTreeMap<String, Rollback>>,
+    /// When the latest wait for a verdict began.
+    verdict_needed_at: Cell<Nanos>,
     /// Pending snapshot calls.
     snapshots: RefCell<snapshot::Snapshots>,
     /// The pending expansion call.
@@ -257,6 +260,7 @@ impl Device {
             findings: RefCell::default(),
             departures: RefCell::default(),
             rollbacks: RefCell::default(),
+            verdict_needed_at: Cell::new(0),
             snapshots: RefCell::default(),
             expansions: RefCell::default(),
             reverts: RefCell::default(),
@@ -392,6 +396,15 @@ impl Device {
         true
     }
 
+    /// Reports that the agent has logged a membership update. Returns false if that update is not pending.
+    pub fn update_logged(self: &Rc<Self>, core: &Core, update: u64) -> bool {
+        let is_pending = self.update.borrow().as_ref().is_some_and(|pending| pending.update.0 == update);
+        if is_pending {
+            self.input(core, Input::UpdateLogged { update: UpdateId(update) });
+        }
+        is_pending
+    }
+
     /// Delivers the agent's response to a membership update. Returns false if that update is not pending.
     pub fn update_answer(self: &Rc<Self>, core: &Core, update: u64, outcome: UpdateOutcome) -> bool {
         let waiting = {
@@ -446,7 +459,7 @@ impl Device {
 
     /// Describes the mirror for RPC responses.
     /// The caller fills in `volume`.
-    pub fn describe(&self) -> MirrorStatus {
+    pub fn describe(&self, core: &Core) -> MirrorStatus {
         let machine = self.machine.borrow();
         let status = machine.status();
         let legs = self
@@ -478,6 +491,7 @@ impl Device {
             name: self.name.clone(),
             state: self.state.get(),
             config: MirrorConfig::of(&status.config, self.block_size),
+            caught_up: !status.updating,
             legs,
             pending_update: self.update.borrow().as_ref().map(|p| p.value.clone()),
             inflight: status.inflight,
@@ -488,8 +502,8 @@ impl Device {
             integrity: Some(self.describe_integrity(&status)),
             replica_count: Some(status.replica_count.unwrap_or(0)),
             keep_slow: Some(status.keeps_slow),
-            movable: None,
-            verdict_wait: None,
+            movable: Some(status.movable),
+            verdict_wait: status.verdict_wait.as_ref().map(|wait| self.describe_wait(core, wait)),
             departures: self.departures.borrow().describe(),
             inherited_regions: status.inherited_regions,
             live_regions: status.live_regions,
@@ -618,11 +632,12 @@ impl Device {
                 drop(waiting);
                 core.complete(io, result.map_or_else(host_status, |()| Status::SUCCESS));
             }
-            Action::Update { update, expect, next, reason, .. } => {
+            Action::Update { update, expect, next, reason, committed } => {
                 let value = PendingUpdate {
                     update: update.0,
                     next: MirrorConfig::of(&next, self.block_size),
                     expect_config_number: Some(expect.config_number.0),
+                    committed: Some(committed.0),
                     reason: (&reason).into(),
                 };
                 self.request_membership_update(core, update, value);
@@ -746,7 +761,9 @@ impl Device {
         });
         let timer = core.after(UPDATE_DEADLINE_NS, unknown);
         self.event(core, |name| RpcEvent::MembershipUpdate { name, update: Box::new(value.clone()) });
-        *self.update.borrow_mut() = Some(RequestedUpdate { update, value, timer });
+        if let Some(replaced) = self.update.replace(Some(RequestedUpdate { update, value, timer })) {
+            core.cancel(replaced.timer);
+        }
     }
 
     fn drop_leg(&self, core: &Core, leg: LegId, reason: DropReason) {
@@ -778,6 +795,9 @@ impl Device {
     }
 
     fn publish_event(&self, core: &Core, event: Event) {
+        if matches!(event, Event::VerdictNeeded { .. }) {
+            self.verdict_needed_at.set(core.now());
+        }
         let mut legs = self.legs.borrow_mut();
         let mut leg_event = |leg: LegId, state: LegState, keep: bool| {
             let found = legs.get_mut(&leg)?;

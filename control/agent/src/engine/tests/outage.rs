@@ -1,0 +1,112 @@
+//! Restarts while the membership store is unreachable (rule 33).
+
+use super::*;
+use crate::testing::data_plane::FakeState;
+
+impl Cluster {
+    /// Waits until the engine on node 0 serves with a mirror in the node's current data plane.
+    async fn reopened(&self) -> pb::Engine {
+        let node = &self.nodes[0];
+        let is_exported = |state: &FakeState| {
+            state.subsystems.get("nqn.2026-11.io.addax:volume:v").is_some_and(|found| !found.hosts.is_empty())
+        };
+        node.plane.wait_until("exported", is_exported).await;
+        node.running().await
+    }
+
+    async fn assert_waits_for_the_record(&self) {
+        let node = &self.nodes[0];
+        node.wait_engine("waits", |engine| engine.message.contains("cannot read the membership record")).await;
+        assert!(node.plane.state.lock().unwrap().mirrors.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn rule_33_the_owner_continues_its_epoch_after_restarts_of_its_data_plane_and_agent() {
+    let mut cluster = cluster(3).await;
+    let request = pb::StartEngineRequest { reservations: true, ..cluster.request() };
+    cluster.nodes[0].services.engines.start(request).await.unwrap();
+    let first = cluster.nodes[0].running().await;
+    let store = cluster.membership_store.clone();
+    store.set_unreachable(true);
+    for reopens in 1..=2 {
+        if reopens == 1 {
+            cluster.nodes[0].restart_plane().await;
+        } else {
+            cluster.nodes[0].lose_power();
+            cluster.nodes[0].boot("b1", &store).await;
+        }
+        let engine = cluster.reopened().await;
+        assert_eq!((engine.epoch, &engine.engine_incarnation), (1, &first.engine_incarnation));
+        assert_eq!(cluster.nodes[0].created()["log"]["reopens"], json!(reopens));
+        assert_eq!(cluster.nodes[0].admitted(), [HOST]);
+    }
+    store.set_unreachable(false);
+    cluster.nodes[0].restart_plane().await;
+    assert_eq!(cluster.reopened().await.epoch, 2);
+}
+
+#[tokio::test]
+async fn rule_33_a_reopen_knows_the_update_whose_outcome_is_unknown() {
+    let mut cluster = cluster(3).await;
+    cluster.open(0).await;
+    cluster.membership_store.set_unreachable(true);
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| {
+        next["in_sync"] = json!(["v-r-0", "v-r-1"]);
+        next["config_number"] = json!(next["config_number"].as_u64().unwrap() + 1);
+    });
+    cluster.nodes[0].plane.wait_until("sent", |state| !state.called("complete_update").is_empty()).await;
+    cluster.nodes[0].restart_plane().await;
+    cluster.reopened().await;
+    let created = cluster.nodes[0].created();
+    assert_eq!(created["log"]["recorded"]["in_sync"], json!(NAMES));
+    assert_eq!(created["log"]["sent"][0]["in_sync"], json!(NAMES[..2]));
+}
+
+#[tokio::test]
+async fn rule_33_the_log_is_not_used_after_a_reboot() {
+    let mut cluster = cluster(3).await;
+    cluster.open(0).await;
+    let store = cluster.membership_store.clone();
+    store.set_unreachable(true);
+    cluster.nodes[0].lose_power();
+    cluster.nodes[0].boot("b2", &store).await;
+    cluster.assert_waits_for_the_record().await;
+}
+
+#[tokio::test]
+async fn rule_33_the_log_is_not_used_once_a_clean_close_was_sent() {
+    let mut cluster = cluster(3).await;
+    cluster.open(0).await;
+    cluster.membership_store.set_unreachable(true);
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| next["clean"] = json!(true));
+    cluster.nodes[0].plane.wait_until("sent", |state| !state.called("complete_update").is_empty()).await;
+    cluster.nodes[0].restart_plane().await;
+    cluster.assert_waits_for_the_record().await;
+}
+
+#[tokio::test]
+async fn rule_33_a_reopen_stops_at_a_higher_epoch() {
+    let mut cluster = cluster(3).await;
+    cluster.open(0).await;
+    cluster.open(1).await;
+    cluster.membership_store.set_unreachable(true);
+    cluster.nodes[0].restart_plane().await;
+    cluster.assert_waits_for_the_record().await;
+    cluster.membership_store.set_unreachable(false);
+    cluster.nodes[0].wait_engine("lost", |engine| engine.state() == pb::State::Error).await;
+}
+
+#[tokio::test]
+async fn rule_33_the_last_of_three_replicas_stays_closed_and_the_status_names_the_others() {
+    let cluster = cluster(3).await;
+    cluster.open(0).await;
+    cluster.nodes[..2].iter().for_each(Node::lose_power);
+    let survivor = &cluster.nodes[2];
+    survivor.plane.state.lock().unwrap().idle_ns = 60_000_000_000;
+    let request = pb::StartEngineRequest { unreachable: NAMES.map(str::to_owned)[..2].to_vec(), ..cluster.request() };
+    survivor.services.engines.start(request).await.unwrap();
+    let engine = survivor.wait_engine("waits", |engine| engine.message.contains("not closed cleanly")).await;
+    assert!(engine.message.contains("1 of v-r-0, v-r-1") && engine.message.contains("--replica v-r-2"), "{engine:#?}");
+    assert_eq!(in_sync(&cluster.membership_store), NAMES);
+}

@@ -1,0 +1,38 @@
+//! The mirror's wait for a verdict on its lost replicas (rule 34), in the types of the RPC interface.
+
+use std::rc::Rc;
+
+use engine_rpc::request::Verdict;
+use mirror_core::Input;
+
+use super::Device;
+use crate::reactor::Core;
+use crate::reactor::driver::NANOS_PER_MS;
+
+impl Device {
+    /// Declares whether the attachment can move to another node.
+    pub fn set_movable(self: &Rc<Self>, core: &Core, movable: bool) {
+        self.input(core, Input::Movable { movable });
+    }
+
+    /// Delivers the verdict for a round. A round that is over ignores it.
+    pub fn set_verdict(self: &Rc<Self>, core: &Core, round: u64, verdict: Verdict) {
+        let verdict = match verdict {
+            Verdict::Eject => mirror_core::Verdict::Eject,
+            Verdict::EjectWhenAwaited => mirror_core::Verdict::EjectForHost,
+        };
+        self.input(core, Input::Verdict { round, verdict });
+    }
+
+    pub(super) fn describe_wait(&self, core: &Core, wait: &mirror_core::VerdictWait) -> engine_rpc::VerdictWait {
+        engine_rpc::VerdictWait {
+            round: wait.round,
+            lost: wait.lost.iter().map(ToString::to_string).collect(),
+            waited_ms: core.now().saturating_sub(self.verdict_needed_at.get()) / NANOS_PER_MS,
+            verdict: wait.verdict.map(|verdict| match verdict {
+                mirror_core::Verdict::Eject => Verdict::Eject,
+                mirror_core::Verdict::EjectForHost => Verdict::EjectWhenAwaited,
+            }),
+        }
+    }
+}
