@@ -150,6 +150,14 @@ pub enum InjectedBug {
     Rule34EjectsWithoutAsking,
     /// An engine that cannot move ejects usable replicas although no host waits.
     Rule34EjectsWhileIdle,
+    /// The opener does not look for ejections in the superblocks.
+    Rule33SuperblocksIgnored,
+    /// One in-sync replica suffices for an open after an unclean shutdown.
+    Rule33OneReplicaOpens,
+    /// A rolled-back replica counts toward the half that the opener needs.
+    Rule33RolledBackCounts,
+    /// The wait for the read lease may start at the fence of a replica that the old engine has ejected.
+    Rule33LeaseFromRecordedSet,
     /// The bit of a region is cleared before its checksum page is durable.
     SumsClearedBeforeSaved,
     /// A checksum page is trusted although its region has changed since.

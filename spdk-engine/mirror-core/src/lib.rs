@@ -120,7 +120,7 @@ pub use crate::mirror::params::{LegInit, MetaInit, OpenParams, Options};
 pub use crate::mirror::status::{Healed, Rebuild, Status};
 pub use crate::opener::{
     MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits, Opener, OpenerParams, PromoteError,
-    RecordError, ReplicaFacts, UnservedEpoch,
+    RecordError, ReplicaFacts, Shortfall, UnservedEpoch,
 };
 pub use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 

@@ -142,6 +142,8 @@ impl Volume {
             engine_incarnation: EngineIncarnation::new(instance).map_err(text)?,
             lineage: None,
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
+            unreachable: Default::default(),
+            log: None,
             dead_engines: Default::default(),
             unserved: None,
             previous: None,

@@ -240,6 +240,8 @@ impl World {
             engine_incarnation: instance.clone(),
             lineage: None,
             local: [replica_id(node)].into(),
+            unreachable: Default::default(),
+            log: None,
             dead_engines: self.dead_engines(node),
             unserved: self.unserved[node].take(),
             previous: self.nodes[node].previous.clone(),

@@ -223,7 +223,7 @@ impl Work<'_> {
         self.check_not_repeated().await?;
         let mut found = self.query_replicas().await;
         // Validate before raising the epoch, so that a rejected request fences nothing.
-        self.decide_force(record, &found, chosen, None).map_err(refused)?;
+        self.decide_force(record, &found, BTreeMap::new(), chosen, None).map_err(refused)?;
         let epoch = self.epochs(&found).max().unwrap_or_default().next();
         let raised = self.raise(record, epoch).await?;
         let knows = self
@@ -233,9 +233,18 @@ impl Work<'_> {
         let incomplete = knows.as_ref().is_some_and(|s| s.state == ReplicaState::Rebuilding);
         let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
+        let mut stored = BTreeMap::from_iter(knows.iter().map(|superblock| (chosen.clone(), superblock.record.clone())));
+        // Another reachable replica may know that the chosen one was ejected (rule 33).
+        let is_reachable = |replica: &&ReplicaId| matches!(found.get(*replica), Some(Found::Used { .. }));
+        for peer in record.in_sync.iter().filter(|replica| *replica != chosen).filter(is_reachable) {
+            if let Ok(Some(superblock)) = self.fence_and_read(peer, epoch).await {
+                stored.insert(peer.clone(), superblock.record);
+            }
+        }
         let fenced = Instant::now();
         let held = self.head_of(chosen).await?;
-        let forced = self.decide_force(&raised, &found, chosen, held).map_err(refused)?;
+        let base = Config { clean: record.clean, ..raised.clone() };
+        let forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let entry = self.history_entry(message, Some(record), &forced.config, quarantined);
@@ -286,12 +295,14 @@ impl Work<'_> {
         &self,
         record: &Config,
         found: &BTreeMap<ReplicaId, Found>,
+        stored: BTreeMap<ReplicaId, Config>,
         chosen: &ReplicaId,
         held: Option<Head>,
     ) -> Result<Forced, ForceRefusal> {
         force_open(&ForceEvidence {
             record: record.clone(),
             replicas: found.clone(),
+            stored,
             chosen: chosen.clone(),
             held,
             new_lineage: self.lineage.clone(),

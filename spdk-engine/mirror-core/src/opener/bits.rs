@@ -54,14 +54,14 @@ impl Opener {
         crate::mirror::new::geometry(size, self.params.block_size, self.params.options.region_blocks).ok()
     }
 
-    /// Reads the superblock and bitmap of every connected in-sync replica.
+    /// Reads the superblock and bitmap of every connected in-sync replica, unless an earlier round has done so.
     pub(super) fn read_bits(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         self.phase = Phase::ReadingBits { until: now.saturating_add(self.params.waits.bits_wait_ns) };
-        let Some(config) = self.config.clone().filter(|_| self.geometry().is_some()) else { return };
+        let Some(config) = self.sets().filter(|_| self.geometry().is_some()) else { return };
         let members: Vec<(LegId, ReplicaId, bool)> = self
             .legs
             .iter()
-            .filter(|l| config.in_sync.contains(&l.replica))
+            .filter(|l| config.in_sync.contains(&l.replica) && !self.bits.contains_key(&l.replica))
             .map(|l| (l.leg, l.replica.clone(), l.up && l.meta))
             .collect();
         for (leg, replica, readable) in members {
@@ -134,7 +134,8 @@ impl Opener {
         superblock.volume == self.params.volume && superblock.replica == *replica
     }
 
-    /// Detects a stale membership record: a replica has stored a newer one (rule 21).
+    /// Detects a stale membership record: a replica has stored a newer one, which is not merely an ejection that the
+    /// membership store has yet to receive (rules 21 and 33). The owner's log has all of those.
     fn detect_stale_record(&self, replica: &ReplicaId, bytes: &[u8]) -> Option<OpenError> {
         let config = self.config.as_ref()?;
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
@@ -142,9 +143,13 @@ impl Opener {
         let newer = self.is_own(&superblock, replica)
             && superblock.record.lineage == config.lineage
             && superblock.record.config_number > config.config_number;
+        let is_listed = |r: &ReplicaId| config.in_sync.contains(r) || config.rebuilding.contains(r);
+        let is_ejection = self.params.log.is_none()
+            && superblock.recorded() <= config.config_number
+            && superblock.record.in_sync.iter().all(is_listed);
         let found = superblock.record.config_number;
         let recorded = config.config_number;
-        newer.then(|| OpenError::StaleRecord { replica: replica.clone(), found, recorded })
+        (newer && !is_ejection).then(|| OpenError::StaleRecord { replica: replica.clone(), found, recorded })
     }
 
     fn is_trusted(&self, superblock: &Superblock, replica: &ReplicaId, geometry: &Geometry) -> bool {

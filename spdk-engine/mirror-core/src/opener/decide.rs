@@ -10,23 +10,26 @@ use crate::membership::record::{Config, ReplicaId};
 
 impl Opener {
     /// Returns when an older engine's read lease expires (rule 16), or `None` if no wait is needed.
-    pub(super) fn lease_end(&self, promoted: usize) -> Option<Nanos> {
-        let members = self.config.as_ref().map_or(0, |c| c.in_sync.len());
-        if promoted == members || self.was_clean || self.follows_dead || self.skips_lease() {
+    pub(super) fn lease_end(&self) -> Option<Nanos> {
+        let is_recorded = injected!(self.params.options, Rule33LeaseFromRecordedSet);
+        let sets = if is_recorded { self.config.as_ref() } else { self.sets() }?;
+        let is_fenced = self.count_members(sets).promoted == sets.in_sync.len();
+        if is_fenced || self.was_clean || self.follows_dead || self.skips_lease() {
             return None;
         }
-        self.old_lease_end
+        self.old_lease_end(sets)
     }
 
-    /// Records that an in-sync replica was fenced after it had been idle for `idle_ns`.
-    pub(super) fn record_fence(&mut self, now: Nanos, idle_ns: Nanos) {
+    /// Returns the time by which the fences on the in-sync replicas of `sets` have ended every older read lease. The
+    /// lease does not depend on rebuild targets or on ejected replicas, so their fences prove nothing.
+    pub(super) fn old_lease_end(&self, sets: &Config) -> Option<Nanos> {
         let wait = self.params.options.lease_ns.saturating_add(self.params.waits.lease_margin_ns);
         // The lease needs every in-sync replica, so it cannot have been renewed since the first one was fenced.
-        let at_latest = self.first_promoted_at.get_or_insert(now).saturating_add(wait);
+        let at_latest = self.fences(sets).map(|c| c.fenced_at.saturating_add(wait)).min()?;
         // One correct report would be enough. The least favorable one counts, because a machine that was reverted
         // together with its memory has forgotten its last commands, and is detected only later (rule 24).
-        let reported = now.saturating_add(wait.saturating_sub(idle_ns));
-        self.old_lease_end = self.old_lease_end.max(Some(reported.min(at_latest)));
+        let reported = self.fences(sets).map(|c| c.fenced_at.saturating_add(wait.saturating_sub(c.idle_ns))).max()?;
+        Some(reported.min(at_latest))
     }
 
     /// Injected bug (rule 16): does not wait for the old engine's lease.
@@ -43,8 +46,10 @@ impl Opener {
 
     /// Chooses the new sets from the activated replicas and commits them (rule 15).
     pub(super) fn decide(&mut self, out: &mut Vec<OpenAction>) {
-        let Some(base) = self.config.clone() else { return };
-        let (promoted, dropped) = self.promoted_of(&base);
+        let Some(record) = self.config.clone() else { return };
+        let base = self.newest.clone().unwrap_or_else(|| record.clone());
+        let promoted: BTreeSet<ReplicaId> = base.in_sync.iter().filter(|r| self.is_promoted(r)).cloned().collect();
+        let dropped = record.in_sync.difference(&promoted).cloned().collect();
         let mut next = base.clone();
         // The rollback check runs first, because it removes rolled-back replicas from the sources and may reset
         // `was_clean`, which is read below.
@@ -71,20 +76,27 @@ impl Opener {
         if self.skips_drop() {
             next = base.clone();
         }
+        if self.params.log.is_some() {
+            return self.continue_log(&next, out);
+        }
         // If a rolled-back replica stays in `S`, the record must be updated. The checkpoint that reveals the rollback
         // may exist only in a peer's superblock, and would be lost if that peer failed.
         let has_rollback = self.legs.iter().any(|leg| leg.rolled_back);
-        if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding && !has_rollback {
+        // The new number exceeds those in the superblocks, so that no later opener follows one of them (rule 33).
+        let stored = self.superblocks.values().filter(|s| s.record.lineage == record.lineage);
+        let highest = stored.map(|s| s.record.config_number).fold(record.config_number, Ord::max);
+        let is_same = next.in_sync == record.in_sync && next.rebuilding == record.rebuilding;
+        if is_same && !has_rollback && highest == record.config_number {
             self.config = Some(next.clone());
             out.push(OpenAction::Event(OpenEvent::Decided { config: next, dropped }));
             self.ready(out);
             return;
         }
-        next.config_number = base.config_number.next();
+        next.config_number = highest.next();
         out.push(OpenAction::Event(OpenEvent::Decided { config: next.clone(), dropped }));
         // The sets are committed before `Ready`, so that no I/O completes while an excluded replica is recorded as in
         // sync (rule 15).
-        let cas = self.send_cas(base, next, out);
+        let cas = self.send_cas(record, next, out);
         self.phase = Phase::Deciding(cas);
     }
 
@@ -107,11 +119,5 @@ impl Opener {
         {
             false
         }
-    }
-
-    /// Splits `S` into the replicas that were activated and those that were not.
-    pub(super) fn promoted_of(&self, config: &Config) -> (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) {
-        let is_promoted = |r: &ReplicaId| self.candidates.get(r).is_some_and(|c| c.promoted);
-        config.in_sync.iter().cloned().partition(is_promoted)
     }
 }

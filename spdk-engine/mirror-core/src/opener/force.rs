@@ -12,6 +12,9 @@
 //! only lose data. If some are reachable, but fewer than `min_in_sync`, one of them must be chosen. It has every
 //! acknowledged write, so nothing is lost.
 //!
+//! After an unclean shutdown, the replicas that are missing may have ejected the reachable ones (rule 33). If more than
+//! one is missing, force is therefore allowed. It is lossless only if half of the newest set is reachable.
+//!
 //! A rolled-back replica (rule 24) lacks acknowledged writes, although the record lists it as in sync. It can be chosen
 //! only if no other in-sync replica is reachable.
 //!
@@ -19,6 +22,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::quorum::{follow, witnesses_needed};
+use super::types::names;
 use crate::membership::record::{Config, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, Tree};
 
 /// Observed state of a replica.
@@ -48,6 +53,8 @@ pub struct ForceEvidence {
     pub record: Config,
     /// Observed state of every known replica of the volume.
     pub replicas: BTreeMap<ReplicaId, Found>,
+    /// The configurations in the superblocks of the replicas that were fenced and read.
+    pub stored: BTreeMap<ReplicaId, Config>,
     /// The replica to recover the volume from.
     pub chosen: ReplicaId,
     /// Current head of the chosen replica. It is an older head if the replica missed a revert.
@@ -65,7 +72,7 @@ pub struct Forced {
     pub config: Config,
     /// Replicas to quarantine, because they may hold data of the volume.
     pub discarded: BTreeSet<ReplicaId>,
-    /// Whether the chosen replica was in sync, so that no acknowledged write is lost.
+    /// Whether the chosen replica is known to be in sync, so that no acknowledged write is lost.
     pub lossless: bool,
 }
 
@@ -109,10 +116,6 @@ pub enum ForceRefusal {
     Unreachable(ReplicaId),
 }
 
-fn names(replicas: &BTreeSet<ReplicaId>) -> String {
-    replicas.iter().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ")
-}
-
 /// Computes the result of a forced open.
 ///
 /// # Errors
@@ -135,12 +138,15 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     let is_reachable = |member: &&ReplicaId| matches!(replicas.get(*member), Some(Found::Used { .. }));
     let is_current =
         |member: &&ReplicaId| matches!(replicas.get(*member), Some(Found::Used { rolled_back: false, .. }));
-    let reachable: BTreeSet<&ReplicaId> = record.in_sync.iter().filter(is_current).collect();
+    let newest = follow(record, &evidence.stored.iter().filter(|(replica, _)| is_current(replica)).collect());
+    let reachable: BTreeSet<&ReplicaId> = newest.in_sync.iter().filter(is_current).collect();
+    let is_complete = record.clean || reachable.len() >= witnesses_needed(newest.in_sync.len());
+    let missing = record.in_sync.iter().filter(|member| !is_current(member)).count();
     let needed = record.members_min().min(record.in_sync.len());
     if let Some(member) = reachable.first().copied() {
         // Rolled-back replicas count towards `needed` here, because a normal open rebuilds them from a reachable
         // replica that was not rolled back.
-        if record.in_sync.iter().filter(is_reachable).count() >= needed {
+        if record.in_sync.iter().filter(is_reachable).count() >= needed && (record.clean || missing <= 1) {
             return Err(ForceRefusal::NotNeeded(member.clone()));
         }
         if !reachable.contains(chosen) {
@@ -157,7 +163,7 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
         lineage: evidence.new_lineage.clone(),
         epoch: record.epoch.max(promoted),
         engine_incarnation: evidence.author.clone(),
-        config_number: record.config_number.next(),
+        config_number: newest.config_number.next(),
         in_sync: BTreeSet::from([chosen.clone()]),
         rebuilding: BTreeSet::new(),
         min_in_sync: record.min_in_sync,
@@ -166,7 +172,7 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
         tree: tree_of(evidence, reachable.contains(chosen)),
         checkpoints: Default::default(),
     };
-    Ok(Forced { config, discarded, lossless: reachable.contains(chosen) })
+    Ok(Forced { config, discarded, lossless: is_complete && reachable.contains(chosen) })
 }
 
 /// Returns the new snapshot tree. An in-sync replica switches to the record's head, which it has prepared. Any other
@@ -212,6 +218,7 @@ mod tests {
         ForceEvidence {
             record,
             replicas: found.iter().map(|(name, found)| (id(name), *found)).collect(),
+            stored: BTreeMap::new(),
             chosen: id(chosen),
             held: None,
             new_lineage: Lineage::new("new").unwrap(),
@@ -271,6 +278,31 @@ mod tests {
             let refusal = force_open(&evidence(&["a", "b"], min, &[("a", old), ("b", USED)], "a")).unwrap_err();
             assert_eq!(refusal, ForceRefusal::NotNeeded(id("b")));
         }
+    }
+
+    #[test]
+    fn rule_33_a_minority_can_be_forced_after_an_unclean_shutdown_and_may_lose_writes() {
+        let lost = Found::Unreachable;
+        let mut minority = evidence(&["a", "b", "c"], 1, &[("a", USED), ("b", lost), ("c", lost)], "a");
+        assert_eq!(force_open(&minority).unwrap_err(), ForceRefusal::NotNeeded(id("a")));
+        minority.record.clean = false;
+        assert!(!force_open(&minority).unwrap().lossless);
+        minority.replicas.insert(id("b"), USED);
+        assert_eq!(force_open(&minority).unwrap_err(), ForceRefusal::NotNeeded(id("a")));
+    }
+
+    #[test]
+    fn rule_33_an_ejected_replica_cannot_be_forced_while_a_remaining_one_is_reachable() {
+        let lost = Found::Unreachable;
+        let found = [("a", USED), ("b", lost), ("c", lost), ("d", USED), ("e", USED)];
+        let mut evidence = evidence(&["a", "b", "c", "d", "e"], 1, &found, "e");
+        evidence.record.clean = false;
+        let ejection = Config { config_number: ConfigNumber(6), in_sync: ids(&["a", "b", "c"]), ..evidence.record.clone() };
+        evidence.stored.insert(id("a"), ejection);
+        let refusal = ForceRefusal::MemberReachable { chosen: id("e"), member: id("a") };
+        assert_eq!(force_open(&evidence).unwrap_err(), refusal);
+        let forced = force_open(&ForceEvidence { chosen: id("a"), ..evidence }).unwrap();
+        assert!(!forced.lossless && forced.config.config_number == ConfigNumber(7));
     }
 
     fn found() -> impl Strategy<Value = Found> {

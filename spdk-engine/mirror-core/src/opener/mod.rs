@@ -1,5 +1,5 @@
 //! Opens a volume: turns the membership record into the parameters of a mirror that may serve I/O (rules 8, 11, 15,
-//! 21).
+//! 21, 33).
 //!
 //! *Flow.*
 //! ```text
@@ -23,6 +23,9 @@
 //! identical and their bitmaps are ignored.
 //!
 //! Superblocks are read at every open, and a rolled-back replica is not used as a source (rule 24; see [`verify`]).
+//! They may show ejections that the record lacks. `S` then means the newest set, half of which must be read after an
+//! unclean shutdown (rule 33; see [`quorum`]). The volume's owner can also reopen it without the membership store (see
+//! [`reopen`]).
 //!
 //! *The old engine's read lease* (rule 16). An old engine may still serve reads from a replica on which it was not
 //! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer confirms that lease.
@@ -48,13 +51,16 @@ mod bits;
 mod decide;
 pub mod force;
 mod power;
+mod quorum;
 pub mod recover;
+mod reopen;
 mod reread;
 mod types;
 mod verify;
 
 use std::collections::BTreeMap;
 
+pub use quorum::witnesses_needed;
 pub use types::*;
 
 use self::bits::MemberBits;
@@ -91,9 +97,21 @@ struct Cas {
 #[derive(Debug, Default)]
 struct Candidate {
     promoted: bool,
+    /// Time of the activation, if `promoted` is set.
+    fenced_at: Nanos,
+    /// The idle time that the replica reported then. A later activation does not change it.
+    idle_ns: Nanos,
     facts: ReplicaFacts,
     unusable: bool,
     retry_at: Option<Nanos>,
+}
+
+/// The state of the activations of an in-sync set.
+#[derive(Debug, Clone, Copy, Default)]
+struct Members {
+    promoted: usize,
+    /// Replicas that may still be activated, and that the driver has not reported as unreachable.
+    awaited: usize,
 }
 
 /// The state machine that opens a volume. See the module documentation.
@@ -103,13 +121,19 @@ pub struct Opener {
     phase: Phase,
     /// The record as last committed by this opener.
     config: Option<Config>,
+    /// The record with the newest sets in the superblocks. Set once they were read.
+    newest: Option<Config>,
+    /// Number of activated replicas below which it is pointless to read superblocks again.
+    promoted_min: usize,
+    /// Why the opener waits for those replicas.
+    short_of: Option<Shortfall>,
+    /// The in-sync replicas are identical and flushed.
     was_clean: bool,
+    /// The last engine that may have served I/O recorded a clean close, so the record has all of its ejections.
+    follows_clean_close: bool,
     /// The previous owner of the record and all engines before it are known to have terminated.
     follows_dead: bool,
     candidates: BTreeMap<ReplicaId, Candidate>,
-    first_promoted_at: Option<Nanos>,
-    /// Time by which every older engine's read lease has expired. Set once an in-sync replica is activated.
-    old_lease_end: Option<Nanos>,
     /// The wait for the old engine's lease has been reported.
     lease_wait_reported: bool,
     resync_from: Option<LegId>,
@@ -136,11 +160,13 @@ impl Opener {
             params,
             phase: Phase::New,
             config: None,
+            newest: None,
+            promoted_min: 0,
+            short_of: None,
             was_clean: false,
+            follows_clean_close: false,
             follows_dead: false,
             candidates: BTreeMap::new(),
-            first_promoted_at: None,
-            old_lease_end: None,
             lease_wait_reported: false,
             resync_from: None,
             legs: Vec::new(),
@@ -166,7 +192,7 @@ impl Opener {
     #[must_use]
     pub fn unserved_epoch(&self) -> Option<UnservedEpoch> {
         let raised = self.config.as_ref()?.epoch;
-        self.served.map(|served| UnservedEpoch { served, raised })
+        self.served.map(|served| UnservedEpoch { served, raised, clean: self.follows_clean_close })
     }
 
     /// Whether no earlier engine can still serve I/O. If so and this attempt fails, its engine belongs in
@@ -210,19 +236,20 @@ impl Opener {
         };
         let is_own = config.engine_incarnation == self.params.engine_incarnation;
         ensure(is_own && !config.clean, "the raised record names this engine and is not clean (rule 15)")?;
-        let is_promoted = |replica| self.candidates.get(replica).is_some_and(|candidate| candidate.promoted);
-        ensure(self.legs.iter().all(|leg| is_promoted(&leg.replica)), "only activated replicas are used (rule 13)")?;
+        let sets = self.newest.as_ref().unwrap_or(config);
+        let are_fenced = self.legs.iter().all(|leg| self.is_promoted(&leg.replica));
+        ensure(are_fenced, "only activated replicas are used (rule 13)")?;
         match &self.phase {
             Phase::Connecting { until } => {
-                let (promoted, _) = self.count_members(config);
-                ensure(promoted >= members_needed(config), "enough in-sync replicas are activated (rule 15)")?;
-                let is_fenced = promoted == config.in_sync.len() || self.was_clean || self.follows_dead;
-                let earliest = self.old_lease_end.map(|end| end.saturating_add(self.params.waits.connect_wait_ns));
+                let promoted = self.count_members(sets).promoted;
+                ensure(promoted >= members_needed(sets), "enough in-sync replicas are activated (rule 15)")?;
+                let is_fenced = promoted == sets.in_sync.len() || self.was_clean || self.follows_dead;
+                let earliest = self.old_lease_end(sets).map(|end| end.saturating_add(self.params.waits.connect_wait_ns));
                 let has_waited = earliest.is_some_and(|earliest| earliest <= *until);
                 ensure(is_fenced || has_waited, "the open waits for the old engine's read lease (rule 16)")
             }
             Phase::Deciding(cas) => {
-                let may_stay = |replica| config.in_sync.contains(replica) && is_promoted(replica);
+                let may_stay = |replica| sets.in_sync.contains(replica) && self.is_promoted(replica);
                 ensure(cas.next.in_sync.iter().all(may_stay), "only activated replicas stay in sync (rule 15)")
             }
             _ => Ok(()),
@@ -232,6 +259,9 @@ impl Opener {
     fn apply_start(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         if matches!(self.phase, Phase::New) {
             self.give_up_at = now.saturating_add(self.params.waits.give_up_ns);
+            if self.params.log.is_some() {
+                return self.start_from_log(out);
+            }
             self.phase = Phase::Reading { retry_at: None };
             out.push(OpenAction::ReadRecord);
         }
@@ -270,6 +300,7 @@ impl Opener {
         self.follows_dead = self.params.dead_engines.contains(&record.engine_incarnation);
         let unserved = self.params.unserved.filter(|v| v.raised == record.epoch);
         self.served = Some(unserved.map_or(record.epoch, |v| v.served));
+        self.follows_clean_close = record.clean || unserved.is_some_and(|v| v.clean);
         let cas = self.send_cas(record, next, out);
         self.phase = Phase::Raising(cas);
     }
@@ -367,21 +398,21 @@ impl Opener {
         result: Result<ReplicaFacts, PromoteError>,
         out: &mut Vec<OpenAction>,
     ) {
-        if !matches!(self.phase, Phase::Promoting) {
+        let Some(candidate) = self.candidates.get_mut(replica) else { return };
+        if candidate.promoted {
             return self.apply_promoted_again(now, replica, result, out);
         }
-        let member = self.config.as_ref().is_some_and(|c| c.in_sync.contains(replica));
-        let Some(candidate) = self.candidates.get_mut(replica) else { return };
+        if !matches!(self.phase, Phase::Promoting) {
+            // The response is too late for this round. It is requested again if the opener needs another round.
+            candidate.retry_at = Some(now);
+            return;
+        }
         match result {
             Ok(facts) => {
-                let idle_ns = facts.idle_ns;
                 candidate.promoted = true;
+                candidate.fenced_at = now;
+                candidate.idle_ns = facts.idle_ns;
                 candidate.facts = facts;
-                if member {
-                    // Only an in-sync replica starts the wait, because the old engine's lease does not depend on
-                    // rebuild targets.
-                    self.record_fence(now, idle_ns);
-                }
                 out.push(OpenAction::Event(OpenEvent::Promoted { replica: replica.clone() }));
             }
             Err(PromoteError::Newer) => self.fail(OpenError::Superseded, out),
@@ -433,7 +464,7 @@ impl Opener {
         }
         if let Phase::ReadingBits { until } = self.phase {
             if until <= now || self.all_bits_are_read() {
-                self.decide(out);
+                return self.conclude(now, out);
             } else {
                 self.promote_again(now, out);
             }
@@ -446,13 +477,9 @@ impl Opener {
     }
 
     fn advance_promoting(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
-        let Some(config) = &self.config else { return };
-        let (promoted, undecided) = self.count_members(config);
-        let waited =
-            self.first_promoted_at.is_some_and(|at| at.saturating_add(self.params.waits.promote_wait_ns) <= now);
-        if promoted >= members_needed(config) && (undecided == 0 || waited) {
+        if self.peers_awaited_until().is_some_and(|until| until <= now) {
             // The lease must expire before a smaller `S` is recorded, or the next opener would skip the wait (rule 16).
-            match self.lease_end(promoted).filter(|end| *end > now) {
+            match self.lease_end().filter(|end| *end > now) {
                 None => return self.connect_all(now, out),
                 Some(until) if !std::mem::replace(&mut self.lease_wait_reported, true) => {
                     out.push(OpenAction::Event(OpenEvent::LeaseWait { until }));
@@ -460,6 +487,7 @@ impl Opener {
                 Some(_) => {}
             }
         }
+        let Some(config) = &self.config else { return };
         for (replica, candidate) in &mut self.candidates {
             if candidate.retry_at.is_some_and(|at| at <= now) {
                 candidate.retry_at = None;
@@ -468,47 +496,56 @@ impl Opener {
         }
     }
 
-    /// Returns how many in-sync replicas are activated, and how many may still be activated.
-    fn count_members(&self, config: &Config) -> (usize, usize) {
-        let mut counts = (0, 0);
-        for replica in &config.in_sync {
-            match self.candidates.get(replica) {
-                Some(c) if c.promoted => counts.0 += 1,
-                Some(c) if !c.unusable => counts.1 += 1,
-                _ => {}
-            }
+    /// Returns when the wait for further activations ends, or `None` while too few replicas are activated.
+    fn peers_awaited_until(&self) -> Option<Nanos> {
+        let sets = self.sets()?;
+        let members = self.count_members(sets);
+        let promoted = self.candidates.values().filter(|c| c.promoted).count();
+        if members.promoted < members_needed(sets) || promoted < self.promoted_min {
+            return None;
         }
-        counts
+        let wait = if members.awaited == 0 { 0 } else { self.params.waits.promote_wait_ns };
+        self.fences(sets).map(|c| c.fenced_at.saturating_add(wait)).min()
     }
 
-    fn list_legs(&mut self, config: &Config) {
-        self.legs.clear();
-        for replica in config.in_sync.iter().chain(&config.rebuilding) {
-            if let Some(candidate) = self.candidates.get(replica).filter(|c| c.promoted) {
-                let leg = LegId(u32::try_from(self.legs.len()).unwrap_or(u32::MAX));
-                let local = self.params.local.contains(replica);
-                let ReplicaFacts { meta, instance, .. } = candidate.facts.clone();
-                let replica = replica.clone();
-                self.legs.push(LegInit {
-                    leg,
-                    replica,
-                    local,
-                    up: false,
-                    meta,
-                    instance,
-                    changed: false,
-                    rolled_back: false,
-                });
-            }
-        }
+    fn is_promoted(&self, replica: &ReplicaId) -> bool {
+        self.candidates.get(replica).is_some_and(|candidate| candidate.promoted)
     }
 
+    /// Returns the activated replicas of the in-sync set.
+    fn fences<'a>(&'a self, config: &'a Config) -> impl Iterator<Item = &'a Candidate> {
+        config.in_sync.iter().filter_map(|replica| self.candidates.get(replica)).filter(|c| c.promoted)
+    }
+
+    fn count_members(&self, config: &Config) -> Members {
+        let is_awaited = |replica: &&ReplicaId| {
+            let is_open = self.candidates.get(*replica).is_some_and(|c| !c.promoted && !c.unusable);
+            is_open && !self.params.unreachable.contains(*replica)
+        };
+        Members { promoted: self.fences(config).count(), awaited: config.in_sync.iter().filter(is_awaited).count() }
+    }
+
+    /// Connects the activated replicas that have no leg yet.
     fn connect_all(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
-        let Some(config) = self.config.clone() else { return };
-        self.list_legs(&config);
+        let Some(config) = &self.config else { return };
         self.phase = Phase::Connecting { until: now.saturating_add(self.params.waits.connect_wait_ns) };
-        for leg in &self.legs {
-            out.push(OpenAction::Connect { leg: leg.leg, replica: leg.replica.clone() });
+        for replica in config.in_sync.iter().chain(&config.rebuilding) {
+            let Some(candidate) = self.candidates.get(replica).filter(|c| c.promoted) else { continue };
+            if self.legs.iter().any(|leg| leg.replica == *replica) {
+                continue;
+            }
+            let leg = LegId(u32::try_from(self.legs.len()).unwrap_or(u32::MAX));
+            self.legs.push(LegInit {
+                leg,
+                replica: replica.clone(),
+                local: self.params.local.contains(replica),
+                up: false,
+                meta: candidate.facts.meta,
+                instance: candidate.facts.instance.clone(),
+                changed: false,
+                rolled_back: false,
+            });
+            out.push(OpenAction::Connect { leg, replica: replica.clone() });
         }
     }
 
@@ -523,13 +560,14 @@ impl Opener {
         // This runs before disconnected legs are filtered out, because the mirror must keep a bitmap if any replica has
         // a metadata area, even a disconnected one.
         let meta = self.meta_init(geometry, &config, &legs);
-        let legs = legs.into_iter().filter(|l| l.up || config.in_sync.contains(&l.replica)).collect();
+        let is_used = |l: &LegInit| config.in_sync.contains(&l.replica) || (l.up && config.rebuilding.contains(&l.replica));
+        let legs = legs.into_iter().filter(is_used).collect();
         out.push(OpenAction::Ready(Box::new(OpenParams {
             volume: self.params.volume.clone(),
             block_size: self.params.block_size,
             num_blocks: config.size_blocks,
             config,
-            log: None,
+            log: self.params.log.take(),
             legs,
             resync_from: self.resync_from,
             meta,
@@ -545,10 +583,10 @@ impl Opener {
     }
 
     fn timeout_reason(&self) -> OpenError {
-        match (&self.phase, &self.config) {
-            (Phase::Promoting, Some(config)) => {
-                let (promoted, _) = self.count_members(config);
-                OpenError::NoMember { promoted, needed: members_needed(config) }
+        match (&self.phase, self.sets(), &self.short_of) {
+            (Phase::Promoting, _, Some(shortfall)) => OpenError::NoQuorum(shortfall.clone()),
+            (Phase::Promoting, Some(sets), None) => {
+                OpenError::NoMember { promoted: self.count_members(sets).promoted, needed: members_needed(sets) }
             }
             _ => OpenError::MembershipStoreTimeout,
         }
@@ -569,14 +607,8 @@ impl Opener {
     fn next_promote_deadline(&self) -> Option<Nanos> {
         let retry = self.candidates.values().filter_map(|c| c.retry_at).min();
         // With too few replicas, the end of the wait changes nothing, so only retries matter.
-        let config = self.config.as_ref()?;
-        let (promoted, undecided) = self.count_members(config);
-        if promoted < members_needed(config) {
-            return retry;
-        }
-        let wait = self.first_promoted_at.map(|at| at.saturating_add(self.params.waits.promote_wait_ns));
-        let wait = if undecided == 0 { None } else { wait };
-        retry.into_iter().chain(wait.max(self.lease_end(promoted))).min()
+        let wait = self.peers_awaited_until().map(|until| until.max(self.lease_end().unwrap_or(0)));
+        retry.into_iter().chain(wait).min()
     }
 }
 

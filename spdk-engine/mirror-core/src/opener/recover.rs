@@ -6,9 +6,10 @@
 //! result.
 //!
 //! *Why the newest superblock is correct.* Every replica in `S` stores a record `(k, S, R)` before any write is
-//! acknowledged under it (rule 6). Once all known replicas are read, the highest `k` is therefore either the last one
-//! under which a write was acknowledged, or a later one that was committed but not used. In both cases, each replica in
-//! its `S` has every acknowledged write. Any unread replica may hold a newer record.
+//! acknowledged under it (rule 6). Once all known replicas are read, the highest `k` of the highest epoch is
+//! therefore either the last one under which a write was acknowledged, or a later one that was not used. In both cases,
+//! each replica in its `S` has every acknowledged write. Any unread replica may hold a newer record. A higher `k` of an
+//! earlier epoch is an ejection that was never committed (rule 33).
 //!
 //! *Fence first.* As during an open, every replica is fenced with the recovery's own epoch and drained *before* its
 //! superblock is read. Otherwise, a running engine could still hold an update that was committed before the record was
@@ -185,11 +186,12 @@ fn newest<'a>(
     if lineages.len() > 1 {
         return Err(ManualRecoveryReason::Lineages(lineages));
     }
-    let Some(newest) = known.iter().max_by_key(|(_, k)| k.record.config_number).copied() else {
+    let position = |k: &ReplicaView| (k.record.epoch, k.record.config_number);
+    let Some(newest) = known.iter().max_by_key(|(_, k)| position(k)).copied() else {
         return Err(ManualRecoveryReason::NoData);
     };
     let content = |k: &ReplicaView| (k.record.in_sync.clone(), k.record.rebuilding.clone(), k.record.size_blocks);
-    let same_number = known.iter().filter(|(_, k)| k.record.config_number == newest.1.record.config_number);
+    let same_number = known.iter().filter(|(_, k)| position(k) == position(newest.1));
     match same_number.clone().find(|(_, k)| content(k) != content(newest.1)) {
         Some((other, _)) => Err(ManualRecoveryReason::Contradiction(newest.0.clone(), (*other).clone())),
         None => Ok(newest),
@@ -217,11 +219,12 @@ fn choose_record(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaView)], newe
         return Recovery::Ask(ManualRecoveryReason::MembersGone(newest.in_sync.clone()));
     }
     let recorded = evidence.record.as_ref();
+    let numbers = known.iter().map(|(_, k)| &k.record).chain(recorded).map(|record| record.config_number);
     let rebuilt = Config {
         lineage: evidence.new_lineage.clone(),
         epoch: recorded.map_or(promoted, |r| r.epoch.max(promoted)),
         engine_incarnation: evidence.author.clone(),
-        config_number: recorded.map_or(newest.config_number, |r| r.config_number.max(newest.config_number)).next(),
+        config_number: numbers.max().unwrap_or_default().next(),
         // Clean superblocks are not sufficient: a later engine may have started a resync without finishing it.
         clean: false,
         rebuilding: newest.rebuilding.iter().filter(has_data).cloned().collect(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::LEGS_MAX;
 use crate::events::{LegId, Nanos, UpdateId, UpdateOutcome};
+use crate::membership::log::UpdateLog;
 use crate::membership::record::{
     Config, ConfigError, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, VolumeId,
 };
@@ -36,7 +37,7 @@ impl Default for OpenWaits {
             connect_wait_ns: 2_000_000_000,
             bits_wait_ns: 5_000_000_000,
             give_up_ns: 60_000_000_000,
-            lease_margin_ns: 1_000_000_000,
+            lease_margin_ns: 500_000_000,
         }
     }
 }
@@ -54,6 +55,12 @@ pub struct OpenerParams {
     pub lineage: Option<Lineage>,
     /// Replicas on this node.
     pub local: BTreeSet<ReplicaId>,
+    /// Replicas whose nodes are believed to be unreachable. They are tried like the others, but the opener waits for
+    /// them only if it cannot open the volume without them.
+    pub unreachable: BTreeSet<ReplicaId>,
+    /// If set, the owner reopens the volume in its epoch, without the membership store (rule 33). `engine_incarnation`
+    /// must then be the one in the log, and the previous mirror must have terminated.
+    pub log: Option<UpdateLog>,
     /// Engines that are known to have terminated, *together with all engines before them*. If one of them owns the
     /// record, the opener does not wait for a read lease to expire (rule 16). A terminated engine qualifies if it
     /// served I/O, because all older engines were then fenced everywhere or their lease had expired. It also qualifies
@@ -81,6 +88,29 @@ pub struct UnservedEpoch {
     pub served: Epoch,
     /// Epoch to which the failed attempt raised the record.
     pub raised: Epoch,
+    /// Whether the engine of `served` recorded a clean close.
+    pub clean: bool,
+}
+
+/// Too few replicas of an in-sync set can be used to rule out that they were ejected (rule 33).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{needed} of the in-sync replicas {} are required after an unclean shutdown, but only [{}] can be used: \
+     bring back another one, or force the volume open and accept that recent writes may be lost",
+    names(.in_sync),
+    names(.usable)
+)]
+pub struct Shortfall {
+    /// The newest in-sync set that is known.
+    pub in_sync: BTreeSet<ReplicaId>,
+    /// Its replicas that are fenced, readable and not rolled back.
+    pub usable: BTreeSet<ReplicaId>,
+    /// Number of required replicas.
+    pub needed: usize,
+}
+
+pub(super) fn names(replicas: &BTreeSet<ReplicaId>) -> String {
+    replicas.iter().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ")
 }
 
 /// A metadata area could not be read.
@@ -160,6 +190,12 @@ pub enum OpenError {
         /// Number of required replicas.
         needed: usize,
     },
+    /// Too few replicas of the newest in-sync set can be used.
+    #[error(transparent)]
+    NoQuorum(Shortfall),
+    /// The owner's log ends with an update that only the membership store can settle.
+    #[error("the volume cannot be reopened without the membership store: a close, revert or expansion is unsettled")]
+    LogNeedsStore,
     /// Activated replicas could not be read, so it is unknown whether they lost acknowledged writes.
     #[error("in-sync replicas {0:?} could not be read, so it is unknown whether they hold every acknowledged write")]
     Unread(BTreeSet<ReplicaId>),
@@ -319,6 +355,8 @@ pub enum OpenEvent {
         /// Expiry time of the lease. A replica that is activated later can postpone it.
         until: Nanos,
     },
+    /// The opener waits for more replicas of the newest in-sync set (rule 33).
+    QuorumWait(Shortfall),
     /// The bitmap of an in-sync replica was read.
     BitsRead {
         /// The replica.
@@ -341,7 +379,7 @@ pub enum OpenEvent {
     Decided {
         /// The new record.
         config: Config,
-        /// Replicas removed from `S` because they were not activated.
+        /// Replicas removed from `S` because they were not activated, or because the last engine had ejected them.
         dropped: BTreeSet<ReplicaId>,
     },
 }

@@ -6,6 +6,7 @@ mod common;
 mod meta;
 mod opener;
 mod opener_bits;
+mod opener_quorum;
 mod read_policy;
 mod rules_bits;
 mod rules_delta;

@@ -93,12 +93,13 @@ fn rule_18_bits_that_are_not_the_last_engines_count_as_all_set() {
 
 #[test]
 fn rule_18_a_member_whose_bits_cannot_be_read_is_copied_in_full() {
-    let mut b = asked_for_bits(&["a", "b", "c"], 1);
+    let mut b = asked_for_bits(&["a", "b", "c", "d"], 1);
     b.bits(0, Ok(area("a", 5, &[3])));
-    b.bits(1, Err(MetaUnreadable));
-    b.advance(5_000 * MS); // The third replica does not respond.
+    b.bits(1, Ok(area("b", 5, &[3])));
+    b.bits(2, Err(MetaUnreadable));
+    b.advance(5_000 * MS); // The fourth replica does not respond.
     let next = b.asked().unwrap().1;
-    assert_eq!((next.in_sync, next.rebuilding), (set(&["a"]), set(&["b", "c"])));
+    assert_eq!((next.in_sync, next.rebuilding), (set(&["a", "b"]), set(&["c", "d"])));
     b.cas(UpdateOutcome::Committed);
     assert_eq!(inherited(&b.ready().unwrap()), [3]);
 }
@@ -190,7 +191,7 @@ fn rule_18_attempts_that_never_served_do_not_make_bits_untrusted() {
     b.advance(60_000 * MS);
     assert!(matches!(b.failed(), Some(OpenError::NoMember { .. })));
     let unserved = b.opener.unserved_epoch();
-    assert_eq!(unserved, Some(UnservedEpoch { served: Epoch(5), raised: Epoch(6) }));
+    assert_eq!(unserved, Some(UnservedEpoch { served: Epoch(5), raised: Epoch(6), clean: false }));
     let record = Config { epoch: Epoch(6), ..config(&["a", "b"], &[], 1) };
     for (told, expected) in [(unserved, 1), (None, 16)] {
         let mut b = Bench::told(&[], told);

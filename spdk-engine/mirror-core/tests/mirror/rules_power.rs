@@ -25,6 +25,8 @@ impl Opening {
             engine_incarnation: EngineIncarnation::new("e6").unwrap(),
             lineage: None,
             local: [].into(),
+            unreachable: Default::default(),
+            log: None,
             dead_engines: [EngineIncarnation::new("e5").unwrap()].into(),
             unserved: None,
             previous: None,

@@ -59,6 +59,8 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
         engine_incarnation: EngineIncarnation::new("e6").unwrap(),
         lineage: None,
         local: [].into(),
+        unreachable: Default::default(),
+        log: None,
         dead_engines: [record.engine_incarnation.clone()].into(),
         unserved: None,
         previous: None,

@@ -30,22 +30,34 @@ impl Bench {
 
     /// Creates a harness with the state left by a failed attempt.
     pub fn told(dead: &[&str], unserved: Option<UnservedEpoch>) -> Self {
-        let params = OpenerParams {
+        let dead_engines = dead.iter().map(|e| EngineIncarnation::new(e).unwrap()).collect();
+        let bench = Self::started(OpenerParams { dead_engines, unserved, ..Self::params() });
+        assert_eq!(bench.out[0], OpenAction::ReadRecord);
+        bench
+    }
+
+    pub fn params() -> OpenerParams {
+        OpenerParams {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
             engine_incarnation: EngineIncarnation::new("e6").unwrap(),
             lineage: Some(Lineage::new("l").unwrap()),
             local: [replica("b")].into(),
-            dead_engines: dead.iter().map(|e| EngineIncarnation::new(e).unwrap()).collect(),
-            unserved,
+            unreachable: Default::default(),
+            log: None,
+            dead_engines: Default::default(),
+            unserved: None,
             previous: None,
-            options: Options { region_blocks: REGION, ..Options::default() },
-            waits: OpenWaits::default(),
-        };
+            // A long lease keeps its end apart from the other deadlines.
+            options: Options { region_blocks: REGION, lease_ns: 10_000 * MS, ..Options::default() },
+            waits: OpenWaits { lease_margin_ns: 1_000 * MS, ..OpenWaits::default() },
+        }
+    }
+
+    pub fn started(params: OpenerParams) -> Self {
         let mut bench =
             Self { opener: Opener::new(params), now: 1, out: Vec::new(), meta: false, without_meta: Vec::new() };
         bench.input(OpenInput::Start);
-        assert_eq!(bench.out[0], OpenAction::ReadRecord);
         bench
     }
 

@@ -156,6 +156,8 @@ impl World {
             engine_incarnation: instance.clone(),
             lineage: None,
             local: [].into(),
+            unreachable: Default::default(),
+            log: None,
             dead_engines: [].into(),
             unserved: None,
             previous: None,

@@ -1,0 +1,190 @@
+//! Tests of opens that must account for ejections that the record lacks (rule 33).
+
+use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
+use mirror_core::{
+    Checkpoint, Config, ConfigNumber, Epoch, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenerParams,
+    PromoteError, ReplicaFacts, Shortfall, UnservedEpoch, UpdateLog, UpdateOutcome,
+};
+
+use crate::common::opening::{Bench, clean};
+use crate::common::{MS, config, regions, replica, set, superblock};
+
+const ALL: &[&str] = &["a", "b", "c"];
+
+/// Returns the configuration with the number 10 + `updates`. The records of these tests have the number 10.
+fn after(updates: u32, in_sync: &[&str]) -> Config {
+    Config { config_number: ConfigNumber(10 + u64::from(updates)), ..config(in_sync, &[], 1) }
+}
+
+/// Returns a superblock that is `updates` ahead of the record.
+fn stored(name: &str, updates: u32, in_sync: &[&str]) -> Superblock {
+    Superblock { record: after(updates, in_sync), unrecorded: updates, ..superblock(name, 5, "") }
+}
+
+/// Activates a replica that has been idle for longer than any lease.
+fn activate(b: &mut Bench, name: &str) {
+    let facts = ReplicaFacts { meta: true, idle_ns: u64::MAX, ..ReplicaFacts::default() };
+    b.input(OpenInput::Promoted { replica: replica(name), result: Ok(facts) });
+}
+
+fn read(b: &mut Bench, leg: u32, superblock: &Superblock) {
+    let mut bytes = superblock.encode().unwrap();
+    bytes.extend([0; META_BLOCK_BYTES]);
+    encode_bits(&regions(&[]), 0, &mut bytes);
+    b.bits(leg, Ok(bytes.into()));
+}
+
+/// Activates and reads the replicas of these superblocks, in the order of their names. The others do not respond.
+fn reach(b: &mut Bench, superblocks: &[Superblock]) {
+    superblocks.iter().for_each(|superblock| activate(b, superblock.replica.as_str()));
+    if !b.goes_on() {
+        b.advance(2_000 * MS);
+    }
+    b.connect_all();
+    superblocks.iter().zip(0..).for_each(|(superblock, leg)| read(b, leg, superblock));
+}
+
+fn open(record: &Config, superblocks: &[Superblock]) -> Bench {
+    let mut b = Bench::raised(record);
+    reach(&mut b, superblocks);
+    b
+}
+
+fn waits_for_quorum(b: &Bench) -> bool {
+    b.out.iter().any(|action| matches!(action, OpenAction::Event(OpenEvent::QuorumWait(_))))
+}
+
+#[test]
+fn rule_33_one_of_three_replicas_does_not_open_after_an_unclean_shutdown() {
+    let mut b = open(&after(0, ALL), &[stored("c", 0, ALL)]);
+    assert!(waits_for_quorum(&b) && b.asked().is_none());
+    b.advance(60_000 * MS);
+    assert_eq!(b.failed(), Some(OpenError::NoQuorum(Shortfall { in_sync: set(ALL), usable: set(&["c"]), needed: 2 })));
+}
+
+#[test]
+fn rule_33_a_replica_that_returns_reveals_the_ejection() {
+    let mut b = open(&after(0, ALL), &[stored("c", 0, ALL)]);
+    activate(&mut b, "a");
+    b.connect_all();
+    read(&mut b, 1, &stored("a", 1, &["a", "b"]));
+    let (_, next) = b.asked().unwrap();
+    assert_eq!((next.in_sync, next.rebuilding, next.config_number), (set(&["a"]), set(&[]), ConfigNumber(12)));
+    b.cas(UpdateOutcome::Committed);
+    let params = b.ready().unwrap();
+    assert_eq!(params.legs.len(), 1);
+    Mirror::open(params).unwrap();
+}
+
+#[test]
+fn rule_33_half_of_the_newest_set_suffices() {
+    let b = open(&after(0, ALL), &[stored("a", 1, &["a", "b"])]);
+    assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
+}
+
+#[test]
+fn rule_33_half_of_the_recorded_set_does_not_suffice() {
+    let five = &["a", "b", "c", "d", "e"];
+    let b = open(&after(0, five), &[stored("a", 1, ALL), stored("d", 0, five), stored("e", 0, five)]);
+    assert!(waits_for_quorum(&b));
+}
+
+#[test]
+fn rule_33_a_rolled_back_replica_does_not_count() {
+    let mut record = after(0, ALL);
+    record.checkpoints.insert(replica("a"), Checkpoint { epoch: Epoch(5), sequence: 1_000 });
+    assert!(waits_for_quorum(&open(&record, &[stored("a", 0, ALL), stored("c", 0, ALL)])));
+}
+
+#[test]
+fn rule_33_one_replica_suffices_after_a_clean_close_even_if_an_attempt_has_failed() {
+    let first = open(&clean(ALL, &[], 1), &[stored("c", 0, ALL)]);
+    assert_eq!(first.asked().unwrap().1.in_sync, set(&["c"]));
+    let unserved = first.opener.unserved_epoch();
+    assert_eq!(unserved, Some(UnservedEpoch { served: Epoch(5), raised: Epoch(6), clean: true }));
+
+    let mut second = Bench::told(&[], unserved);
+    second.record(Config { epoch: Epoch(6), ..after(0, ALL) });
+    second.cas(UpdateOutcome::Committed);
+    reach(&mut second, &[stored("c", 0, ALL)]);
+    assert_eq!(second.asked().unwrap().1.in_sync, set(&["c"]));
+}
+
+#[test]
+fn rule_33_a_replica_whose_join_the_record_lacks_is_read_and_stays() {
+    let newest = &["b", "c", "d"];
+    let mut b = Bench::raised(&config(ALL, &["d"], 1));
+    activate(&mut b, "c");
+    activate(&mut b, "d");
+    b.advance(2_000 * MS);
+    b.connect_all();
+    read(&mut b, 0, &stored("c", 2, newest));
+    read(&mut b, 1, &stored("d", 2, newest));
+    let (_, next) = b.asked().unwrap();
+    assert_eq!((next.in_sync, next.rebuilding), (set(&["c", "d"]), set(&[])));
+}
+
+#[test]
+fn rule_21_an_update_that_the_store_once_had_shows_that_the_record_is_stale() {
+    let recorded = Superblock { unrecorded: 0, ..stored("a", 1, &["a", "b"]) };
+    assert!(matches!(open(&after(0, ALL), &[recorded]).failed(), Some(OpenError::StaleRecord { .. })));
+}
+
+#[test]
+fn rule_16_the_fence_of_an_ejected_replica_does_not_start_the_wait() {
+    let mut b = open(&after(0, ALL), &[stored("c", 0, ALL)]);
+    b.advance(10_000 * MS);
+    b.meta = true;
+    b.promoted("a", Ok(()));
+    b.connect_all();
+    read(&mut b, 1, &stored("a", 1, &["a", "b"]));
+    b.advance(10_999 * MS);
+    assert!(b.asked().is_none(), "the old engine may have renewed its lease on a and b");
+    b.advance(MS);
+    assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
+}
+
+#[test]
+fn a_replica_that_is_believed_unreachable_is_not_waited_for() {
+    let mut b = Bench::started(OpenerParams { unreachable: set(&["b"]), ..Bench::params() });
+    b.record(after(0, ALL));
+    b.cas(UpdateOutcome::Committed);
+    assert_eq!(b.promotes(), ALL);
+    activate(&mut b, "a");
+    assert!(!b.goes_on());
+    activate(&mut b, "c");
+    assert!(b.goes_on());
+}
+
+fn reopening(sent: Vec<Config>) -> Bench {
+    let log = UpdateLog { sent, reopens: 1, ..UpdateLog::new(after(0, ALL)) };
+    let engine_incarnation = log.recorded.engine_incarnation.clone();
+    Bench::started(OpenerParams { engine_incarnation, log: Some(log), ..Bench::params() })
+}
+
+#[test]
+fn rule_33_the_owner_reopens_in_its_epoch_and_leaves_the_ejection_to_the_mirror() {
+    let mut b = reopening(Vec::new());
+    assert_eq!(b.promotes(), ALL);
+    reach(&mut b, &[stored("a", 0, ALL), stored("b", 0, ALL)]);
+    let params = b.ready().unwrap();
+    assert_eq!((params.config.epoch, &params.config.in_sync, params.legs.len()), (Epoch(5), &set(ALL), 2));
+    Mirror::open(params).unwrap();
+}
+
+#[test]
+fn rule_33_the_owner_waits_for_a_majority_and_stops_at_a_higher_epoch() {
+    let mut b = reopening(vec![after(1, &["a", "b"])]);
+    reach(&mut b, &[stored("a", 1, &["a", "b"])]);
+    assert!(waits_for_quorum(&b) && b.ready().is_none());
+    b.promoted("b", Err(PromoteError::Newer));
+    assert_eq!(b.failed(), Some(OpenError::Superseded));
+}
+
+#[test]
+fn rule_33_the_owner_does_not_reopen_after_its_close_or_from_an_outdated_log() {
+    assert_eq!(reopening(vec![clean(ALL, &[], 1)]).failed(), Some(OpenError::LogNeedsStore));
+    let mut b = reopening(Vec::new());
+    reach(&mut b, &[stored("a", 1, &["a", "b"])]);
+    assert!(matches!(b.failed(), Some(OpenError::StaleRecord { .. })));
+}
