@@ -11,6 +11,7 @@ use addax_api::{Replica, Volume};
 use jiff::{SignedDuration, Timestamp};
 
 use super::{destination, is_movable, is_usable, peers};
+use crate::health::{self, Cause};
 use crate::injected::Bug;
 use crate::model::action::Verdict;
 use crate::model::observed::{Observed, VerdictWait};
@@ -49,15 +50,21 @@ pub(crate) fn decide(observed: &Observed, volume: &Volume, node: &str, wait: &Ve
     let in_sync = config.map_or(&[][..], |config| &config.in_sync);
     let members = || in_sync.iter().filter_map(|name| Some((name, observed.replicas.get(name)?)));
     let lost = || members().filter(|(name, _)| wait.lost.contains(*name)).map(|(_, replica)| replica);
-    let usable = members().filter(|(_, replica)| is_usable(observed, replica, now)).count();
-    let is_remote = |replica: &Replica| replica.spec.node_id != node && is_usable(observed, replica, now);
+    // After an outage of the API server, healthy nodes appear down until they have renewed their leases.
+    let may_be_usable = |replica: &Replica| {
+        health::fault(observed, replica, now).is_some_and(|fault| fault.cause == Cause::NodeDown)
+            || is_usable(observed, replica, now)
+    };
+    let usable = members().filter(|(_, replica)| may_be_usable(replica)).count();
+    let is_remote = |replica: &Replica| replica.spec.node_id != node && may_be_usable(replica);
     // In a cluster of two, the other node has no third one to prove its link with.
-    let has_witness = observed.live_nodes(now).nth(2).is_some() || wait.lost.len() >= in_sync.len();
+    let has_witness = observed.nodes.len() > 2 || wait.lost.len() >= in_sync.len();
     if 2 * usable < in_sync.len() || !lost().any(is_remote) || !has_witness {
         return Decision::Give(Verdict::Eject);
     }
     let is_alone = observed.reach_report(node, now).is_some() && peers(observed, node, now) == 0;
-    if is_alone || 2 * wait.lost.len() > in_sync.len() {
+    let has_lease = |replica: &Replica| observed.is_alive(&replica.spec.node_id, now);
+    if is_alone || 2 * wait.lost.len() > in_sync.len() || !lost().all(has_lease) {
         return after(wait.since, LONG_WAIT, Verdict::Eject);
     }
     // Probes can show the loss before the engine does, and the other side has then had that time to report.

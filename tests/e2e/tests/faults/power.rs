@@ -17,6 +17,8 @@ const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--mix", "30", 
 fn a_volume_comes_back_with_every_acknowledged_write_after_each_power_cut() {
     let mut random = Random::seeded();
     let cluster = LocalCluster::up(3).unwrap();
+    // A replica that starts late in several rounds would count as flapping.
+    cluster.cli(&["setting", "set", "hold-back-max-seconds", "0"]).unwrap();
     cluster.create(VOLUME, 96).unwrap();
     let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
     let logs = tempfile::tempdir().unwrap();

@@ -97,7 +97,7 @@ impl World {
         }
     }
 
-    fn in_sync(&self, volume: &str) -> usize {
+    pub(super) fn in_sync(&self, volume: &str) -> usize {
         self.config(volume).map_or(0, |config| config.in_sync.len())
     }
 }

@@ -187,10 +187,10 @@ fn rule_34_a_pod_leaves_a_node_whose_storage_link_has_failed() {
     world.set_links("n1", false);
     world.seconds(7);
     assert_eq!(world.pods_and_taint(), (String::new(), true));
-    assert_eq!((world.truth.agents["n1"].engines["v"].movable, world.in_sync()), (Some(true), 3));
+    assert_eq!((world.truth.agents["n1"].engines["v"].movable, world.in_sync("v")), (Some(true), 3));
     world.want("v", Some("n2"));
     world.seconds(4);
-    assert_eq!((world.server(), world.in_sync()), (Some("n2"), 2));
+    assert_eq!((world.server(), world.in_sync("v")), (Some("n2"), 2));
     assert!(world.kube_node("n1").tainted_unreachable);
     world.set_links("n1", true);
     world.seconds(10);

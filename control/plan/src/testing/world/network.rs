@@ -138,10 +138,6 @@ impl World {
             |node: &&str| self.is_current(node, "v") && self.truth.agents[*node].engines["v"].verdict_wait.is_none();
         NODES.into_iter().find(serves)
     }
-
-    pub(super) fn in_sync(&self) -> usize {
-        self.config("v").unwrap().in_sync.len()
-    }
 }
 
 /// A cluster of `nodes` nodes with a volume that is attached to `n1`. Its replicas are on the nodes `homes`.
@@ -174,7 +170,7 @@ fn the_engine_is_isolated(homes: &[&str]) {
     world.seconds(3);
     assert!(world.server().is_some_and(|node| node != "n1"), "{homes:?}");
     assert!(world.truth.agents["n1"].engines.is_empty());
-    assert_eq!(world.in_sync(), homes.iter().filter(|home| **home != "n1").count());
+    assert_eq!(world.in_sync("v"), homes.iter().filter(|home| **home != "n1").count());
     world.settle();
     assert_eq!(world.config("v").unwrap().epoch, 2);
     world.set_links("n1", true);
@@ -208,7 +204,7 @@ fn the_other_replica_is_lost(nodes: usize, is_dead: bool) {
         world.set_links("n2", false)
     }
     world.seconds(4);
-    assert_eq!((world.server(), world.in_sync()), (Some("n1"), 1), "{nodes} {is_dead}");
+    assert_eq!((world.server(), world.in_sync("v")), (Some("n1"), 1), "{nodes} {is_dead}");
     world.settle();
     assert_eq!(world.config("v").unwrap().epoch, 1);
 }
@@ -224,11 +220,11 @@ fn a_pinned_engine_is_isolated() {
     let mut world = attached(3, &THREE, false);
     world.set_links("n1", false);
     world.settle();
-    assert_eq!(world.in_sync(), 3);
+    assert_eq!(world.in_sync("v"), 3);
     assert!(world.says(Kind::Volume, "v", CONDITION_REPLICAS_REACHABLE).starts_with("NotMovable: node n1 does not"));
     world.network.is_awaited = true;
     world.seconds(1);
-    assert_eq!((world.server(), world.in_sync()), (Some("n1"), 1));
+    assert_eq!((world.server(), world.in_sync("v")), (Some("n1"), 1));
 }
 
 #[test]
@@ -243,7 +239,7 @@ fn an_operator_can_move_a_volume_off_an_isolated_node() {
     world.seconds(3);
     world.want("v", Some("n3"));
     world.seconds(2);
-    assert_eq!((world.server(), world.in_sync()), (Some("n3"), 2));
+    assert_eq!((world.server(), world.in_sync("v")), (Some("n3"), 2));
 }
 
 #[test]
@@ -257,6 +253,18 @@ fn a_volume_stays_on_a_node_that_has_lost_only_its_manager() {
     world.crash("n1");
     world.seconds(3);
     assert!(world.server().is_some());
+}
+
+#[test]
+fn rule_34_leases_that_expired_in_an_outage_of_the_api_server_are_no_reason_to_eject() {
+    let mut world = attached(3, &THREE, true);
+    world.set_links("n1", false);
+    world.second += 2 * LEASE_SECONDS;
+    world.truth.leases.get_mut("n1").unwrap().renewed_at = at(world.second);
+    world.move_mirrors();
+    (0..5).for_each(|_| _ = world.manage("n1"));
+    world.seconds(3);
+    assert!(world.server().is_some_and(|node| node != "n1"));
 }
 
 #[test]
