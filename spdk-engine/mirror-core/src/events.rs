@@ -318,6 +318,8 @@ pub enum UpdateReason {
     Expand,
     /// The volume is closed cleanly.
     Close,
+    /// Nothing changes. The response shows that the store is available for an ejection that needs it (rule 34).
+    Confirm,
 }
 
 impl UpdateReason {
@@ -332,6 +334,7 @@ impl UpdateReason {
             Self::Revert => "revert",
             Self::Expand => "expand",
             Self::Close => "close",
+            Self::Confirm => "confirm",
         }
     }
 }

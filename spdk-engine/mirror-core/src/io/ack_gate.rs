@@ -57,6 +57,8 @@ enum Request {
 pub(crate) enum UpdateResult {
     /// The store has applied one or more entries. Contains the reason of the first; the others are ejections.
     Recorded(UpdateReason),
+    /// The store has responded to a request without changes, and still has the record.
+    Confirmed,
     /// The update must be retried later.
     Unsettled { unknown: bool },
     /// Another writer has replaced the record.
@@ -194,20 +196,30 @@ impl Gate {
         self.request = Request::Due(0);
     }
 
-    /// Returns the request for the latest entry if it is due.
+    /// Starts or ends requests that change nothing, and only show whether the store responds.
+    pub(crate) fn want_confirmation(&mut self, is_wanted: bool) {
+        match self.request {
+            Request::None if is_wanted => self.request = Request::Due(0),
+            Request::Due(_) if !is_wanted && self.sent.is_empty() => self.request = Request::None,
+            _ => {}
+        }
+    }
+
+    /// Returns the request for the latest entry, or for a confirmation, if it is due.
     pub(crate) fn request(&mut self, now: Nanos) -> Option<Action> {
         self.retry_at().filter(|at| *at <= now)?;
-        let entry = self.sent.last()?;
         let update = UpdateId(self.next_update);
         self.next_update += 1;
         self.request = Request::InFlight(update);
-        self.behind_since.get_or_insert(now);
+        if !self.sent.is_empty() {
+            self.behind_since.get_or_insert(now);
+        }
         Some(Action::Update {
             update,
             expect: self.recorded.version(),
             committed: self.config.config_number,
-            next: Box::new(entry.next.clone()),
-            reason: entry.reason,
+            next: Box::new(self.latest().clone()),
+            reason: self.sent.last().map_or(UpdateReason::Confirm, |entry| entry.reason),
         })
     }
 
@@ -272,7 +284,10 @@ impl Gate {
 
     /// Notes that the store has applied the first `count` entries.
     pub(crate) fn record(&mut self, count: usize) -> UpdateResult {
-        let Some(reason) = self.sent.first().map(|entry| entry.reason) else { return UpdateResult::Ignored };
+        let Some(reason) = self.sent.first().map(|entry| entry.reason) else {
+            self.request = Request::None;
+            return UpdateResult::Confirmed;
+        };
         if let Some(entry) = self.sent.drain(..count).next_back() {
             self.recorded = entry.next;
         }

@@ -417,6 +417,7 @@ impl Mirror {
                 self.update_expected();
             }
         }
+        self.gate.want_confirmation(self.awaits_store());
         out.extend(self.gate.request(now));
     }
 
@@ -596,7 +597,9 @@ impl Mirror {
             }
         }
         match result {
+            UpdateResult::Confirmed => self.store_responded(now),
             UpdateResult::Recorded(reason) => {
+                self.store_responded(now);
                 if was_ahead && !self.gate.is_ahead_of_record() {
                     out.push(Action::Event(Event::RecordCaughtUp));
                 }

@@ -63,6 +63,13 @@ impl Mirror {
         }
     }
 
+    /// Repeats the last check now if it kept hung legs, because their ejection may have become possible.
+    pub(crate) fn recheck_stragglers(&mut self, now: Nanos) {
+        if !self.stragglers.unresponsive.is_empty() {
+            self.stragglers.check_at = Some(now);
+        }
+    }
+
     fn check_interval(&self) -> Nanos {
         (self.options.hung_ns / 4).max(1)
     }

@@ -14,7 +14,9 @@
 //! | none yet | no | when a host's I/O waits, since both verdicts would then eject them |
 //! | none yet | yes | never; the driver closes the mirror to move the volume |
 //!
-//! Except in the first row, a lost majority still gets the long grace window (rule 12).
+//! Except in the first row, a lost majority still gets the long grace window (rule 12), and the membership store must
+//! have responded within the last grace window. The ejection needs the store and cannot be withdrawn, so sending it
+//! during an outage would keep hosts waiting even after the replicas have returned.
 //!
 //! *Invariants.* A verdict applies only to its round, and a new round begins whenever the set of unreachable replicas
 //! changes. The in-sync set never shrinks to one replica through losses without this wait, however they are spread over
@@ -63,11 +65,13 @@ pub(crate) struct Verdicts {
     /// Start of the wait. A new round does not change it.
     since: Nanos,
     last_round: u64,
+    /// The membership store counts as available until this time.
+    store_responds_until: Nanos,
 }
 
 impl Verdicts {
     pub(crate) fn new(reopens: u8) -> Self {
-        Self { movable: false, wait: None, legs: LegMask::EMPTY, since: 0, last_round: u64::from(reopens) << u32::BITS }
+        Self { movable: false, wait: None, legs: LegMask::EMPTY, since: 0, last_round: u64::from(reopens) << u32::BITS, store_responds_until: 0 }
     }
 }
 
@@ -81,6 +85,7 @@ impl Mirror {
     pub(crate) fn apply_verdict(&mut self, round: u64, verdict: Verdict) {
         if let Some(wait) = self.verdicts.wait.as_mut().filter(|wait| wait.round == round) {
             wait.verdict = Some(verdict);
+            self.recheck_stragglers(self.now);
         }
     }
 
@@ -140,14 +145,28 @@ impl Mirror {
 
     /// Whether rule 34 forbids the ejection of unreachable in-sync replicas now.
     pub(crate) fn awaits_verdict(&self) -> bool {
-        let Some(wait) = &self.verdicts.wait else { return false };
-        match wait.verdict {
-            Some(Verdict::Eject) => false,
-            None if self.verdicts.movable => true,
-            None | Some(Verdict::EjectForHost) => {
-                !(self.host_waits() || injected!(self.options, Rule34EjectsWhileIdle))
-            }
-        }
+        self.verdicts.wait.is_some() && !self.has_verdict_to_eject() && (!self.ejects_for_host() || self.awaits_store())
+    }
+
+    /// Whether the unreachable replicas are to be ejected because a host waits and the volume stays on this node.
+    fn ejects_for_host(&self) -> bool {
+        let stays = |wait: &VerdictWait| match wait.verdict {
+            None => !self.verdicts.movable,
+            Some(verdict) => verdict == Verdict::EjectForHost,
+        };
+        self.verdicts.wait.as_ref().is_some_and(stays)
+            && (self.host_waits() || injected!(self.options, Rule34EjectsWhileIdle))
+    }
+
+    /// Whether an ejection for a host needs a response from the membership store first.
+    pub(crate) fn awaits_store(&self) -> bool {
+        self.ejects_for_host() && self.verdicts.store_responds_until <= self.now && self.may_still_leave() > 0
+    }
+
+    /// Notes that the membership store is available.
+    pub(crate) fn store_responded(&mut self, now: Nanos) {
+        self.verdicts.store_responds_until = now.saturating_add(self.options.grace_ns.max(1));
+        self.recheck_stragglers(now);
     }
 
     /// Whether legs that missed a snapshot or a revert may have missed it through a fault on this side.
@@ -170,7 +189,7 @@ impl Mirror {
         let needs_legs =
             matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta);
         // The verdict may still allow a clean close. A volume that can move must not wait for that, since it gets none.
-        let is_undecided = wait.verdict.is_none() && !self.verdicts.movable;
+        let is_undecided = (wait.verdict.is_none() && !self.verdicts.movable) || self.ejects_for_host();
         let patience = if is_undecided { self.options.grace_long_ns } else { 0 };
         (needs_legs && self.awaits_verdict()).then(|| self.verdicts.since.saturating_add(patience))
     }

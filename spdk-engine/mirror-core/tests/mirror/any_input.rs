@@ -7,7 +7,7 @@ use crate::common::{self, MS, Meta, config, geometry, params, regions, replica, 
 use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
     Action, Config, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp, Mirror, Op, Options,
-    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, UpdateId, UpdateOutcome,
+    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, ConfigVersion, UpdateId, UpdateOutcome, Verdict,
 };
 use proptest::prelude::*;
 
@@ -20,6 +20,9 @@ enum Step {
     Back { leg: u32, cache_lost: bool },
     Update { pick: u8 },
     WrongUpdate(u64),
+    Logged,
+    Movable(bool),
+    Verdict(Verdict),
     Add { leg: u32, name: u8 },
     Remove(u32),
     Pass(u64),
@@ -41,6 +44,9 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (0u32..20, proptest::bool::weighted(0.1)).prop_map(|(leg, cache_lost)| Step::Back { leg, cache_lost }),
         8 => (0u8..6).prop_map(|pick| Step::Update { pick }),
         1 => any::<u64>().prop_map(Step::WrongUpdate),
+        6 => Just(Step::Logged),
+        1 => any::<bool>().prop_map(Step::Movable),
+        2 => prop_oneof![Just(Verdict::Eject), Just(Verdict::EjectForHost)].prop_map(Step::Verdict),
         2 => (0u32..20, 0u8..5).prop_map(|(leg, name)| Step::Add { leg, name }),
         1 => (0u32..20).prop_map(Step::Remove),
         3 => (0u64..1500).prop_map(Step::Pass),
@@ -64,7 +70,9 @@ struct Any {
     legs: BTreeMap<LegId, ReplicaId>,
     /// Replicas that are in sync although their metadata area has failed.
     without: BTreeSet<ReplicaId>,
-    updates: Vec<(UpdateId, Config)>,
+    updates: Vec<(UpdateId, ConfigVersion, Config)>,
+    /// The record that the latest update proposes.
+    sent: Config,
     /// Number of completions of each submitted command.
     answers: BTreeMap<HostId, u32>,
     stopped: bool,
@@ -108,16 +116,18 @@ impl Any {
                     assert!(!(self.stopped && result.is_ok()), "success after a stop");
                 }
                 Action::Update { update, expect, next, .. } => {
-                    assert_eq!(expect, self.record.version(), "an update expects the record that stands");
+                    let is_known = expect == self.record.version() || self.sent.version() != expect;
+                    assert!(is_known, "an update expects a record that the store has had");
                     self.record.check_successor(&next).unwrap();
-                    if next.tree.head != self.record.tree.head {
+                    if next.tree.head != self.sent.tree.head {
                         let prepared = next.tree.head.as_ref().and_then(|h| self.prepared.get(&h.id)).unwrap();
                         assert!(next.in_sync.is_subset(prepared), "a member lacks the head");
-                    } else if next.tree != self.record.tree {
+                    } else if next.tree != self.sent.tree {
                         assert!(next.in_sync.is_subset(&self.taken), "a member lacks the snapshot");
                         assert_eq!(next.tree.last.as_ref().map(|l| &l.replicas), Some(&next.in_sync));
                     }
-                    self.updates.push((update, *next));
+                    self.sent.clone_from(&next);
+                    self.updates.push((update, expect, *next));
                 }
                 Action::MetaIo { leg, io, op } => self.metas.push(Meta { leg, io, op }),
                 Action::Event(Event::MetaFailed { leg, .. }) => self.without.extend(self.legs.get(&leg).cloned()),
@@ -178,11 +188,13 @@ impl Any {
         }
     }
 
-    /// Checks that the on-disk bitmap of every recorded in-sync replica marks the range (rules 9 and 18).
+    /// Checks that the on-disk bitmap of every in-sync replica marks the range (rules 9 and 18).
     fn check_bits(&self, lba: u64, blocks: u32) {
         let Some(disks) = &self.disks else { return };
         let (first, last) = geometry().regions_of(lba, blocks);
-        for member in self.record.in_sync.iter().filter(|m| !self.without.contains(*m)) {
+        // An ejection may be committed on the superblocks before the record has it (rule 33).
+        let members = self.record.in_sync.intersection(&self.core.config().in_sync);
+        for member in members.filter(|m| !self.without.contains(*m)) {
             let set = (first..=last).all(|region| disks.get(member).is_some_and(|bits| bits.contains(region)));
             assert!(set, "{lba}+{blocks} is written but its bits are not set on {member}");
         }
@@ -244,10 +256,12 @@ impl Any {
                 Input::LegBack { leg: LegId(leg), cache_lost }
             }
             Step::Update { pick } if !self.updates.is_empty() => {
-                let (update, next) = self.updates.remove(0);
+                let (update, expect, next) = self.updates.remove(0);
                 let outcome = match pick {
                     0 => UpdateOutcome::Unknown,
-                    1 => UpdateOutcome::Refused { current: self.record.clone() },
+                    _ if pick == 1 || expect != self.record.version() => {
+                        UpdateOutcome::Refused { current: self.record.clone() }
+                    }
                     _ => {
                         self.record = next;
                         UpdateOutcome::Committed
@@ -256,6 +270,11 @@ impl Any {
                 Input::UpdateAnswer { update, outcome }
             }
             Step::Update { .. } => Input::Tick,
+            Step::Logged => self.updates.last().map_or(Input::Tick, |(update, ..)| Input::UpdateLogged { update: *update }),
+            Step::Movable(movable) => Input::Movable { movable },
+            Step::Verdict(verdict) => {
+                Input::Verdict { round: self.core.status().verdict_wait.map_or(0, |wait| wait.round), verdict }
+            }
             Step::WrongUpdate(update) => {
                 Input::UpdateAnswer { update: UpdateId(update | 1 << 40), outcome: UpdateOutcome::Committed }
             }
@@ -354,6 +373,7 @@ proptest! {
             updates: Vec::new(),
             answers: BTreeMap::new(),
             stopped: false,
+            sent: record.clone(),
             record,
             snapshots: BTreeMap::new(),
             reverts: BTreeMap::new(),

@@ -24,6 +24,7 @@ fn cool(b: &mut Bench) {
 fn without_b(b: &mut Bench) {
     b.lose(1);
     b.advance(1_000 * MS);
+    b.agree();
     assert_eq!(b.asked().reason, UpdateReason::Leave);
     b.commit();
     b.settle_meta();
@@ -228,6 +229,7 @@ fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_update_is_co
     b.lose(1);
     b.now += 10_000 * MS;
     b.input(Input::Tick);
+    b.agree();
     b.settle_io();
     b.settle_meta();
     if b.updates.is_empty() {

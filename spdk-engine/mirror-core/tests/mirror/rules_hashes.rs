@@ -12,6 +12,7 @@ fn left_alone(p: mirror_core::OpenParams) -> Bench {
     b.settle_meta();
     b.lose(1);
     b.advance(1_000 * MS);
+    b.agree();
     b.commit();
     b.settle_meta();
     b

@@ -255,18 +255,14 @@ fn repaired_without_b() -> (Bench, HostId) {
 }
 
 #[test]
-fn rule_18_a_member_that_is_welcome_again_gets_what_was_repaired_without_it() {
+fn rule_18_a_member_that_missed_a_repair_leaves_although_it_has_returned() {
     let (mut b, w) = repaired_without_b();
     b.back(1);
-    for (lba, blocks) in [(0, 16), (16, 4)] {
-        assert_eq!(b.result_of(w), None, "b does not have the range");
-        let read = b.copies();
-        assert_eq!(read.iter().map(|c| (c.leg.0, c.op, c.lba)).collect::<Vec<_>>(), [(0, Op::Read, lba)]);
-        b.finish(read[0], Ok(()));
-        let writes = b.copies();
-        assert_eq!(writes.iter().map(|c| (c.leg.0, c.lba, c.blocks)).collect::<Vec<_>>(), [(1, lba, blocks)]);
-        b.finish(writes[0], Ok(()));
-    }
+    b.commit();
+    assert_eq!((b.result_of(w), b.asked().reason), (None, UpdateReason::Leave), "b does not have the range");
+    b.commit();
+    b.settle_io();
+    assert_eq!(b.drops, [(LegId(1), DropReason::Lost)]);
     assert_eq!(b.result_of(w), Some(Err(HostError::NoSpace)));
 }
 
@@ -427,6 +423,7 @@ fn close_waits_for_a_lost_member_and_goes_on_without_it() {
     b.settle_io();
     assert!(b.updates.is_empty());
     b.advance(1000 * MS);
+    b.agree();
     assert_eq!(b.asked().reason, UpdateReason::Leave);
     b.commit();
     assert_eq!(b.asked().reason, UpdateReason::Close);

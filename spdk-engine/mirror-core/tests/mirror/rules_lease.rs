@@ -3,7 +3,7 @@
 use crate::common::{Bench, MS, params, set};
 use mirror_core::{HostError, Input, LegError, LegId, Op, StopReason, UpdateReason};
 
-const LEASE: u64 = 10_000 * MS;
+const LEASE: u64 = 2_000 * MS;
 
 /// Returns a mirror whose replicas have just confirmed the lease. The test completes later probes itself.
 fn confirmed(members: &[&str]) -> Bench {
@@ -73,7 +73,7 @@ fn rule_16_a_member_that_answers_nothing_of_use_is_asked_with_pauses_and_leaves_
         asked += 1;
         assert!(probed(&b).is_empty() && asked < 20, "not again at once, nor for ever");
         assert_eq!(b.result_of(r), None);
-        b.advance(LEASE / 20);
+        b.advance(500 * MS);
     }
     assert_eq!(asked, 8);
     b.commit();
@@ -216,4 +216,22 @@ fn rule_16_closing_waits_for_reads_that_are_held() {
     let leg = probed(&b)[0];
     answer_probe(&mut b, leg, Ok(()));
     assert_eq!((b.result_of(r), b.ios.len()), (Some(Ok(())), 2));
+}
+
+#[test]
+fn rule_16_replicas_that_are_slower_than_the_lease_still_serve_reads() {
+    let mut b = confirmed(&["a", "b"]);
+    b.advance(LEASE);
+    let read = b.read(0, 1);
+    b.advance(2 * LEASE);
+    b.reply_all(read);
+    // The first probes were not sent after the read had its data.
+    for _ in 0..2 {
+        assert_eq!(b.result_of(read), None);
+        b.advance(2 * LEASE);
+        for leg in probed(&b) {
+            answer_probe(&mut b, leg, Ok(()));
+        }
+    }
+    assert_eq!(b.result_of(read), Some(Ok(())));
 }

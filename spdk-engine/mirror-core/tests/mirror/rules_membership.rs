@@ -34,6 +34,7 @@ fn rule_06_the_set_never_becomes_empty() {
     let mut b = Bench::of(&["a", "b"]);
     b.lose(0);
     b.advance(1000 * MS);
+    b.agree();
     b.commit();
     assert_eq!(b.core.config().in_sync, set(&["b"]));
     let w = b.write(0, 1);
@@ -170,11 +171,13 @@ fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
     b.advance(50 * MS);
     assert_eq!(b.result_of(w), None);
     b.advance(1000 * MS);
-    assert_eq!(b.asked().reason, UpdateReason::Join, "settled first, removed after");
+    let current = b.log.sent[0].clone();
+    b.updates.retain(|asked| asked.reason == UpdateReason::Leave);
     assert_eq!(b.result_of(w), None);
-    b.commit();
+    // The queued request has been applied.
+    b.answer(UpdateOutcome::Refused { current: current.clone() });
     assert_eq!(b.result_of(w), None);
-    assert_eq!(b.asked().next.in_sync, set(&["a"]));
+    assert_eq!((&b.asked().expect, &b.asked().next.in_sync), (&current.version(), &set(&["a"])));
     b.commit();
     assert_eq!(b.result_of(w), Some(Ok(())));
 }
@@ -412,6 +415,7 @@ fn rule_12_when_most_are_lost_they_are_waited_for_longer() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.lose(0);
     b.lose(1);
+    b.write(0, 1);
     b.advance(9_999 * MS);
     assert!(b.updates.is_empty());
     b.advance(MS);
@@ -472,9 +476,11 @@ fn one_left() -> Bench {
 fn rule_12_one_that_left_shortly_before_still_looks_bad() {
     let mut b = one_left();
     b.lose(2);
+    b.write(0, 1);
     b.advance(9_999 * MS);
     assert!(b.updates.is_empty(), "two of three were lost within two seconds");
     b.back(2);
+    b.settle_io();
     b.advance(20_000 * MS);
     assert!(b.updates.is_empty() && b.core.config().in_sync == set(&["a", "c"]));
 }
@@ -484,6 +490,7 @@ fn rule_12_a_double_failure_that_is_real_is_survived() {
     let mut b = one_left();
     b.lose(2);
     b.advance(10_000 * MS);
+    b.agree();
     assert_eq!(b.asked().next.in_sync, set(&["a"]));
 }
 
@@ -492,13 +499,15 @@ fn rule_12_one_that_left_long_before_or_is_back_says_nothing() {
     let mut b = one_left();
     b.advance(9_000 * MS);
     b.lose(2);
+    b.write(0, 1);
     b.advance(1000 * MS);
     assert_eq!(b.asked().next.in_sync, set(&["a"]), "ten seconds apart");
     let mut b = one_left();
     add(&mut b, 3, "b");
     b.lose(2);
+    b.write(0, 1);
     b.advance(1000 * MS);
-    assert_eq!(b.updates.last().unwrap().next.in_sync, set(&["a", "c"]), "the rebuild of b starts first");
+    assert_eq!(b.updates[0].next.in_sync, set(&["a", "c"]), "the rebuild of b starts first");
     b.commit();
     assert_eq!(b.asked().next.in_sync, set(&["a"]), "the engine reaches b");
 }
@@ -508,6 +517,7 @@ fn rule_12_a_lost_member_of_two_is_a_single_loss() {
     let mut b = Bench::of(&["a", "b"]);
     b.lose(1);
     b.advance(1000 * MS);
+    b.agree();
     assert_eq!(b.asked().next.in_sync, set(&["a"]), "the other one answers");
     let mut b = Bench::of(&["a", "b"]);
     b.hold_probes = true;
@@ -521,6 +531,7 @@ fn rule_12_a_latecomer_is_not_taken_back_once_its_update_is_sent() {
     let mut b = Bench::of(&["a", "b"]);
     b.lose(1);
     b.advance(1000 * MS);
+    b.agree();
     b.back(1);
     let w = b.write(0, 1);
     assert_eq!(b.legs_of(w), [0]);

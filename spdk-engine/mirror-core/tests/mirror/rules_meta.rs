@@ -95,8 +95,8 @@ fn rule_06_a_member_that_is_welcome_again_carries_the_record_before_anything_is_
     b.commit();
     b.settle_meta();
     let w = b.write(1, 1);
-    // Another membership update stays pending, so b cannot leave when its grace window expires.
-    b.input(Input::AddLeg { leg: LegId(3), replica: replica("d"), local: false, meta: false });
+    // The mirror waits for a verdict, so b cannot leave when its grace window expires.
+    b.input(Input::Movable { movable: true });
     b.advance(1000 * MS);
     b.back(1);
     b.finish_meta(&b.metas[0].clone(), Ok(()));

@@ -339,6 +339,7 @@ fn rule_24_the_generations_of_a_rolled_back_rebuild_target_are_not_trusted() {
         write_and_rest(&mut b);
         b.lose(1);
         b.advance(SECOND);
+        b.agree();
         b.commit();
         b.settle();
         if rolled_back {

@@ -12,7 +12,7 @@ use mirror_core::{
     Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineIncarnation, Epoch, Event, ExpandError, HeadId,
     HostId, HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
     Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, TreeVersion, UpdateId, UpdateOutcome,
-    UpdateReason, VolumeId,
+    UpdateLog, UpdateReason, Verdict, VolumeId,
 };
 
 pub const MS: Nanos = 1_000_000;
@@ -174,6 +174,11 @@ pub struct Bench {
     /// Lease probes. They complete immediately unless `hold_probes` is set.
     pub probes: Vec<Io>,
     pub hold_probes: bool,
+    /// Requests that only test the membership store. They succeed immediately unless `hold_confirmations` is set.
+    pub confirmations: Vec<UpdateId>,
+    pub hold_confirmations: bool,
+    /// What a driver would have logged.
+    pub log: UpdateLog,
     /// The metadata area of each leg.
     pub disks: BTreeMap<LegId, Vec<u8>>,
     next_host: u64,
@@ -187,7 +192,10 @@ impl Bench {
     /// Creates a harness with existing metadata areas.
     pub fn with_disks(params: OpenParams, disks: BTreeMap<LegId, Vec<u8>>) -> Self {
         let mut bench = Self {
+            log: params.log.clone().unwrap_or_else(|| UpdateLog::new(params.config.clone())),
             core: Mirror::open(params).unwrap(),
+            confirmations: Vec::new(),
+            hold_confirmations: false,
             now: 1,
             ios: Vec::new(),
             metas: Vec::new(),
@@ -237,7 +245,9 @@ impl Bench {
                 Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashRequest { leg, io, lba, blocks }),
                 Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashRequest { leg, io, lba, blocks }),
                 Action::HostDone { id, result } => self.done.push((id, result)),
-                Action::Update { update, expect, next, reason, .. } => {
+                Action::Update { update, reason: UpdateReason::Confirm, .. } => self.confirmations.push(update),
+                Action::Update { update, expect, committed, next, reason } => {
+                    self.log.append(&expect, committed, &next);
                     self.updates.push(UpdateRequest { update, expect, next: *next, reason });
                 }
                 Action::WakeAt { at } => self.wake = Some(at),
@@ -257,6 +267,11 @@ impl Bench {
                 Action::ExpandDone { num_blocks, result } => self.expansions.push((num_blocks, result)),
                 Action::RevertDone { id, result } => self.reverts.push((id, result)),
             }
+        }
+        while !self.hold_confirmations
+            && let Some(update) = self.confirmations.pop()
+        {
+            self.input(Input::UpdateAnswer { update, outcome: UpdateOutcome::Committed });
         }
         while !self.hold_probes
             && let Some(io) = self.probes.pop()
@@ -411,6 +426,17 @@ impl Bench {
     pub fn answer(&mut self, outcome: UpdateOutcome) {
         let asked = self.updates.remove(0);
         self.input(Input::UpdateAnswer { update: asked.update, outcome });
+    }
+
+    /// Gives a verdict on the replicas that the mirror cannot reach.
+    pub fn decide(&mut self, verdict: Verdict) {
+        let round = self.core.status().verdict_wait.expect("the mirror waits for a verdict").round;
+        self.input(Input::Verdict { round, verdict });
+    }
+
+    /// Reports that the replicas that the mirror cannot reach have failed for every node.
+    pub fn agree(&mut self) {
+        self.decide(Verdict::Eject);
     }
 
     pub fn commit(&mut self) {
