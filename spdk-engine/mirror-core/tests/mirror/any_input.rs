@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::common::{self, MS, Meta, config, geometry, params, regions, replica, with_bits};
 use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
-    Action, Config, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp, Mirror, Op, Options,
-    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, ConfigVersion, UpdateId, UpdateOutcome, Verdict,
+    Action, Config, ConfigVersion, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp,
+    Mirror, Op, Options, Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, UpdateId, UpdateOutcome, Verdict,
 };
 use proptest::prelude::*;
 
@@ -270,7 +270,9 @@ impl Any {
                 Input::UpdateAnswer { update, outcome }
             }
             Step::Update { .. } => Input::Tick,
-            Step::Logged => self.updates.last().map_or(Input::Tick, |(update, ..)| Input::UpdateLogged { update: *update }),
+            Step::Logged => {
+                self.updates.last().map_or(Input::Tick, |(update, ..)| Input::UpdateLogged { update: *update })
+            }
             Step::Movable(movable) => Input::Movable { movable },
             Step::Verdict(verdict) => {
                 Input::Verdict { round: self.core.status().verdict_wait.map_or(0, |wait| wait.round), verdict }
@@ -301,6 +303,7 @@ impl Any {
                 let bits = (0..8).cycle().map(|bit| mask & (1 << bit) != 0);
                 let taken =
                     self.record.in_sync.iter().zip(bits).filter(|(_, has)| *has).map(|(r, _)| r.clone()).collect();
+                self.still_until = 0; // Writes may resume before the snapshot is recorded (rule 33).
                 self.taken_before = std::mem::replace(&mut self.taken, taken);
                 Input::SnapshotTaken { id: self.latest(), replicas: self.taken.clone() }
             }

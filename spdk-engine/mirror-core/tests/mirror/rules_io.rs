@@ -249,6 +249,7 @@ fn repaired_without_b() -> (Bench, HostId) {
     b.reply(w, 0, Err(LegError::NoSpace));
     b.lose(1);
     b.advance(2_000 * MS);
+    b.agree();
     assert!(b.copies().is_empty(), "there is nobody to be made equal");
     assert_eq!(b.result_of(w), None);
     (b, w)

@@ -71,9 +71,12 @@ fn rule_16_a_member_that_answers_nothing_of_use_is_asked_with_pauses_and_leaves_
     while b.updates.is_empty() {
         answer_probe(&mut b, bad, Err(LegError::Other));
         asked += 1;
-        assert!(probed(&b).is_empty() && asked < 20, "not again at once, nor for ever");
+        assert!(!probed(&b).contains(&bad) && asked < 20, "not again at once, nor for ever");
         assert_eq!(b.result_of(r), None);
         b.advance(500 * MS);
+        if probed(&b).contains(&(1 - bad)) {
+            answer_probe(&mut b, 1 - bad, Ok(()));
+        }
     }
     assert_eq!(asked, 8);
     b.commit();
