@@ -12,5 +12,6 @@ mod io;
 mod limits;
 mod masking;
 mod pending;
+mod probes;
 mod reservations;
 mod unauthenticated;
