@@ -131,7 +131,8 @@ impl Mirror {
         ensure(self.lease.required == required, "the read lease depends on every required replica (rule 16)")?;
         ensure(self.expected == required.or(targets), "writes wait for required replicas and targets (rules 6, 10)")?;
         if self.now < self.steady_until {
-            let is_quiet = self.gate.is_settled() && self.meta.carried && self.inherited_left() == 0;
+            let is_agreed = self.gate.unsettled().all(|set| *set == config.in_sync);
+            let is_quiet = is_agreed && self.meta.carried && self.inherited_left() == 0;
             ensure(is_quiet && self.legs.iter().all(Leg::is_source), "the fast path is open only in the steady state")?;
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! The steady state, in which only host I/O happens.
 //!
-//! Most inputs are host commands and successful completions that arrive while every replica is connected, no membership
-//! update or copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Mirror::run`]
+//! Most inputs are host commands and successful completions that arrive while every replica is connected, no change of
+//! the in-sync set and no copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Mirror::run`]
 //! examines. After each call of that function (a *full pass*), [`Mirror::update_steady_state`] determines whether the
 //! mirror is in this state and for how long. While the state lasts, these inputs skip the full pass.
 //!
@@ -82,13 +82,11 @@ impl Mirror {
     /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
     pub(crate) fn update_steady_state(&mut self, next: Option<Nanos>) {
         let undisturbed = self.life == Lifecycle::Running
-            && self.gate.is_settled()
             && self.barrier.is_none()
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.expansion.is_none()
             && !(self.frozen || self.suspect || self.all_lost)
-            && self.abandoned.is_empty()
             && self.inherited_left() == 0
             && self.regions.is_idle()
             && self.copies.has_no_jobs()

@@ -345,7 +345,6 @@ impl Mirror {
                 self.eject_or_drop(id, DropReason::Lost);
             }
         }
-        self.update_verdict_wait(now, out); // Ends the wait if its replicas were ejected.
         if stuck && !self.frozen {
             self.rescan = true;
         }

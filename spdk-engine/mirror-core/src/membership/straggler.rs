@@ -102,7 +102,9 @@ impl Mirror {
         let bad = slow.or(unheard);
         let any_healthy = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
         // If the replica on this node is as slow as all others, the cause is not a link, and no move would help.
-        if any_healthy || !self.legs.iter().any(|l| l.local && l.is_healthy_member() && slow.contains(l.id)) {
+        let is_slow_everywhere =
+            !any_healthy && self.legs.iter().any(|l| l.local && l.is_healthy_member() && slow.contains(l.id));
+        if !is_slow_everywhere && !hung.and(self.lease.required).is_empty() {
             self.stragglers.unresponsive = slow;
         }
         self.update_verdict_wait(now, out);

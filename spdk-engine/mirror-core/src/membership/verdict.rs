@@ -71,7 +71,14 @@ pub(crate) struct Verdicts {
 
 impl Verdicts {
     pub(crate) fn new(reopens: u8) -> Self {
-        Self { movable: false, wait: None, legs: LegMask::EMPTY, since: 0, last_round: u64::from(reopens) << u32::BITS, store_responds_until: 0 }
+        Self {
+            movable: false,
+            wait: None,
+            legs: LegMask::EMPTY,
+            since: 0,
+            last_round: u64::from(reopens) << u32::BITS,
+            store_responds_until: 0,
+        }
     }
 }
 
@@ -160,7 +167,7 @@ impl Mirror {
 
     /// Whether an ejection for a host needs a response from the membership store first.
     pub(crate) fn awaits_store(&self) -> bool {
-        self.ejects_for_host() && self.verdicts.store_responds_until <= self.now && self.may_still_leave() > 0
+        self.ejects_for_host() && self.verdicts.store_responds_until <= self.now
     }
 
     /// Notes that the membership store is available.

@@ -388,6 +388,8 @@ impl Mirror {
             // Ejections come before the rescan, so that waiting commands are evaluated against the new set of legs.
             self.expire(now, out);
             self.pump_stragglers(now, out);
+            // The steps above may have ejected the unreachable replicas, or found that they respond again.
+            self.update_verdict_wait(now, out);
             self.give_up_close(now, out);
             if self.life == Lifecycle::Stopped {
                 return;

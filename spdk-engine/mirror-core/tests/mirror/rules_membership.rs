@@ -171,6 +171,7 @@ fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
     b.advance(50 * MS);
     assert_eq!(b.result_of(w), None);
     b.advance(1000 * MS);
+    b.agree();
     let current = b.log.sent[0].clone();
     b.updates.retain(|asked| asked.reason == UpdateReason::Leave);
     assert_eq!(b.result_of(w), None);

@@ -180,3 +180,29 @@ fn rule_34_a_close_ejects_nothing_and_leaves_the_record_unclean() {
     pass(&mut b, 1);
     assert!(b.updates.is_empty() && matches!(b.stopped, Some(StopReason::CloseFailed { .. })));
 }
+
+#[test]
+fn rule_34_the_wait_ends_when_hung_replicas_respond_although_the_volume_is_then_idle() {
+    let mut b = mirror(&THREE, true);
+    let write = b.write(0, 1);
+    b.reply(write, 0, Ok(()));
+    pass(&mut b, 2000);
+    assert!(wait(&b).is_some());
+    b.reply_all(write);
+    pass(&mut b, 500);
+    assert_eq!(wait(&b), None);
+}
+
+#[test]
+fn rule_34_a_replica_whose_join_is_unsettled_is_not_ejected_without_the_store() {
+    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    b.settle_io();
+    b.lose(1);
+    let write = b.write(0, 1);
+    b.settle_io();
+    pass(&mut b, 60_000);
+    assert_eq!(b.asked().reason, UpdateReason::Join);
+    b.back(1);
+    b.settle_io();
+    assert_eq!(b.result_of(write), Some(Ok(())));
+}
