@@ -558,7 +558,7 @@ pub enum Event {
         /// The leg.
         leg: LegId,
     },
-    /// A leg is persistently slower than its peers (rule 34). It is ejected if the volume can do without it.
+    /// A leg is persistently slower than its peers (rule 34). It is ejected if the volume does not need it.
     LegSlow {
         /// The leg.
         leg: LegId,
@@ -827,7 +827,7 @@ pub enum Input {
         /// The requested number.
         count: u32,
     },
-    /// Whether slow replicas stay although the volume could do without them (rule 34). By default they are ejected.
+    /// Whether slow replicas stay although the volume does not need them (rule 34). By default they are ejected.
     KeepSlow {
         /// They are only reported, and reads avoid them.
         keep: bool,

@@ -69,7 +69,7 @@ pub struct DesiredEngine {
     /// The number of replicas that the volume should have; 0 if no manager has reported it.
     #[serde(default)]
     pub replica_count: u32,
-    /// Whether slow replicas stay in sync although the volume could do without them.
+    /// Whether slow replicas stay in sync although the volume does not need them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_slow: bool,
     /// Whether the attachment can move to another node (rule 34).

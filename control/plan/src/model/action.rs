@@ -399,7 +399,7 @@ pub enum AgentCall {
         volume: String,
         /// The requested number.
         count: u32,
-        /// Whether slow replicas stay in sync although the volume could do without them.
+        /// Whether slow replicas stay in sync although the volume does not need them.
         keep_slow: bool,
     },
     /// Declare whether the attachment can move to another node. If it cannot, the engine does not keep a host's I/O

@@ -158,6 +158,7 @@ impl Mirror {
         }
         // Eject before reporting the loss, so that the leg does not get another grace window.
         if is_leaving || self.eject_or_drop(id, DropReason::Lost) {
+            self.remember_as_slow(id); // A slow disk with a deep queue looks hung.
             out.push(Action::Event(Event::LegHung { leg: id }));
             out.push(Action::LegReset { leg: id });
             self.apply_leg_lost(now, id, false, out);

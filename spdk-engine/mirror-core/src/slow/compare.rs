@@ -18,7 +18,7 @@ pub(crate) const SAMPLES_MIN: u64 = 4;
 /// Difference in latency that is never significant.
 const EXCESS_MIN_NS: Nanos = 500_000;
 /// Difference in latency that the network can explain, if the reference is the local replica.
-const EXCESS_OVER_LOCAL_MIN_NS: Nanos = 20_000_000;
+const EXCESS_OVER_LOCAL_MIN_NS: Nanos = 25_000_000;
 /// The excess latencies must add up to the window's duration divided by this value.
 const DELAY_DIVISOR: u64 = 10;
 

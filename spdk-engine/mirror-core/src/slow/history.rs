@@ -112,7 +112,7 @@ impl History {
         None
     }
 
-    /// Takes the finding about the leg's writes in a window. `may_leave` says whether the volume can do without the leg.
+    /// Takes the finding about the leg's writes in a window. `may_leave` says whether enough fast replicas remain otherwise.
     pub(crate) fn note_writes(&mut self, window: u64, finding: Finding, may_leave: bool) -> Option<Conclusion> {
         match (self.phase, finding) {
             (Phase::Watched, _) => return self.watch(window, finding, may_leave),

@@ -10,7 +10,7 @@
 //! [`SLOW_FACTOR`] times the suspect's load. The suspect is slow only if they are still that much faster. Rebuilds pause
 //! meanwhile, because they load their sources and targets unevenly.
 //!
-//! *Returning.* A replica that left as slow and is added again first receives only probes, which delay no host. It then
+//! *Returning.* A replica that left as slow or hung and is added again first receives only probes, which delay no host. It then
 //! stands a short trial before anything is copied to it. If it fails either test, it is dropped. A replica that the
 //! volume needs for its majority skips both.
 //!
@@ -79,7 +79,7 @@ pub(crate) struct Slowness {
     pub(crate) probed: LegMask,
     /// Legs that are on trial.
     pub(crate) on_trial: LegMask,
-    /// Replicas that left as slow, oldest first.
+    /// Replicas that left as slow or hung and have not rejoined, oldest first.
     left: Vec<ReplicaId>,
     /// A block that a host has written. A probe of a block that is not allocated would not reach the disk.
     written_lba: u64,
@@ -119,10 +119,11 @@ impl Mirror {
         self.slowness.is_testing().then(|| self.slowness.window_began.saturating_add(self.options.slow_window_ns))
     }
 
-    /// Starts probing a leg that was just added, if its replica left as slow and the volume can do without it.
+    /// Starts probing a leg that was just added, if its replica left as slow and the volume does not need it.
     pub(crate) fn probe_if_returning(&mut self, id: LegId) {
         let was_slow = self.legs.get(id).is_some_and(|leg| self.slowness.left.contains(&leg.replica));
-        if !was_slow || !self.can_do_without(id) || injected!(self.options, Rule34SlowRejoins) {
+        let is_enabled = self.options.slow_window_ns > 0;
+        if !was_slow || !is_enabled || !self.can_spare(id) || injected!(self.options, Rule34SlowRejoins) {
             return;
         }
         for leg in self.legs.iter_mut() {
@@ -153,6 +154,8 @@ impl Mirror {
         if let Some(write) = self.host.iter().find(|op| matches!(op.op, Op::Write { .. })) {
             self.slowness.written_lba = write.lba;
         }
+        let has_rejoined = |replica: &ReplicaId| self.legs.iter().any(|leg| leg.replica == *replica && leg.is_source());
+        self.slowness.left.retain(|replica| !has_rejoined(replica));
         // Writes come first, so that a trial that follows the probes does not end in the window in which it begins.
         if self.are_writes_collected() {
             self.compare_writes(window, out);
@@ -182,7 +185,7 @@ impl Mirror {
         for id in self.legs.mask(|leg| !leg.is_failed()).iter() {
             let is_known = are_all_measured && self.legs.get(id).is_some_and(is_compared);
             let finding = if is_known { self.compare_leg(id, WRITES, elapsed, |_| true) } else { Finding::Unknown };
-            let may_leave = self.can_do_without(id);
+            let may_leave = self.can_spare(id);
             let conclusion =
                 self.legs.get_mut(id).and_then(|leg| leg.gauge.history.note_writes(window, finding, may_leave));
             self.act_on_conclusion(id, conclusion, out);
@@ -249,7 +252,7 @@ impl Mirror {
 
     /// Whether enough fast in-sync replicas remain without this leg. That is unknown until the driver has reported the
     /// requested count. If slow replicas are to be kept, every leg counts as needed.
-    fn can_do_without(&self, id: LegId) -> bool {
+    fn can_spare(&self, id: LegId) -> bool {
         let Some(requested) = self.replica_count.filter(|_| !self.slowness.keeps) else { return false };
         let fast = self.legs.mask(|leg| leg.id != id && leg.is_source() && !leg.gauge.history.is_suspect());
         let majority = if injected!(self.options, Rule34SlowBelowMajority) { 1 } else { requested as usize / 2 + 1 };
@@ -263,7 +266,8 @@ impl Mirror {
             Some(Conclusion::Slow { mean, reference }) => {
                 out.push(Action::Event(Event::LegSlow { leg: id, latency_ns: mean, peers_ns: reference.mean }));
                 if !reference.is_local_only && self.may_eject_as_slow(id) {
-                    self.eject_as_slow(id);
+                    self.remember_as_slow(id);
+                    self.eject_or_drop(id, DropReason::Slow);
                 }
             }
         }
@@ -280,15 +284,13 @@ impl Mirror {
             && self.legs.iter().all(|leg| leg.role != Role::Member || leg.is_source());
         self.life == Lifecycle::Running
             && (is_calm || !is_required)
-            && self.can_do_without(id)
+            && self.can_spare(id)
             && !injected!(self.options, Rule34SlowStays)
     }
 
-    fn eject_as_slow(&mut self, id: LegId) {
+    /// Has the leg's replica tested when it is added again.
+    pub(crate) fn remember_as_slow(&mut self, id: LegId) {
         let Some(replica) = self.legs.get(id).map(|leg| leg.replica.clone()) else { return };
-        if !self.eject_or_drop(id, DropReason::Slow) {
-            return;
-        }
         let left = &mut self.slowness.left;
         left.retain(|known| *known != replica);
         if left.len() == LEGS_MAX {

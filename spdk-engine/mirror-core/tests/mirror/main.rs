@@ -22,6 +22,7 @@ mod rules_power;
 mod rules_recover;
 mod rules_revert;
 mod rules_rollback;
+mod rules_slow;
 mod rules_snapshot;
 mod rules_space;
 mod rules_straggler;
