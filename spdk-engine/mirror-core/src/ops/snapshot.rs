@@ -179,7 +179,13 @@ impl Mirror {
 
     /// Whether the membership update that records the snapshot is pending.
     fn is_recording(&self) -> bool {
-        self.snapshot.is_some() && self.gate.is_pending(UpdateReason::Snapshot)
+        self.gate.is_pending(UpdateReason::Snapshot) && self.is_snapshot_in(self.gate.latest())
+    }
+
+    /// Whether a record names the snapshot in progress. The log of a reopened mirror may hold the update of an earlier
+    /// snapshot instead.
+    fn is_snapshot_in(&self, config: &Config) -> bool {
+        self.snapshot.as_ref().zip(config.tree.last.as_ref()).is_some_and(|(snapshot, last)| snapshot.id == last.id)
     }
 
     /// Advances the snapshot in progress.
@@ -286,8 +292,9 @@ impl Mirror {
 
     /// Completes the snapshot after it has been recorded.
     pub(crate) fn snapshot_recorded(&mut self, out: &mut Vec<Action>) {
-        let version = self.gate.config.tree.version;
-        self.end_snapshot(Ok(version), out);
+        if self.is_snapshot_in(&self.gate.config) {
+            self.end_snapshot(Ok(self.gate.config.tree.version), out);
+        }
     }
 
     /// Ends the snapshot, resumes paused commands and reports the result to the driver.

@@ -312,3 +312,19 @@ fn rule_33_the_owner_does_not_reopen_after_a_close_or_during_an_expansion() {
         assert!(matches!(Mirror::open(params), Err(CoreError::Log(_))));
     }
 }
+
+#[test]
+fn rule_33_a_logged_snapshot_does_not_complete_another_one() {
+    let mut first = serving(&THREE);
+    let id = SnapshotId::new("earlier").unwrap();
+    first.input(Input::SnapshotBegin { id: id.clone(), hold_ns: 5000 * MS });
+    first.settle();
+    first.input(Input::SnapshotTaken { id, replicas: set(&THREE) });
+    first.settle();
+    let mut b = reopen(&first, &THREE);
+    b.input(Input::SnapshotBegin { id: SnapshotId::new("later").unwrap(), hold_ns: 5000 * MS });
+    b.settle();
+    respond(&mut b, UpdateOutcome::Committed);
+    b.settle();
+    assert!(b.snapshots.is_empty() && b.held.len() == 1);
+}
