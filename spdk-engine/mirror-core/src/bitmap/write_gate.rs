@@ -20,7 +20,8 @@
 //! also begins when a checkpoint is due, even if there is no region to clear.
 //!
 //! *Invariants.* The data of a write is sent only when the bits of all its regions are durable on every expected leg.
-//! Only one round runs at a time.
+//! Only one round runs at a time. A reopened mirror neither writes nor clears a bit while an in-sync replica has no leg,
+//! because that replica could neither store the bit nor flush.
 //!
 //! *Failures.* A lost leg is waited for until it reconnects or is ejected, so a bit that cannot become durable delays a
 //! write like a missing completion. A leg that cannot flush is ejected. If the last in-sync replica fails its flush, it
@@ -99,7 +100,7 @@ impl Mirror {
             Stage::Parked
         } else if op == Op::Read {
             return true;
-        } else if bitmap.begin_write(range, self.now) {
+        } else if self.absent.is_empty() && bitmap.begin_write(range, self.now) {
             self.host.set_marked(slot);
             return true;
         } else {
@@ -169,7 +170,7 @@ impl Mirror {
                 // The on-disk checksums of the rest of the region are valid under its current generation, so the
                 // generation must be known before the write changes it.
                 let knows_stamps = bitmap.sums.is_none() || bitmap.stamps.is_known();
-                if !knows_stamps || !bitmap.has_room(range) {
+                if !knows_stamps || !self.absent.is_empty() || !bitmap.has_room(range) {
                     // Stop at the first command that does not fit, so that later ones cannot starve it.
                     return;
                 }
@@ -204,6 +205,9 @@ impl Mirror {
         if self.marks.round.is_none() {
             if self.expansion_blocks_meta() {
                 return; // The new layout starts with an empty bitmap.
+            }
+            if !self.absent.is_empty() {
+                return;
             }
             // A close does not wait for a failed metadata area.
             let may =

@@ -328,3 +328,14 @@ fn rule_33_a_logged_snapshot_does_not_complete_another_one() {
     b.settle();
     assert!(b.snapshots.is_empty() && b.held.len() == 1);
 }
+
+#[test]
+fn rule_18_a_reopened_mirror_sends_no_data_while_an_in_sync_replica_lacks_the_bit() {
+    let mut b = reopen(&serving(&THREE), &["a", "b"]);
+    let write = b.write(0, 1);
+    b.settle_meta();
+    assert!(b.ios_of(write).is_empty());
+    log(&mut b);
+    b.settle();
+    assert_eq!(b.result_of(write), Some(Ok(())));
+}
