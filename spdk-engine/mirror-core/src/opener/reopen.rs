@@ -8,7 +8,8 @@
 //! *Invariant.* An ejection cannot be withdrawn. The opener therefore waits until the replicas that stay can commit it
 //! by themselves, or until none has to leave.
 //!
-//! *Failures.* A log that only the membership store can settle results in [`OpenError::LogNeedsStore`].
+//! *Failures.* A log that only the membership store can settle results in [`OpenError::LogNeedsStore`]. So do
+//! replicas of which none has a metadata area.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +57,11 @@ impl Opener {
         }
         if let Some(shortfall) = self.lacks_majority(&staying) {
             return self.fail(OpenError::NoQuorum(shortfall), out);
+        }
+        // A mirror without a bitmap could rebuild a replica and leave its metadata area as it is. The epoch in that area
+        // would still be current, so the next opener would trust it.
+        if !self.legs.iter().any(|leg| leg.meta && staying.contains(&leg.replica)) {
+            return self.fail(OpenError::LogNeedsStore, out);
         }
         let Some(config) = &mut self.config else { return };
         self.legs.retain(|leg| staying.contains(&leg.replica) || config.rebuilding.contains(&leg.replica));

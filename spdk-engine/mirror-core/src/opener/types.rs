@@ -193,8 +193,11 @@ pub enum OpenError {
     /// Too few replicas of the newest in-sync set can be used.
     #[error(transparent)]
     NoQuorum(Shortfall),
-    /// The owner's log ends with an update that only the membership store can settle.
-    #[error("the volume cannot be reopened without the membership store: a close, revert or expansion is unsettled")]
+    /// The owner's log ends with an update that only the membership store can settle, or no replica has a metadata area.
+    #[error(
+        "the volume cannot be reopened without the membership store: a close, revert or expansion is unsettled, or \
+         its replicas have no metadata areas"
+    )]
     LogNeedsStore,
     /// Activated replicas could not be read, so it is unknown whether they lost acknowledged writes.
     #[error("in-sync replicas {0:?} could not be read, so it is unknown whether they hold every acknowledged write")]

@@ -188,3 +188,11 @@ fn rule_33_the_owner_does_not_reopen_after_its_close_or_from_an_outdated_log() {
     reach(&mut b, &[stored("a", 1, &["a", "b"])]);
     assert!(matches!(b.failed(), Some(OpenError::StaleRecord { .. })));
 }
+
+#[test]
+fn rule_33_the_owner_does_not_reopen_without_any_metadata_area() {
+    let mut b = reopening(Vec::new());
+    ALL.iter().for_each(|name| b.promoted(name, Ok(())));
+    b.connect_all();
+    assert_eq!(b.failed(), Some(OpenError::LogNeedsStore));
+}
