@@ -164,6 +164,9 @@ impl Mirror {
     pub(crate) fn announce_back(&mut self, id: LegId, out: &mut Vec<Action>) {
         self.rescan = true;
         self.refresh_grace(self.now);
+        if self.suspect {
+            self.begin_reprieve(self.now);
+        }
         let replayed = self.replay(id, out);
         out.push(Action::Event(Event::LegBack { leg: id, replayed }));
     }
@@ -353,7 +356,8 @@ impl Mirror {
 
     /// Whether an unreachable leg must stay until rule 34 allows its ejection.
     fn is_kept_for_verdict(&self, id: LegId) -> bool {
-        self.legs.get(id).is_some_and(|leg| self.gate.requires(&leg.replica)) && self.awaits_verdict()
+        self.legs.get(id).is_some_and(|leg| self.gate.requires(&leg.replica))
+            && (self.awaits_verdict() || self.has_reprieve())
     }
 
     /// Returns the end of a lost leg's grace window.

@@ -5,7 +5,8 @@
 //! *unreachable* if it is lost or silent ([`super::partition`]), or hung ([`super::straggler`]). A replica that
 //! reports an error is reachable, and is ejected without a verdict.
 //!
-//! The wait begins when the ordinary grace window of one unreachable replica has ended, even if the volume is idle.
+//! The wait begins when the ordinary grace window of one unreachable replica has ended, even if the volume is idle. If
+//! it ends because replicas have returned, the others get a *reprieve* of one more grace window.
 //!
 //! | Verdict | The attachment can move | The unreachable replicas are ejected |
 //! |---|---|---|
@@ -67,6 +68,8 @@ pub(crate) struct Verdicts {
     last_round: u64,
     /// The membership store counts as available until this time.
     store_responds_until: Nanos,
+    /// End of the grace window that the unreachable replicas get when another one has returned.
+    reprieve_until: Nanos,
 }
 
 impl Verdicts {
@@ -78,6 +81,7 @@ impl Verdicts {
             since: 0,
             last_round: u64::from(reopens) << u32::BITS,
             store_responds_until: 0,
+            reprieve_until: 0,
         }
     }
 }
@@ -132,7 +136,10 @@ impl Mirror {
         let state = &mut self.verdicts;
         let previous = std::mem::replace(&mut state.legs, legs);
         if legs.is_empty() {
-            out.extend(state.wait.take().map(|_| Action::Event(Event::VerdictWaitEnded)));
+            if state.wait.take().is_some() {
+                out.push(Action::Event(Event::VerdictWaitEnded));
+                self.begin_reprieve(now);
+            }
         } else if legs != previous {
             if state.wait.is_none() {
                 state.since = now;
@@ -143,6 +150,17 @@ impl Mirror {
             state.wait = Some(VerdictWait { round, lost: lost.clone(), verdict: None });
             out.push(Action::Event(Event::VerdictNeeded { round, lost }));
         }
+    }
+
+    /// Gives the replicas that are still unreachable another grace window. When the engine's own link recovers, its
+    /// replicas return one after another, and the first of them must not make the others look like a failed minority.
+    pub(crate) fn begin_reprieve(&mut self, now: Nanos) {
+        self.verdicts.reprieve_until = now.saturating_add(self.options.grace_ns);
+    }
+
+    /// Whether that window is running. A new wait replaces it.
+    pub(crate) fn has_reprieve(&self) -> bool {
+        self.verdicts.wait.is_none() && self.now < self.verdicts.reprieve_until
     }
 
     /// Whether the unreachable replicas are known to have failed for every node.
@@ -210,9 +228,10 @@ impl Mirror {
         }
     }
 
-    /// Returns the times at which a wait may begin or a close may give up.
+    /// Returns the times at which a wait may begin, a reprieve ends, or a close may give up.
     pub(crate) fn verdict_deadlines(&self) -> impl Iterator<Item = Nanos> {
         let lost = self.legs.iter().filter(|leg| !leg.is_up() && leg.eject.is_none() && self.is_electorate(leg));
-        lost.filter_map(|leg| self.ordinary_grace_end(leg)).chain(self.close_gives_up_at())
+        let ends = lost.filter_map(|leg| self.ordinary_grace_end(leg));
+        ends.flat_map(|end| [end, end.max(self.verdicts.reprieve_until)]).chain(self.close_gives_up_at())
     }
 }

@@ -206,3 +206,14 @@ fn rule_34_a_replica_whose_join_is_unsettled_is_not_ejected_without_the_store() 
     b.settle_io();
     assert_eq!(b.result_of(write), Some(Ok(())));
 }
+
+#[test]
+fn rule_34_the_first_replica_that_returns_does_not_get_the_second_ejected() {
+    let mut b = cut_off(&THREE, true);
+    b.back(1);
+    b.settle_io();
+    pass(&mut b, 999);
+    assert!(wait(&b).is_none() && b.updates.is_empty());
+    pass(&mut b, 1);
+    assert_eq!(b.asked().next.in_sync, set(&["a", "b"]));
+}
