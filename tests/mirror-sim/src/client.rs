@@ -45,6 +45,8 @@ pub(crate) struct ClientOp {
     pub(crate) blocks: u32,
     pub(crate) value: u64,
     pub(crate) start: Stamp,
+    /// Time at which the host issued the command.
+    pub(crate) issued_at: u64,
     pub(crate) sent_to: Option<EngineRef>,
     /// The current attempt. Responses to earlier attempts are ignored.
     attempt: Option<HostId>,
@@ -62,9 +64,10 @@ impl World {
         if self.faults_over || self.outcome.ops >= self.scenario.ops {
             return;
         }
-        let think = self.rng.range(MS / 2, 14 * MS);
+        // The commands of a focused run are spread over the whole duration of its faults.
+        let think = self.rng.range(MS / 2, if self.scenario.focus.is_some() { 30 * MS } else { 14 * MS });
         self.post(think, Event::Client { client });
-        if self.reverts.detached {
+        if self.reverts.detached || self.now < self.idle_until {
             return;
         }
         let reader = client == CLIENTS - 1;
@@ -100,7 +103,7 @@ impl World {
         let sent_to = None;
         let attempt = None;
         let ghosts = Vec::new();
-        let command = ClientOp { client, op, lba, blocks, value, start, sent_to, attempt, ghosts };
+        let command = ClientOp { client, op, lba, blocks, value, start, issued_at: self.now, sent_to, attempt, ghosts };
         self.trace(|| format!("host {client} begins {}: {op:?} {lba}+{blocks}", id.0));
         if op.changes_blocks() {
             for block in lba..lba + u64::from(blocks) {
@@ -146,7 +149,8 @@ impl World {
         self.attempts.insert(attempt, id);
         let conn = HostConn { client: op.client, number: self.clients[op.client].conn };
         let body = ToEngine::Host { conn, id: attempt, op: op.op, lba: op.lba, blocks: op.blocks, value: op.value };
-        let delay = if self.rng.permille(10) { self.rng.range(MS, 60 * MS) } else { self.rng.range(MS / 100, MS / 2) };
+        let delay =
+            if self.has_latency_spike() { self.rng.range(MS, 60 * MS) } else { self.rng.range(MS / 100, MS / 2) };
         self.post(delay, Event::Engine { to, body });
     }
 
@@ -182,7 +186,7 @@ impl World {
     }
 
     /// Returns the superseded engine that a host still uses, if that engine is still serving I/O.
-    fn stale_engine(&self, client: usize) -> Option<EngineRef> {
+    pub(crate) fn stale_engine(&self, client: usize) -> Option<EngineRef> {
         let engine = self.clients[client].stale_engine?;
         self.process_ref(engine).is_some_and(Process::is_serving).then_some(engine)
     }
@@ -231,6 +235,7 @@ impl World {
         }
         let Some(op) = self.ops.remove(&id) else { return };
         self.clients[op.client].inflight -= 1;
+        self.command_completed(&op);
         self.trace(|| format!("host {} hears of {}: {result:?} {data:?}", op.client, id.0));
         if let Err(error) = result {
             if self.is_verifying() && !self.rollbacks.checksums_ahead {

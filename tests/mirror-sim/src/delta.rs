@@ -87,7 +87,7 @@ impl World {
         self.note_unknown(None);
     }
 
-    /// Records a change of the membership record.
+    /// Records a change of the committed membership.
     pub(crate) fn note_record(&mut self, before: &Config, after: &Config) {
         if before.lineage != after.lineage
             || before.tree.head != after.tree.head
@@ -123,14 +123,16 @@ impl World {
 
     /// An engine compares every region of a replica that has seen a later confirmed checkpoint than the in-sync
     /// replicas have (rule 24). This is evaluated when the engine opens the volume, and when it fences a replica, which
-    /// a superseded engine may have written to until then.
-    pub(crate) fn note_unconfirmed(&mut self, config: &Config) {
+    /// a superseded engine may have written to until then. For a reopened engine, the superblocks of its own epoch may
+    /// also be those of an earlier process.
+    pub(crate) fn note_unconfirmed(&mut self, config: &Config, is_reopened: bool) {
         let entry = |of: usize, r: usize| {
             let record = self.replicas[of].superblock()?.record;
             record.checkpoints.get(&replica_id(r)).copied().filter(|_| record.lineage == config.lineage)
         };
         let known = |r: usize| config.in_sync.iter().map(|member| entry(replica_index(member), r)).min().flatten();
-        let is_earlier = |r: &usize| self.replicas[*r].superblock().is_none_or(|s| s.record.epoch != config.epoch);
+        let is_earlier =
+            |r: &usize| is_reopened || self.replicas[*r].superblock().is_none_or(|s| s.record.epoch != config.epoch);
         let outside = (0..REPLICAS).filter(|r| !config.in_sync.contains(&replica_id(*r))).filter(is_earlier);
         let ahead: Vec<usize> = outside.filter(|r| known(*r).is_none() || entry(*r, *r) > known(*r)).collect();
         ahead.into_iter().for_each(|r| self.note_unknown(Some(r)));

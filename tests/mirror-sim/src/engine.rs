@@ -12,18 +12,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use mirror_core::{
     Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent, HostId, Input,
     IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
-    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, UpdateOutcome, UpdateReason,
-    VolumeId,
+    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, StopReason, UpdateLog,
+    UpdateOutcome, UpdateReason, VolumeId,
 };
 
 use crate::faults::MS;
 use crate::hashes::KnownHashes;
+use crate::health::Set;
 use crate::model_bug::ModelBug;
+use crate::planner::Verdicts;
 use crate::revert::{RevertAttempt, Serve};
 use crate::rot::sums;
+use crate::slowness::SlowReplicas;
 use crate::snapshot::SnapshotAttempt;
 use crate::space::Evidence;
 use crate::suspicion::Losses;
+use crate::update_log::Update;
 use crate::world::{
     ConnId, ENGINES, EngineRef, Event, HostConn, REGION_BLOCKS, REPLICAS, ToEngine, ToMembershipStore, ToReplica,
     World, name, replica_id, replica_index,
@@ -53,6 +57,10 @@ pub(crate) struct Node {
     instances: BTreeSet<EngineIncarnation>,
     /// Membership record of the last mirror that stopped or closed on this node.
     previous: Option<Config>,
+    /// The update log of the last engine that served here since the machine booted (rule 33).
+    pub(crate) log: Option<UpdateLog>,
+    /// The first version of that log, as an image of the system disk would have it.
+    pub(crate) log_image: Option<UpdateLog>,
 }
 
 #[derive(Debug)]
@@ -111,6 +119,10 @@ pub(crate) struct Process {
     me: EngineRef,
     pub(crate) job: Job,
     instance: EngineIncarnation,
+    /// The process continues the epoch of an earlier one from the node's update log.
+    pub(crate) is_reopened: bool,
+    pub(crate) verdicts: Verdicts,
+    pub(crate) slow: SlowReplicas,
     pub(crate) epoch: Epoch,
     pub(crate) legs: BTreeMap<LegId, LegState>,
     /// Boot ID of each replica as of its last fencing or session.
@@ -193,17 +205,23 @@ impl Process {
 }
 
 impl World {
-    /// Starts a new engine process on a node, killing any existing one.
-    pub(crate) fn start_engine(&mut self, node: usize) -> EngineRef {
+    /// Starts a new engine process on a node, killing any existing one. With a `log`, it continues that log's epoch.
+    pub(crate) fn start_process(&mut self, node: usize, log: Option<UpdateLog>) -> EngineRef {
         let inc = self.fresh_id();
         let me = EngineRef { node, inc };
-        let instance = name(EngineIncarnation::new(&format!("e{node}-{inc}")));
+        let instance = match &log {
+            Some(log) => log.recorded.engine_incarnation.clone(),
+            None => name(EngineIncarnation::new(&format!("e{node}-{inc}"))),
+        };
+        let is_reopened = log.is_some();
+        let evidence = log.as_ref().map(|log| log.latest().checkpoints.clone()).unwrap_or_default();
         self.nodes[node].instances.insert(instance.clone());
-        self.trace(|| format!("engine {instance} starts"));
+        self.trace(|| format!("engine {instance} starts as {me:?}, with the log {log:?}"));
         let options = Options {
             grace_ns: 100 * MS,
             grace_long_ns: GRACE_LONG_NS,
             hung_ns: if self.transports_time_out() { u64::MAX } else { IO_TIMEOUT_NS },
+            slow_window_ns: crate::slowness::WINDOW_NS,
             update_retry_ns: 20 * MS,
             max_inflight: 32,
             copy_window_blocks: 3,
@@ -240,10 +258,10 @@ impl World {
             engine_incarnation: instance.clone(),
             lineage: None,
             local: [replica_id(node)].into(),
-            unreachable: Default::default(),
-            log: None,
             dead_engines: self.dead_engines(node),
-            unserved: self.unserved[node].take(),
+            unserved: self.unserved[node].take_if(|_| !is_reopened),
+            log,
+            unreachable: self.reported_unreachable(node),
             previous: self.nodes[node].previous.clone(),
             options,
             waits,
@@ -252,6 +270,9 @@ impl World {
             me,
             job: Job::Opening(Box::new(opener)),
             instance,
+            is_reopened,
+            verdicts: Verdicts::default(),
+            slow: SlowReplicas::default(),
             epoch: Epoch(0),
             legs: BTreeMap::new(),
             instances: BTreeMap::new(),
@@ -276,7 +297,7 @@ impl World {
             corrupted: BTreeSet::new(),
             known_wrong: BTreeMap::new(),
             promoted_to: BTreeMap::new(),
-            evidence: Checkpoints::new(),
+            evidence,
             superblocks: BTreeMap::new(),
             unrecorded: false,
             joining: BTreeSet::new(),
@@ -286,6 +307,16 @@ impl World {
         self.feed_opener(me, OpenInput::Start);
         self.post(50 * MS, Event::Engine { to: me, body: ToEngine::AgentStep });
         me
+    }
+
+    /// Returns the replicas that an opener need not wait for. The reports may be missing, or wrong in a run without a
+    /// focus.
+    fn reported_unreachable(&mut self, node: usize) -> BTreeSet<ReplicaId> {
+        let is_reported = self.rng.permille(500);
+        let is_wrong = self.scenario.focus.is_none() && self.rng.permille(100);
+        let wrong = is_wrong.then(|| self.rng.index(REPLICAS));
+        let unreachable = (0..REPLICAS).filter(|r| is_reported && !self.health.reachable[node][*r].holds);
+        unreachable.chain(wrong).map(replica_id).collect()
     }
 
     /// Returns the engines that a node's agent knows to be dead when it starts a new engine, which replaces the
@@ -347,6 +378,16 @@ impl World {
             ToEngine::Record { config } => self.record_read(to, Ok(config)),
             ToEngine::RecordTimeout => self.record_read(to, Err(mirror_core::RecordError::Unavailable)),
             ToEngine::Updated { update, outcome } => self.updated(to, update, outcome),
+            ToEngine::UpdateFailed { update } => {
+                let now = self.now;
+                self.process(to)
+                    .and_then(|p| p.updates.get_mut(&update))
+                    .into_iter()
+                    .for_each(|deadline| *deadline = now);
+                self.updated(to, update, UpdateOutcome::Unknown);
+            }
+            ToEngine::LogWritten(update) => self.log_written(to, update),
+            ToEngine::Verdict { round, verdict } => self.deliver_verdict(to, round, verdict),
             ToEngine::CheckpointsRecorded { checkpoints } => self.checkpoints_recorded(to, &checkpoints),
             ToEngine::Reattach { leg } => self.reattach(to, leg),
             ToEngine::DropDone { leg } => {
@@ -422,6 +463,7 @@ impl World {
             let ours = core.config();
             if result.is_ok_and(|found| found.lineage != ours.lineage || found.epoch > ours.epoch) {
                 process.job = Job::Finished;
+                self.nodes[me.node].log = None;
                 self.trace(|| format!("{me:?} ends: the arbiter knows a newer epoch"));
             }
             return;
@@ -450,6 +492,9 @@ impl World {
             return;
         }
         process.updates.remove(&update);
+        if outcome == UpdateOutcome::Committed && self.breaks(ModelBug::Rule33LoggedAfterSending) {
+            self.log_confirmed_record(me);
+        }
         if outcome == UpdateOutcome::Unknown {
             self.outcome.unknown_updates += 1;
             self.trace(|| format!("update {update:?} of {me:?}: unknown"));
@@ -461,7 +506,7 @@ impl World {
         }
     }
 
-    fn request_update(&mut self, me: EngineRef, update: mirror_core::UpdateId, body: ToMembershipStore) {
+    pub(crate) fn request_update(&mut self, me: EngineRef, update: mirror_core::UpdateId, body: ToMembershipStore) {
         let deadline = self.now + 60 * MS;
         if let Some(process) = self.process(me) {
             process.updates.insert(update, deadline);
@@ -533,7 +578,9 @@ impl World {
                 if let Some(process) = self.process(me) {
                     let job = std::mem::replace(&mut process.job, Job::Finished);
                     let instance = process.instance.clone();
-                    if let Job::Opening(opener) = job {
+                    if process.is_reopened {
+                        self.nodes[me.node].log.take_if(|_| reason == OpenError::Superseded);
+                    } else if let Job::Opening(opener) = job {
                         self.unserved[me.node] = opener.unserved_epoch();
                         if opener.follows_dead() {
                             self.nodes[me.node].dead.insert(instance);
@@ -541,8 +588,10 @@ impl World {
                     }
                 }
                 self.manager.failed(me);
-                if matches!(reason, OpenError::RolledBack(_)) {
-                    self.all_rolled_back();
+                match reason {
+                    OpenError::RolledBack(_) => self.all_rolled_back(),
+                    OpenError::NoQuorum(shortfall) => self.most_rolled_back(&shortfall.in_sync),
+                    _ => {}
                 }
             }
         }
@@ -561,6 +610,18 @@ impl World {
             let after = self.rng.range(MS, 300 * MS);
             self.post(after, Event::Engine { to: me, body: ToEngine::HostsDetached });
         }
+        if params.log.is_some() {
+            self.outcome.coverage.reopens += 1;
+        } else {
+            self.start_log(me.node, &params.config);
+            let record = &self.membership_store.record;
+            let is_owner = record.epoch == params.config.epoch && record.lineage == params.config.lineage;
+            if is_owner && !self.commits.is_current(&params.config) {
+                self.engine_decided(&params.config);
+            }
+        }
+        let now = self.now;
+        let in_sync = Set::of(&params.config.in_sync);
         let window = params.options.copy_window_blocks as usize;
         let keeps_bits = params.meta.is_some();
         let inherited = params.meta.iter().flat_map(|meta| meta.inherited.iter()).collect();
@@ -578,7 +639,7 @@ impl World {
         if params.legs.iter().any(|l| l.changed) || !params.legs.iter().any(tells) {
             self.note_unknown(None);
         }
-        self.note_unconfirmed(&params.config);
+        self.note_unconfirmed(&params.config, params.log.is_some());
         let legs = params.legs.clone();
         let core = match Mirror::open(params) {
             Ok(core) => core,
@@ -587,6 +648,8 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let instance = process.instance.clone();
         process.keeps_bits = keeps_bits;
+        process.verdicts.latest = in_sync;
+        process.slow.measured_since = now;
         process.inherited = inherited;
         process.copy_data = vec![vec![0; window]; core.copy_slots() as usize];
         process.job = Job::Serving(Box::new(core));
@@ -607,7 +670,7 @@ impl World {
         }
         self.snapshot_after_open();
         self.feed_core(me, Input::ReplicaCount { count: self.requested_replicas() });
-        let now = self.now;
+        self.feed_core(me, Input::Movable { movable: self.scenario.is_movable });
         for leg in legs {
             if !leg.up {
                 if let Some(process) = self.process(me) {
@@ -886,6 +949,8 @@ impl World {
             Action::SumIo { leg, io, lba, blocks } => self.sum_io(me, (leg, io), (lba, blocks)),
             Action::MetaIo { leg, io, op } => self.meta_io(me, leg, Some(io), op),
             Action::HostDone { id, result } => {
+                let now = self.now;
+                self.process(me).into_iter().for_each(|process| process.verdicts.completed_at = now);
                 self.check_completion(me, id, result);
                 let data = self.process(me).and_then(|p| p.host_data.remove(&id));
                 let mut data = data.filter(|_| result.is_ok());
@@ -896,8 +961,10 @@ impl World {
                 }
                 self.host_done(me, id, result, data);
             }
-            Action::Update { update, expect, next, reason, .. } => {
-                self.trace(|| format!("{me:?} asks to update: {reason:?}"));
+            Action::Update { update, expect, next, reason, committed } => {
+                self.trace(|| {
+                    format!("{me:?} asks to update to {} {:?}: {reason:?}", next.config_number, next.in_sync)
+                });
                 if reason == UpdateReason::Leave && self.process(me).is_some_and(|p| p.alone) {
                     return self.fail(format!("{me:?} ejects members although it reaches none itself"));
                 }
@@ -907,7 +974,9 @@ impl World {
                 if let Some(process) = self.process(me) {
                     process.joining.clone_from(&next.in_sync);
                 }
-                self.request_update(me, update, ToMembershipStore::Update { update, expect, next });
+                self.judge_update(me, &next);
+                self.update_requested(me, &next, reason);
+                self.begin_update(me, Update { id: update, expect, committed, next });
             }
             Action::WakeAt { at } => {
                 let at = at.saturating_add(self.nodes[me.node].clock_stopped_ns).max(self.now);
@@ -919,6 +988,7 @@ impl World {
                 if let Some(replica) = self.process(me).and_then(|p| p.legs.get(&leg)).map(|l| l.replica) {
                     self.leg_left(me, replica, reason);
                     self.check_departure(me, replica, reason);
+                    self.check_ejection(me, replica, reason);
                 }
                 self.drop_leg(me, leg);
             }
@@ -930,10 +1000,19 @@ impl World {
             Action::Progress { .. } => {}
             Action::Event(event) => {
                 match event {
-                    CoreEvent::Joined { leg, .. } => {
+                    CoreEvent::LegSlow { leg, .. } => {
+                        if let Some(state) = self.process(me).and_then(|p| p.legs.get(&leg)).copied() {
+                            self.check_slow_finding(me, state.replica);
+                        }
+                    }
+                    CoreEvent::Joined { leg, ref replica } => {
+                        self.check_slow_join(me, replica_index(replica));
                         self.outcome.joins += 1;
                         self.joined(me, leg);
                     }
+                    CoreEvent::ConfigChanged { ref config } => self.check_commit(me, config),
+                    CoreEvent::VerdictNeeded { round, ref lost } => self.verdict_needed(me, round, Set::of(lost)),
+                    CoreEvent::VerdictWaitEnded => self.process(me).into_iter().for_each(|p| p.verdicts.round = None),
                     CoreEvent::Frozen => self.process(me).into_iter().for_each(|process| process.space.frozen()),
                     CoreEvent::RebuildStarted { leg, .. } => self.note_rebuilt(me, leg),
                     CoreEvent::LegLost { .. } => self.outcome.leaves += 1,
@@ -975,6 +1054,8 @@ impl World {
             }
             Action::Stopped { reason } => {
                 self.trace(|| format!("{me:?} stopped: {reason:?}"));
+                let is_superseded = matches!(reason, StopReason::Fenced { .. } | StopReason::Superseded { .. });
+                self.nodes[me.node].log.take_if(|_| is_superseded);
                 self.finish(me);
             }
             Action::Closed => {
@@ -1019,7 +1100,11 @@ impl World {
         let blocks = range.1 as usize;
         let owner = self.membership_store.record.epoch;
         let now = self.now;
-        let in_sync = |r: usize, w: &Self| w.membership_store.record.in_sync.contains(&replica_id(r));
+        let in_sync = |r: usize, w: &Self| {
+            // A reopened engine may read a replica whose join was committed by a later ejection.
+            let is_recorded = w.membership_store.record.in_sync.contains(&replica_id(r)) || w.is_record_behind();
+            is_recorded && w.commits.in_sync().has(r)
+        };
         // A guest may modify its buffer while the command is in flight. The captured payload must not change (rule 4).
         let scribble = self.breaks(ModelBug::Rule04CaptureAgain) && self.rng.permille(20);
         let Some(process) = self.process(me) else { return };

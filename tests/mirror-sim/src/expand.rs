@@ -131,7 +131,7 @@ impl World {
         let leaving = core.status().leaving;
         let leaves = |r: &usize| leaving.iter().filter_map(|l| process.legs.get(l)).any(|l| l.replica == *r);
         let record = &self.membership_store.record;
-        let members = record.in_sync.iter().map(replica_index).filter(|r| !leaves(r));
+        let members = self.commits.config.in_sync.iter().map(replica_index).filter(|r| !leaves(r));
         let members: Vec<usize> = members.filter(|r| self.replicas[*r].past.image.is_none()).collect();
         let carries = |r: usize| self.replicas[r].superblock().is_some_and(|s| s.record.size_blocks >= num_blocks);
         let what = if record.size_blocks < num_blocks {

@@ -82,6 +82,45 @@ pub enum FaultKind {
     Delete(usize),
     /// An operator takes images of replicas, and restores them when the fault ends.
     Restore(Restore),
+    /// The API server is down, so the manager cannot act either.
+    ApiOutage {
+        /// Requests hang, and may be executed when the outage ends. Otherwise they fail immediately.
+        hangs: bool,
+    },
+    /// A replica's machine loses power, and its connections time out instead of being reset.
+    MachineLoss(usize),
+    /// The machine of the active engine reboots, which invalidates its update log.
+    EngineReboot,
+    /// The storage link of the active engine's node fails.
+    EngineLink(LinkFault),
+    /// The storage link of the given node fails.
+    NodeLink(usize, LinkFault),
+    /// The active engine's node cannot reach a replica.
+    CutActive(usize),
+    /// The other node cannot reach a replica.
+    CutStandby(usize),
+    /// The active engine's node cannot reach the membership store.
+    CutActiveFromStore,
+    /// Disks are about ten times slower than usual.
+    Slow {
+        /// One bit for each replica.
+        replicas: u8,
+    },
+    /// Hosts issue no commands.
+    HostsIdle,
+}
+
+/// How the storage link of a node fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFault {
+    /// All messages are lost.
+    Down,
+    /// The messages from the node are lost.
+    CannotSend,
+    /// The messages to the node are lost.
+    CannotReceive,
+    /// The link goes down and up repeatedly.
+    Flapping,
 }
 
 /// How replicas are restored to earlier images.

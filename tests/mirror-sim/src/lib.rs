@@ -44,29 +44,40 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]
 
+mod availability;
 mod client;
+mod commits;
+mod coverage;
 mod delta;
 mod disk;
 mod engine;
 mod expand;
 mod faults;
 mod hashes;
+mod health;
 pub mod history;
+mod links;
 mod manager;
 mod membership_store;
 mod meta;
 mod model_bug;
+mod planner;
+mod progress;
 mod replica;
 mod revert;
 mod rollback;
 mod rot;
 mod shrink;
+mod slowness;
 mod snapshot;
 mod space;
 mod suspicion;
+mod update_log;
 mod world;
 
-pub use faults::{Fault, FaultKind, Restore, Shutdown};
+pub use availability::Focus;
+pub use coverage::Coverage;
+pub use faults::{Fault, FaultKind, LinkFault, Restore, Shutdown};
 pub use model_bug::ModelBug;
 pub use shrink::{Shrunk, shrink};
 pub use sim_rng::Rng;

@@ -134,6 +134,7 @@ fn main() -> ExitCode {
         total.rollbacks_reported,
         total.escapes
     );
+    println!("{}", total.coverage);
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -177,6 +178,7 @@ fn add(total: &mut Outcome, one: &Outcome) {
     total.restores += one.restores;
     total.rollbacks_reported += one.rollbacks_reported;
     total.escapes += one.escapes;
+    total.coverage.add(&one.coverage);
     total.faults.extend(one.faults.iter().copied());
 }
 

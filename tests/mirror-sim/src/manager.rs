@@ -54,6 +54,11 @@ impl Manager {
         }
     }
 
+    /// Returns whether the active engine is being closed, or another one is opening the volume.
+    pub(crate) fn is_replacing_engine(&self) -> bool {
+        self.opening.is_some() || self.closing.is_some()
+    }
+
     pub(crate) fn is_done(&self) -> bool {
         self.phase == Phase::Done
     }
@@ -62,7 +67,11 @@ impl Manager {
 impl World {
     pub(crate) fn manager_step(&mut self) {
         self.post(10 * MS, Event::Manager);
-        if self.now < self.manager.away_until {
+        self.observe_health();
+        self.check_progress();
+        self.read_fences();
+        self.restart_from_logs();
+        if self.now < self.manager.away_until || self.is_api_server_down() {
             return;
         }
         if let Some((engine, _)) = self.manager.closing.take_if(|(_, until)| *until <= self.now) {
@@ -76,6 +85,7 @@ impl World {
                 return;
             }
         }
+        self.planner_step();
         if self.needs_open() {
             let free: Vec<usize> = (0..ENGINES).filter(|n| !self.is_paused(*n)).collect();
             if free.is_empty() {
@@ -87,7 +97,7 @@ impl World {
                 _ => free[self.rng.index(free.len())],
             };
             self.manager.suspects_engine = false;
-            let opening = self.start_engine(node);
+            let opening = self.start_process(node, None);
             self.manager.opening = Some(opening);
         }
     }
@@ -126,6 +136,8 @@ impl World {
     pub(crate) fn crash_active(&mut self) {
         if let Some(active) = self.manager.active {
             self.kill_engine(active);
+            self.kill_reopening(active.node);
+            self.restart_bounds();
         }
     }
 
@@ -219,7 +231,7 @@ impl World {
         if self.manager.phase == Phase::Closing && self.manager.active == Some(engine) {
             // A late response to a request from before the last fault may have ejected a replica. In that case, settle
             // again.
-            let complete = self.membership_store.record.in_sync.len() == REPLICAS;
+            let complete = self.commits.config.in_sync.len() == REPLICAS;
             if complete {
                 self.check_closed();
             }

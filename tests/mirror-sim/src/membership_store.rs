@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use mirror_core::opener::recover::{
     Evidence, ManualRecoveryReason, Recovery, ReplicaView, Report, fence_epoch, may_delete, recover,
 };
-use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, ReplicaId, UpdateOutcome};
+use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, UpdateOutcome};
 
+use crate::commits::Commits;
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
 use crate::world::{Event, REPLICAS, World, name, replica_id};
@@ -26,23 +27,13 @@ pub(crate) struct MembershipStore {
     pub(crate) hold: bool,
     /// The record is missing rather than stale.
     gone: bool,
-    /// The in-sync set of the record that was lost.
-    pub(crate) lost_members: BTreeSet<ReplicaId>,
     recoveries: u32,
 }
 
 impl MembershipStore {
     pub(crate) fn new(record: Config) -> Self {
         let lineages = [record.lineage.clone()].into();
-        Self {
-            record,
-            past: Vec::new(),
-            lineages,
-            hold: false,
-            gone: false,
-            lost_members: BTreeSet::new(),
-            recoveries: 0,
-        }
+        Self { record, past: Vec::new(), lineages, hold: false, gone: false, recoveries: 0 }
     }
 
     /// Returns the record, or `None` if the store does not respond.
@@ -84,7 +75,9 @@ impl World {
         let before = self.membership_store.record.clone();
         let outcome = self.membership_store.update(expect, next);
         let after = self.membership_store.record.clone();
-        self.note_record(&before, &after);
+        if outcome == Ok(Some(UpdateOutcome::Committed)) {
+            self.record_changed(&before, &after);
+        }
         self.revert_recorded(&before, &after);
         self.check_evidence(&before, &after);
         outcome
@@ -99,11 +92,11 @@ impl World {
         }
         let gone = self.rng.permille(300);
         let copy = self.rng.index(self.membership_store.past.len());
-        self.membership_store.lost_members = self.membership_store.record.in_sync.clone();
         self.membership_store.record = self.membership_store.past[copy].clone();
         self.membership_store.past.truncate(copy);
         self.trace(|| if gone { "the record is gone".to_owned() } else { "the record is an old copy".to_owned() });
         if self.breaks(ModelBug::Rule21NoHold) {
+            self.commits = Commits::new(self.membership_store.record.clone());
             return self.manager.suspect_engine();
         }
         self.membership_store.hold = true;
@@ -116,6 +109,9 @@ impl World {
     pub(crate) fn recover_step(&mut self) {
         if !self.membership_store.hold {
             return;
+        }
+        if self.is_api_server_down() {
+            return self.post(20 * MS, Event::Recover);
         }
         let author: EngineIncarnation =
             name(EngineIncarnation::new(&format!("recovery-{}", self.membership_store.recoveries)));
@@ -152,7 +148,7 @@ impl World {
     /// Simulates an operator deleting a replica: the agent deletes the data as soon as the deletion rule (rule 22)
     /// allows.
     pub(crate) fn delete_step(&mut self, r: usize, until: u64) {
-        let record = self.membership_store.read();
+        let record = self.membership_store.read().filter(|_| !self.is_api_server_down());
         let report = self.report(r);
         let hasty = self.breaks(ModelBug::Rule22DeleteAtOnce);
         if hasty || may_delete(record.as_ref(), &replica_id(r), &report).is_ok() {
@@ -198,6 +194,7 @@ impl World {
             self.membership_store.record = record;
             self.note_unknown(None);
         }
+        self.commits = Commits::new(self.membership_store.record.clone());
         let known = self.replicas.iter().filter_map(|r| r.superblock()).map(|s| s.record.epoch.0).max();
         self.history.record_recovered(known.unwrap_or_default());
         self.membership_store.recoveries += 1;

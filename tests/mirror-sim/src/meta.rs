@@ -2,7 +2,7 @@
 //!
 //! *Checks.* No write is acknowledged under a membership record that is missing from the superblocks of its in-sync
 //! replicas (rule 6). Write data is sent only when the write-intent bits of its regions are set on the disks of all
-//! recorded in-sync replicas (rules 9 and 18). A bit is cleared only when all in-sync replicas have flushed the region.
+//! committed in-sync replicas (rules 9 and 18). A bit is cleared only when all in-sync replicas have flushed the region.
 //! A region is resynchronized only if its bit was set on an in-sync replica when the engine opened the volume or a
 //! replica reconnected. With `check_bits` off, the bitmap checks are skipped, and only host reads reveal such errors.
 
@@ -86,7 +86,7 @@ impl World {
         let failed = process.meta_failed.clone();
         let geometry = layout();
         let (first, last) = geometry.regions_of(lba, blocks);
-        for member in self.membership_store.record.in_sync.iter().map(replica_index).filter(|m| !failed.contains(m)) {
+        for member in self.commits.in_sync().iter().filter(|m| !failed.contains(m)) {
             let replica = &self.replicas[member];
             let keeps_bits = replica.has_meta() && replica.past.image.is_none();
             let bits = replica.bits(&geometry);
@@ -141,6 +141,9 @@ impl World {
         let result = self.replicas[r].execute_meta(op, self.now, &mut self.rng);
         let after = self.replicas[r].bits(&geometry);
         self.note_dirty(&after);
+        if matches!(op, MetaOp::Write { block: 0 | 1, .. }) {
+            self.superblock_written(r);
+        }
         match result {
             Ok(_) => {}
             Err(LegError::NoSpace) => self.note_rejected_metadata(io.from, r),
@@ -157,7 +160,7 @@ impl World {
         });
         let cleared: Vec<u32> = before.iter().filter(|region| !after.contains(*region)).collect();
         self.outcome.cleared += cleared.len() as u64;
-        let recorded = self.membership_store.record.in_sync.iter().filter(|_| !self.membership_store.hold);
+        let recorded = self.commits.config.in_sync.iter().filter(|_| !self.membership_store.hold);
         let members: Vec<usize> = recorded.map(replica_index).collect();
         for region in cleared.into_iter().filter(|_| self.scenario.check_bits && members.contains(&r)) {
             if let Some(member) = members.iter().find(|m| self.replicas[**m].unflushed.contains(&region)) {

@@ -41,5 +41,15 @@ mirror_core::injected_bugs! {
         Rule23ManagerUpdates,
         /// The agent does not copy confirmed checkpoints to the membership record while the volume is open.
         Rule24RecordNotRefreshed,
+        /// The agent logs an update only when the membership store has confirmed it.
+        Rule33LoggedAfterSending,
+        /// The agent does not log a clean close, and reopens the volume after it.
+        Rule33ReopenAfterClose,
+        /// The agent uses a log from an earlier boot, which the image of a system disk has brought back.
+        Rule33LogOfEarlierBoot,
+        /// While the API server is down, a restored replica admits engines by the fence in its image.
+        Rule33RestoredFenceTrusted,
+        /// The planner acts on a report that was made before the loss.
+        Rule34OldReportsCount,
     }
 }

@@ -85,6 +85,7 @@ pub(crate) struct Replica {
     /// Time of the last completed I/O, or of the last start if that is later (rule 16).
     pub(crate) idle_since: u64,
     pub(crate) hang_until: u64,
+    pub(crate) slow_until: u64,
     pub(crate) write_errors_until: u64,
     pub(crate) read_errors_until: u64,
     pub(crate) full_until: u64,
@@ -122,6 +123,7 @@ impl Replica {
             attaching: Vec::new(),
             idle_since: 0,
             hang_until: 0,
+            slow_until: 0,
             write_errors_until: 0,
             read_errors_until: 0,
             full_until: 0,

@@ -320,7 +320,7 @@ impl World {
         let Job::Serving(core) = &process.job else { return };
         let epoch = process.epoch;
         let wanted = head.as_ref().map(|h| h.id.clone());
-        let recorded = &self.membership_store.record.in_sync;
+        let recorded = &self.commits.config.in_sync;
         let members = core.config().in_sync.intersection(recorded).map(replica_index);
         let kept = |replica: &Replica| replica.epoch == epoch && replica.past.image.is_none();
         let other = |r: &usize| kept(&self.replicas[*r]) && self.replicas[*r].head != wanted;

@@ -12,17 +12,19 @@
 //!
 //! *What is allowed.* Without evidence, a restored replica *escapes*: each of its blocks may come back once
 //! ([`crate::history::History::revive`]). Reads must still not flip, and replicas must be equal in the end. A run ends
-//! early when every in-sync replica was restored and either the opener says so or the record is lost too.
+//! early when every in-sync replica was restored and either the opener says so or the record is lost too, and when the
+//! opener lacks a quorum because most of them were restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::format::{RegionBits, newest_superblock};
 use mirror_core::rollback::merge_checkpoints;
-use mirror_core::{Checkpoint, Checkpoints, Config, HeadId, LegId, Rollback, SnapshotId};
+use mirror_core::{Checkpoint, Checkpoints, Config, EngineIncarnation, Epoch, HeadId, LegId, Rollback, SnapshotId};
 
 use crate::disk::Disk;
 use crate::engine::Job;
 use crate::faults::{MS, Restore, Shutdown};
+use crate::health::Set;
 use crate::model_bug::ModelBug;
 use crate::revert::SpareHead;
 use crate::rot::clear_corruption;
@@ -38,6 +40,8 @@ pub(crate) struct Image {
     heads: BTreeMap<Option<HeadId>, SpareHead>,
     meta: Vec<u8>,
     capacity: u64,
+    /// The epoch and the engine to which the replica was fenced.
+    fence: (Epoch, Option<EngineIncarnation>),
 }
 
 /// The simulator's view of the rollbacks of one replica.
@@ -47,6 +51,8 @@ pub(crate) struct RollbackState {
     restored_to: Vec<Checkpoint>,
     /// Checkpoint of the restored image, until an engine writes a later one.
     pub(crate) image: Option<Checkpoint>,
+    /// The replica's fence may have been rolled back, so it admits no engine until its agent has read the record (rule 25).
+    pub(crate) awaits_record: bool,
     /// An engine has reported the rollback to that image.
     reported: bool,
     /// The replica's checkpoint when it was last sent a host write. `copied_at` is the same for rebuild writes.
@@ -93,7 +99,7 @@ impl World {
             let heads = r.heads.clone();
             let meta = r.meta.clone();
             let capacity = self.sizes.capacity(replica) as u64;
-            Image { replica, media, snapshots, head, heads, meta, capacity }
+            Image { replica, media, snapshots, head, heads, meta, capacity, fence: (r.epoch, r.instance.clone()) }
         };
         let images = (0..REPLICAS).filter(|r| restore.replicas & (1 << r) != 0).map(image).collect();
         self.post(after, Event::Restore { images, restore });
@@ -122,11 +128,16 @@ impl World {
     }
 
     fn restore(&mut self, images: Vec<Image>, reboots: bool) {
-        for Image { replica: r, media, snapshots, head, heads, meta, capacity } in images {
+        for Image { replica: r, media, snapshots, head, heads, meta, capacity, fence } in images {
             // Within the grace window, or after it.
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
+            let trusts_fence = self.breaks(ModelBug::Rule33RestoredFenceTrusted) && self.is_api_server_down();
             let replica = &mut self.replicas[r];
+            replica.past.awaits_record = !trusts_fence;
+            if trusts_fence {
+                (replica.epoch, replica.instance) = fence;
+            }
             replica.media = media;
             replica.snapshots = snapshots;
             replica.head = head;
@@ -147,9 +158,16 @@ impl World {
         self.end_if_nothing_survives();
     }
 
+    /// Lets the agents of restored replicas read the record, if the API server is available.
+    pub(crate) fn read_fences(&mut self) {
+        if !self.is_api_server_down() {
+            self.replicas.iter_mut().for_each(|replica| replica.past.awaits_record = false);
+        }
+    }
+
     /// Ends the run if the record and every good replica are lost, because rule 24 guarantees nothing in that case.
     pub(crate) fn end_if_nothing_survives(&mut self) {
-        if self.membership_store.hold && self.are_restored(&self.membership_store.lost_members) {
+        if self.membership_store.hold && self.are_restored(&self.commits.config.in_sync) {
             self.needs_operator();
         }
     }
@@ -160,7 +178,16 @@ impl World {
 
     /// Handles an opener that found no good replica. If none will return, only an operator can recover the volume.
     pub(crate) fn all_rolled_back(&mut self) {
-        if self.faults_over && self.are_restored(&self.membership_store.record.in_sync) {
+        if self.faults_over && self.are_restored(&self.commits.config.in_sync) {
+            self.needs_operator();
+        }
+    }
+
+    /// Handles an opener that cannot use half of `in_sync`. If more than half were restored, the others cannot know
+    /// whether they were ejected, and only an operator can recover the volume (rule 33).
+    pub(crate) fn most_rolled_back(&mut self, in_sync: &BTreeSet<mirror_core::ReplicaId>) {
+        let restored: Set = Set::ALL.iter().filter(|r| self.replicas[*r].past.image.is_some()).collect();
+        if self.faults_over && restored.is_majority_of(Set::of(in_sync)) {
             self.needs_operator();
         }
     }
@@ -205,13 +232,18 @@ impl World {
             }
             return;
         }
-        let mut blocks = replica.media.blocks().to_vec();
+        self.escape(r);
+    }
+
+    /// Allows the outdated blocks of a replica to come back once, because a rollback has gone undetected.
+    pub(crate) fn escape(&mut self, r: usize) {
+        let mut blocks = self.replicas[r].media.blocks().to_vec();
         clear_corruption(&mut blocks);
         let at = self.stamp();
         (0..).zip(blocks).for_each(|(block, value)| self.history.revive(block, value, at));
         self.note_unknown(None);
         self.outcome.escapes += 1;
-        self.trace(|| format!("the rollback of r{r} escapes {me:?}"));
+        self.trace(|| format!("the outdated data of r{r} escapes detection"));
     }
 
     /// Called when the mirror uses a leg again after a reconnection.

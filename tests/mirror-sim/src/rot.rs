@@ -19,7 +19,7 @@ use crate::Rng;
 use crate::client::ClientOp;
 use crate::engine::{InFlightIo, Job};
 use crate::replica::{Replica, WIPED};
-use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
+use crate::world::{EngineRef, REPLICAS, ToReplica, World};
 
 /// Bit that marks a corrupted value. It is never set in a value that a host writes.
 const CORRUPTION_BIT: u64 = 1 << 61;
@@ -87,7 +87,7 @@ impl World {
             let Job::Serving(core) = &process.job else { return };
             let known = lba < core.config().size_blocks && core.claims(lba, 1);
             let at = usize::try_from(lba).unwrap_or(0);
-            let member = |r: usize| self.membership_store.record.in_sync.contains(&replica_id(r));
+            let member = |r: usize| self.commits.in_sync().has(r);
             let others = (0..REPLICAS).filter(|other| *other != r && member(*other));
             let well = others.clone().count() > 0
                 && !others.clone().any(|o| self.replicas[o].media.blocks()[at] & CORRUPTION_BIT != 0);

@@ -2,7 +2,8 @@
 //! 12).
 //!
 //! *Checks.* If a replica is lost while most of the recent in-sync replicas are also gone, the long grace window must
-//! pass before it is ejected. Only then may two losses reduce a set of three to one. This module records the connection
+//! pass before it is ejected, unless the planner has found that the replicas have failed for all nodes (rule 34). Only
+//! then may two losses reduce a set of three to one. This module records the connection
 //! events that the engine received, and does not inspect the mirror's internal state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,11 @@ impl Losses {
     pub(crate) fn lost(&mut self, replica: usize, now: u64) {
         let since = self.lost.entry(replica).or_insert(now);
         *since = now.min(*since);
+    }
+
+    /// Returns since when a replica has been lost, unless an operator is removing it anyway.
+    pub(crate) fn lost_at(&self, replica: usize) -> Option<u64> {
+        self.lost.get(&replica).copied().filter(|_| !self.unwanted.contains(&replica))
     }
 
     /// Returns whether the leg is connected and not considered lost.
@@ -101,7 +107,9 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let leaving: Vec<usize> = core.config().in_sync.difference(&next.in_sync).map(replica_index).collect();
-        process.losses.asks(leaving.into_iter(), now);
+        if !process.verdicts.may_eject {
+            process.losses.asks(leaving.into_iter(), now);
+        }
     }
 
     /// Records that an operator is removing a replica. The suspicion rule does not apply to it, even if it is lost.

@@ -13,26 +13,34 @@ use std::sync::Arc;
 use mirror_core::{
     Checkpoints, Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, HostId, HostResult, IoId,
     LegError, LegId, Lineage, MetaOp, Op, ReplicaFacts, ReplicaId, SnapshotId, UnservedEpoch, UpdateId, UpdateOutcome,
-    Violation,
+    Verdict, Violation,
 };
 
 use mirror_core::format::{Geometry, SumsArea};
 
 use crate::Rng;
+use crate::availability::Focus;
 use crate::client::{Client, ClientOp, DEPTH_MAX};
+use crate::commits::Commits;
+use crate::coverage::Coverage;
 use crate::delta::Changes;
 use crate::engine::{Job, Node};
 use crate::expand::Sizes;
 use crate::faults::{Fault, FaultKind, MS, Restore, draw};
+use crate::health::{Health, Set};
 use crate::history::{FIRST_STAMP, History, Stamp};
+use crate::links::Links;
 use crate::manager::Manager;
 use crate::membership_store::MembershipStore;
 use crate::model_bug::ModelBug;
+use crate::planner::Planner;
+use crate::progress::Progress;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
 use crate::rollback::{Image, Rollbacks};
 use crate::rot::{BitRot, SUM_BLOCKS, clear_corruption};
 use crate::snapshot::Snapshots;
+use crate::update_log::Update;
 
 /// Number of replicas of the volume.
 pub(crate) const REPLICAS: usize = 3;
@@ -56,6 +64,11 @@ pub struct Scenario {
     pub ops: u32,
     /// Faults to inject. `None` generates them from the seed.
     pub faults: Option<Vec<Fault>>,
+    /// The only class of faults that is generated, if any. A focused run also has no latency spikes, and stricter
+    /// checks.
+    pub focus: Option<Focus>,
+    /// Whether the planner may move the volume to another node (rule 34).
+    pub is_movable: bool,
     /// Time in nanoseconds after which no new faults or commands are issued.
     pub until_ns: u64,
     /// Print one line per event.
@@ -89,6 +102,8 @@ impl Scenario {
             seed,
             ops: 600,
             faults: None,
+            focus: Focus::of(seed),
+            is_movable: !seed.is_multiple_of(3),
             until_ns: 2_500 * MS,
             trace: false,
             model_bug: None,
@@ -161,6 +176,8 @@ pub struct Outcome {
     pub rollbacks_reported: u32,
     /// Times that an engine used a restored replica, because no evidence against it existed yet.
     pub escapes: u32,
+    /// Statistics of rules 33 and 34.
+    pub coverage: Coverage,
     /// Events handled.
     pub events: u64,
 }
@@ -265,6 +282,16 @@ pub(crate) enum ToEngine {
         update: UpdateId,
         outcome: UpdateOutcome,
     },
+    /// The agent has made a membership update durable in its log.
+    LogWritten(Update),
+    Verdict {
+        round: u64,
+        verdict: Verdict,
+    },
+    /// The request failed before its timeout, and its outcome is unknown.
+    UpdateFailed {
+        update: UpdateId,
+    },
     RpcTimeout {
         rpc: u64,
     },
@@ -352,6 +379,10 @@ pub(crate) enum Event {
         client: usize,
     },
     Fault(Fault),
+    /// The keep-alive timeout of a replica's connection expires.
+    KeepAlive {
+        replica: usize,
+    },
     Manager,
     /// An operator requests a snapshot.
     Snapshot,
@@ -417,6 +448,7 @@ pub(crate) struct World {
     next_id: u64,
     next_stamp: Stamp,
     pub(crate) membership_store: MembershipStore,
+    pub(crate) commits: Commits,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) clients: Vec<Client>,
@@ -434,9 +466,12 @@ pub(crate) struct World {
     pub(crate) rollbacks: Rollbacks,
     pub(crate) outcome: Outcome,
     pub(crate) faults_over: bool,
-    cut_until: [[u64; REPLICAS]; ENGINES],
-    membership_store_cut_until: [u64; ENGINES],
-    membership_store_slow_until: u64,
+    pub(crate) links: Links,
+    pub(crate) health: Health,
+    pub(crate) progress: Progress,
+    pub(crate) planner: Planner,
+    /// Hosts issue no commands until this time.
+    pub(crate) idle_until: u64,
     /// Per node: the state left by its last failed attempt to open the volume.
     pub(crate) unserved: [Option<UnservedEpoch>; ENGINES],
     pub(crate) changes: Changes,
@@ -525,8 +560,12 @@ impl World {
         let mut fault_rng = Rng::salted(scenario.seed.rotate_left(32) ^ 0x5eed);
         let count = fault_rng.index(14);
         let faults = scenario.faults.clone().unwrap_or_else(|| {
+            let availability = crate::availability::draw(scenario.seed, scenario.focus, scenario.until_ns);
+            if scenario.focus.is_some() {
+                return availability;
+            }
             let others = draw(&mut fault_rng, count, scenario.until_ns, (ENGINES, REPLICAS, CLIENTS));
-            [others, crate::space::draw(scenario.seed, scenario.until_ns)].concat()
+            [others, crate::space::draw(scenario.seed, scenario.until_ns), availability].concat()
         });
         let clients = (0..CLIENTS).map(|_| Client::default()).collect();
         let mut world = Self {
@@ -536,6 +575,7 @@ impl World {
             next_order: 0,
             next_id: 1,
             next_stamp: FIRST_STAMP,
+            commits: Commits::new(record.clone()),
             membership_store: MembershipStore::new(record),
             replicas: meta.into_iter().map(|blocks| Replica::new(BLOCKS as usize, blocks, volatile)).collect(),
             nodes: (0..ENGINES).map(|_| Node::default()).collect(),
@@ -552,9 +592,11 @@ impl World {
             reverts: Reverts::new(scenario.seed),
             outcome: Outcome { faults: faults.clone(), ..Outcome::default() },
             faults_over: false,
-            cut_until: [[0; REPLICAS]; ENGINES],
-            membership_store_cut_until: [0; ENGINES],
-            membership_store_slow_until: 0,
+            links: Links::default(),
+            health: Health::default(),
+            progress: Progress::default(),
+            planner: Planner::default(),
+            idle_until: 0,
             unserved: [None; ENGINES],
             changes: Changes::new(),
             has_hotspots,
@@ -645,13 +687,18 @@ impl World {
         self.post_at(self.now + after, event);
     }
 
+    /// Decides whether a message or a disk I/O takes much longer than usual.
+    pub(crate) fn has_latency_spike(&mut self) -> bool {
+        self.scenario.focus.is_none() && self.rng.permille(10)
+    }
+
     /// Returns a one-way network delay, which is usually short and occasionally long.
     fn net_delay(&mut self) -> u64 {
-        if self.rng.permille(10) { self.rng.range(MS, 120 * MS) } else { self.rng.range(MS / 50, MS) }
+        if self.has_latency_spike() { self.rng.range(MS, 120 * MS) } else { self.rng.range(MS / 50, MS) }
     }
 
     fn is_cut(&self, node: usize, replica: usize) -> bool {
-        self.now < self.cut_until[node][replica]
+        self.now < self.links.storage[node][replica].cut_until
     }
 
     /// Notifies an engine, after a delay, that its connection is lost.
@@ -671,7 +718,7 @@ impl World {
     }
 
     pub(crate) fn send_membership_store(&mut self, from: EngineRef, body: ToMembershipStore) {
-        let slow = self.now < self.membership_store_slow_until && self.rng.permille(600);
+        let slow = self.now < self.links.store_slow_until && self.rng.permille(600);
         let mut delay = if slow { self.rng.range(20 * MS, 900 * MS) } else { self.rng.range(MS / 5, 4 * MS) };
         if self.breaks(ModelBug::Rule23ManagerUpdates) {
             delay += self.manager.away_until.saturating_sub(self.now);
@@ -683,15 +730,7 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Engine { to, body } => self.engine_event(to, body),
-            Event::FromReplica { to, replica, body } => {
-                if self.is_cut(to.node, replica) {
-                    if let ToEngine::IoReply { conn, .. } | ToEngine::MetaReply { conn, .. } = body {
-                        self.lose_conn(to, conn);
-                    }
-                } else {
-                    self.engine_event(to, body);
-                }
-            }
+            Event::FromReplica { to, replica, body } => self.replica_response(to, replica, body),
             Event::Replica { replica, from, body } => self.replica_event(replica, from, body),
             Event::MembershipStore { from, body, due } => self.membership_store_event(from, body, due),
             Event::DiskDone { replica, key } => self.disk_done(replica, key),
@@ -702,7 +741,12 @@ impl World {
             Event::Client { client } => self.client_step(client),
             Event::Resubmit { id } => self.submit(id),
             Event::LeaveOldEngine { client } => self.leave_old_engine(client),
-            Event::Fault(fault) => self.fault(fault),
+            Event::Fault(fault) => {
+                self.observe_health();
+                self.fault(fault);
+                self.observe_health();
+            }
+            Event::KeepAlive { replica } => self.check_keep_alive(replica),
             Event::Manager => self.manager_step(),
             Event::Snapshot => self.request_snapshot(),
             Event::Expand => self.request_expansion(),
@@ -717,10 +761,26 @@ impl World {
         }
     }
 
+    fn replica_response(&mut self, to: EngineRef, r: usize, body: ToEngine) {
+        let is_silent = self.now < self.links.storage[to.node][r].drops_responses_until;
+        if !is_silent && !self.is_cut(to.node, r) {
+            return self.engine_event(to, body);
+        }
+        if let ToEngine::IoReply { conn, .. } | ToEngine::MetaReply { conn, .. } = body {
+            if is_silent { self.time_out_conn(to, conn) } else { self.lose_conn(to, conn) }
+        }
+    }
+
+    /// Returns whether a replica handles requests.
+    pub(crate) fn is_running(&self, r: usize) -> bool {
+        self.replicas[r].up && !self.replicas[r].past.awaits_record
+    }
+
     fn replica_event(&mut self, r: usize, from: EngineRef, body: ToReplica) {
-        if self.is_cut(from.node, r) || !self.replicas[r].up {
+        let is_silent = self.now < self.links.storage[from.node][r].drops_requests_until;
+        if is_silent || self.is_cut(from.node, r) || !self.is_running(r) {
             if let ToReplica::Io { conn, .. } | ToReplica::Meta { conn, .. } = body {
-                self.lose_conn(from, conn);
+                if is_silent { self.time_out_conn(from, conn) } else { self.lose_conn(from, conn) }
             }
             return;
         }
@@ -785,6 +845,7 @@ impl World {
             self.lose_conn(owner, conn);
         }
         self.replicas[r].wipe();
+        self.observe_health();
         self.reset_capacity(r);
         self.note_unknown(Some(r));
     }
@@ -808,7 +869,11 @@ impl World {
     fn start_disk(&mut self, r: usize, io: DiskIo) {
         let key = self.fresh_id();
         self.replicas[r].disk.push(DiskIo { key, ..io });
-        let delay = if self.rng.permille(10) { self.rng.range(MS, 60 * MS) } else { self.rng.range(MS / 20, MS) };
+        let mut delay =
+            if self.has_latency_spike() { self.rng.range(MS, 60 * MS) } else { self.rng.range(MS / 20, MS) };
+        if self.now < self.replicas[r].slow_until {
+            delay += self.rng.range(8 * MS, 16 * MS);
+        }
         let at = (self.now + delay).max(self.replicas[r].hang_until);
         self.post_at(at, Event::DiskDone { replica: r, key });
     }
@@ -828,10 +893,9 @@ impl World {
                 // The agent expands a replica that is smaller than the size in the record.
                 self.expand_replica(r, self.membership_store.record.size_blocks);
             }
-            if attach.epoch == self.membership_store.record.epoch
-                && !self.membership_store.record.in_sync.contains(&replica_id(r))
-            {
-                self.note_unconfirmed(&self.membership_store.record.clone());
+            if attach.epoch == self.membership_store.record.epoch && !self.commits.in_sync().has(r) {
+                let is_reopened = self.process_ref(attach.from).is_some_and(|process| process.is_reopened);
+                self.note_unconfirmed(&Config { epoch: attach.epoch, ..self.commits.config.clone() }, is_reopened);
             }
             if let Some(conn) = attach.conn {
                 self.replicas[r].session = Some((conn, attach.from));
@@ -881,8 +945,11 @@ impl World {
         if self.now > due {
             return self.fail(format!("the membership update of {from:?} waited for another writer"));
         }
+        if self.is_api_server_down() {
+            return self.request_during_outage(from, body);
+        }
         // A partition drops either the request or the response. The engine cannot tell which (unknown outcome, rule 7).
-        let cut = self.now < self.membership_store_cut_until[from.node];
+        let cut = self.now < self.links.store_cut_until[from.node];
         if cut && self.rng.permille(500) {
             return;
         }
@@ -910,13 +977,35 @@ impl World {
                 Err(violation) => return self.fail(violation),
             },
         };
-        if !cut && !self.rng.permille(5) {
+        if !cut && (self.scenario.focus.is_some() || !self.rng.permille(5)) {
             let delay = self.rng.range(MS / 5, 4 * MS);
             self.post(delay, Event::Engine { to: from, body: answer });
         }
     }
 
+    /// Handles a request that arrives while the API server is down.
+    fn request_during_outage(&mut self, from: EngineRef, body: ToMembershipStore) {
+        if self.links.outage_hangs {
+            // Few requests survive, because a long outage accumulates many retries.
+            if self.rng.permille(100) {
+                let due = self.links.outage_until + self.rng.range(0, 50 * MS);
+                self.post_at(due, Event::MembershipStore { from, body, due });
+            }
+            return;
+        }
+        let body = match body {
+            ToMembershipStore::Read => ToEngine::RecordTimeout,
+            ToMembershipStore::Update { update, .. } => ToEngine::UpdateFailed { update },
+            ToMembershipStore::Checkpoints { .. } => return,
+        };
+        self.post(MS / 5, Event::Engine { to: from, body });
+    }
+
     fn fault(&mut self, fault: Fault) {
+        if self.faults_over && matches!(fault.kind, FaultKind::NodeLink(..)) {
+            return; // A link stops flapping with the other faults.
+        }
+        let active = self.manager.active.map_or(0, |engine| engine.node);
         let until = self.now + fault.for_ns;
         self.trace(|| format!("fault {:?} for {} ms", fault.kind, fault.for_ns / MS));
         match fault.kind {
@@ -925,10 +1014,20 @@ impl World {
             FaultKind::PowerLoss(r) => self.crash_replica(r, fault.for_ns, true),
             FaultKind::Blackout => {
                 (0..REPLICAS).for_each(|r| self.crash_replica(r, fault.for_ns, true));
-                self.crash_active();
+                self.reboot_active();
             }
-            FaultKind::Cut(e, r) => self.cut_until[e][r] = until,
-            FaultKind::CutAll(e) => self.cut_until[e] = [until; REPLICAS],
+            FaultKind::Cut(e, r) => self.links.storage[e][r].cut_until = until,
+            FaultKind::CutAll(e) => self.links.storage[e].iter_mut().for_each(|link| link.cut_until = until),
+            FaultKind::CutActive(r) => self.links.storage[active][r].cut_until = until,
+            FaultKind::CutStandby(r) => self.links.storage[ENGINES - 1 - active][r].cut_until = until,
+            FaultKind::CutActiveFromStore => self.links.store_cut_until[active] = until,
+            FaultKind::ApiOutage { hangs } => self.stop_api_server(hangs, until),
+            FaultKind::MachineLoss(r) => self.lose_machine(r, fault.for_ns),
+            FaultKind::EngineReboot => self.reboot_active(),
+            FaultKind::EngineLink(kind) => self.fail_node_link(active, kind, until),
+            FaultKind::NodeLink(node, kind) => self.fail_node_link(node, kind, until),
+            FaultKind::Slow { replicas } => Set(replicas).iter().for_each(|r| self.replicas[r].slow_until = until),
+            FaultKind::HostsIdle => self.idle_until = until,
             FaultKind::HostBreak(client) => self.break_host(client),
             FaultKind::Partition(r) => self.partition_active(r, until),
             FaultKind::PartitionAndOpenerCrash(r) => {
@@ -941,13 +1040,14 @@ impl World {
                 self.pause_active(self.now + fault.for_ns / 2);
             }
             FaultKind::Break(r) => {
+                self.health.interrupt(r, self.now);
                 if let Some((conn, owner)) = self.replicas[r].session.take() {
                     self.lose_conn(owner, conn);
                 }
             }
-            FaultKind::CutMembershipStore(e) => self.membership_store_cut_until[e] = until,
+            FaultKind::CutMembershipStore(e) => self.links.store_cut_until[e] = until,
             FaultKind::MembershipStoreRestore => self.restore_membership_store(),
-            FaultKind::SlowMembershipStore => self.membership_store_slow_until = until,
+            FaultKind::SlowMembershipStore => self.links.store_slow_until = until,
             FaultKind::ManagerAway => self.manager.away_until = until,
             FaultKind::EngineCrash => self.crash_active(),
             FaultKind::EnginePause => self.pause_active(until),
@@ -979,11 +1079,11 @@ impl World {
         for engine in 0..ENGINES {
             for replica in 0..REPLICAS {
                 if (engine == active.node) != (replica == kept) {
-                    self.cut_until[engine][replica] = until;
+                    self.links.storage[engine][replica].cut_until = until;
                 }
             }
         }
-        self.membership_store_cut_until[active.node] = until;
+        self.links.store_cut_until[active.node] = until;
         self.manager.suspect_engine();
     }
 
@@ -1008,6 +1108,7 @@ impl World {
             }
             return;
         }
+        self.health.interrupt(r, self.now);
         if let Some((conn, owner)) = self.replicas[r].session {
             self.lose_conn(owner, conn);
         }
@@ -1028,12 +1129,11 @@ impl World {
         self.trace(|| "faults end".to_owned());
         self.faults_over = true;
         self.remove_all_corruption();
-        self.cut_until = [[0; REPLICAS]; ENGINES];
-        self.membership_store_cut_until = [0; ENGINES];
-        self.membership_store_slow_until = 0;
+        self.links = Links::default();
         for replica in &mut self.replicas {
             replica.start(self.now);
             replica.hang_until = replica.hang_until.min(self.now);
+            replica.slow_until = 0;
             replica.write_errors_until = 0;
             replica.read_errors_until = 0;
             replica.full_until = 0;

@@ -361,7 +361,7 @@ fn every_bug_is_injected() {
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
     let missing: Vec<&String> = all.iter().filter(|bug| !is_injected(bug)).collect();
     assert!(missing.is_empty(), "no test injects {missing:?}");
-    for rule in 1..=24 {
+    for rule in (1..=24).chain([27, 33, 34]) {
         assert!(all.iter().any(|bug| bug.contains(&format!("Rule{rule:02}"))), "rule {rule} is never broken");
     }
 }
@@ -515,4 +515,94 @@ fn rule_27_one_full_replica_that_fails_the_write_is_found() {
 #[test]
 fn rule_27_a_failed_write_that_is_not_resynchronized_is_found() {
     is_found(InjectedBug::Rule27NotResynchronized, HISTORY);
+}
+
+#[test]
+fn rule_33_an_ejection_that_commits_when_it_is_sent_is_found() {
+    is_found_on_disk(InjectedBug::Rule33CommittedWhenSent, "before it is committed");
+}
+
+#[test]
+fn rule_33_an_ejection_that_half_of_a_set_commits_is_found() {
+    is_found_on_disk(InjectedBug::Rule33HalfCommits, "before it is committed");
+}
+
+#[test]
+fn rule_33_an_ejection_that_waits_for_the_api_server_is_found() {
+    is_found(InjectedBug::Rule33EjectionNeedsStore, &["a majority are healthy"]);
+}
+
+#[test]
+fn rule_33_an_opener_that_ignores_ejections_is_found() {
+    is_found(InjectedBug::Rule33SuperblocksIgnored, HISTORY);
+}
+
+#[test]
+fn rule_33_an_open_on_one_of_three_replicas_is_found() {
+    is_found(InjectedBug::Rule33OneReplicaOpens, HISTORY);
+}
+
+#[test]
+fn rule_33_a_quorum_with_a_rolled_back_replica_is_found() {
+    is_found_on_disk(InjectedBug::Rule33RolledBackCounts, "although it was ejected");
+}
+
+#[test]
+fn rule_33_a_lease_wait_that_starts_at_an_ejected_replica_is_found() {
+    is_found(InjectedBug::Rule33LeaseFromRecordedSet, &["a read was stale"]);
+}
+
+#[test]
+fn rule_33_an_update_that_is_logged_after_it_is_sent_is_found() {
+    is_found(ModelBug::Rule33LoggedAfterSending, HISTORY);
+}
+
+#[test]
+fn rule_33_a_restart_after_a_clean_close_is_found() {
+    is_found(ModelBug::Rule33ReopenAfterClose, HISTORY);
+}
+
+#[test]
+fn rule_33_a_log_from_an_earlier_boot_is_found() {
+    is_found(ModelBug::Rule33LogOfEarlierBoot, HISTORY);
+}
+
+#[test]
+fn rule_33_a_fence_that_was_rolled_back_is_found() {
+    is_found(ModelBug::Rule33RestoredFenceTrusted, &["after it was promoted to"]);
+}
+
+#[test]
+fn rule_34_an_ejection_of_half_without_a_verdict_is_found() {
+    is_found(InjectedBug::Rule34EjectsWithoutAsking, &["without a verdict"]);
+}
+
+#[test]
+fn rule_34_an_idle_engine_that_ejects_usable_replicas_is_found() {
+    is_found(InjectedBug::Rule34EjectsWhileIdle, &["its own link has failed"]);
+}
+
+#[test]
+fn rule_34_a_report_from_before_the_loss_is_found() {
+    is_found(ModelBug::Rule34OldReportsCount, &["its own link has failed"]);
+}
+
+#[test]
+fn rule_34_slowness_that_costs_the_majority_is_found() {
+    is_found(InjectedBug::Rule34SlowBelowMajority, &["no majority remains"]);
+}
+
+#[test]
+fn rule_34_a_comparison_with_the_fastest_replica_is_found() {
+    is_found(InjectedBug::Rule34SlowAgainstFastest, &["is as slow"]);
+}
+
+#[test]
+fn rule_34_a_slow_replica_that_rejoins_is_found() {
+    is_found(InjectedBug::Rule34SlowRejoins, &["it is still slow"]);
+}
+
+#[test]
+fn rule_34_a_slow_replica_that_stays_is_found() {
+    is_found(InjectedBug::Rule34SlowStays, &["slow and not needed"]);
 }

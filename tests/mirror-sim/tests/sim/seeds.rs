@@ -1,6 +1,6 @@
 //! The simulator over a modest range of seeds; `make sim SEEDS=…` runs more.
 
-use mirror_sim::{Fault, FaultKind, Scenario, run};
+use mirror_sim::{Coverage, Fault, FaultKind, Focus, LinkFault, Scenario, run};
 
 #[test]
 fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
@@ -14,6 +14,7 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     let mut reported = 0;
     let mut escapes = 0;
     let mut extents = 0;
+    let mut coverage = Coverage::default();
     for seed in 0..150 {
         let outcome = run(&Scenario::new(seed));
         assert_eq!(outcome.violation, None, "seed {seed}");
@@ -27,6 +28,7 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
         reported += outcome.rollbacks_reported;
         escapes += outcome.escapes;
         extents += outcome.extents;
+        coverage.add(&outcome.coverage);
     }
     println!("{hashed} blocks hashed, {copied} copied, {extents} extents activated");
     assert!(extents > 100, "only {extents} extents were activated");
@@ -36,6 +38,50 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     assert!(joins > 150, "only {joins} joins: the runs do not rebuild");
     assert!(unknown > 10, "only {unknown} updates of unknown outcome");
     assert!(acked > 50_000, "only {acked} commands acknowledged");
+    assert!(coverage.commits_on_replicas > 10 && coverage.writes_without_store > 500, "{coverage}");
+    assert!(
+        coverage.reopens > 10 && coverage.reboots_without_store > 5 && coverage.ejections_followed > 3,
+        "{coverage}"
+    );
+    assert!(coverage.moves > 5 && coverage.verdicts_to_eject > 3 && coverage.outdated_reports > 0, "{coverage}");
+}
+
+/// Runs the first seeds with the faults of one class, and returns their statistics.
+fn focus_on(focus: Focus, adjust: impl Fn(Scenario) -> Scenario) -> Coverage {
+    let mut coverage = Coverage::default();
+    for seed in 0..16 {
+        let outcome = run(&adjust(Scenario { focus: Some(focus), ..Scenario::new(seed) }));
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        coverage.add(&outcome.coverage);
+    }
+    coverage
+}
+
+#[test]
+fn rule_33_a_majority_serves_and_restarts_while_the_api_server_is_down() {
+    let coverage = focus_on(Focus::Outage, |scenario| scenario);
+    assert!(coverage.commits_on_replicas >= 6 && coverage.catch_ups >= 3, "{coverage}");
+    assert!(coverage.writes_without_store > 500 && coverage.reopens >= 3, "{coverage}");
+}
+
+#[test]
+fn rule_34_a_volume_moves_away_from_a_failed_link_if_it_can() {
+    let link = |fault, is_movable| {
+        let faults = Some(vec![Fault { at: 300_000_000, for_ns: 2_000_000_000, kind: FaultKind::EngineLink(fault) }]);
+        focus_on(Focus::EngineLink, |scenario| Scenario { faults: faults.clone(), is_movable, ..scenario })
+    };
+    let movable = link(LinkFault::CannotReceive, true);
+    assert!(movable.moves >= 16 && movable.verdicts_to_eject == 0, "{movable}");
+    let unmovable = link(LinkFault::CannotSend, false);
+    assert!(unmovable.moves == 0 && unmovable.verdicts_for_hosts >= 12, "{unmovable}");
+}
+
+#[test]
+fn rule_34_a_slow_replica_leaves_and_a_slow_cluster_ejects_nothing() {
+    let some = focus_on(Focus::SomeSlow, |scenario| scenario);
+    assert!(some.slow_ejections >= 3, "{some}");
+    let all = focus_on(Focus::AllSlow, |scenario| scenario);
+    assert!(all.slow_ejections == 0 && all.verdict_waits == 0, "{all}");
 }
 
 /// Regression found in a million seeds: hosts read an unacknowledged write from the last in-sync replica before its
