@@ -2,7 +2,7 @@
 
 use mirror_core::{
     Action, Event, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Mirror, Op, OpenAction, OpenEvent,
-    OpenInput, OpenParams, Payload,
+    OpenInput, OpenParams, Payload, Verdict,
 };
 
 use super::*;
@@ -120,6 +120,10 @@ impl World {
                 self.process(e).job = Job::Finished;
             }
             Action::Event(Event::RolledBack { rollback, .. }) => self.fail(format!("a false alarm: {rollback}")),
+            // No verdict may affect safety. This one allows every ejection, and so explores the most.
+            Action::Event(Event::VerdictNeeded { round, .. }) => {
+                self.feed.push_back(Feed::Mirror(e, Input::Verdict { round, verdict: Verdict::Eject }));
+            }
             Action::Event(_) | Action::Progress { .. } | Action::Closed => {}
             // These tests request no snapshots, reverts or expansions.
             Action::SnapshotHeld { .. } | Action::SnapshotDone { .. } => {}
@@ -231,9 +235,18 @@ impl World {
     }
 }
 
-/// Removes the IDs of I/Os and membership updates, and sorts the table of in-flight I/O.
+/// Removes the IDs of I/Os, membership updates and verdicts, and sorts the table of in-flight I/O.
 fn without_names(text: &str) -> String {
-    const NAMES: [&str; 6] = ["IoId(", "UpdateId(", "generation: ", "next_update: ", "next_cas: ", "turn: "];
+    const NAMES: [&str; 8] = [
+        "IoId(",
+        "UpdateId(",
+        "generation: ",
+        "next_update: ",
+        "next_cas: ",
+        "turn: ",
+        "last_round: ",
+        "VerdictWait { round: ",
+    ];
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(table) = rest.find("IoTable { slots: [") {
