@@ -116,7 +116,8 @@ impl Mirror {
     /// Returns the unreachable legs if they need a verdict, and otherwise none.
     fn legs_needing_verdict(&self, now: Nanos) -> LegMask {
         let hung = self.stragglers.unresponsive;
-        let down = self.legs.mask(|leg| !leg.is_up());
+        // A replica that has reconnected too late to stay cannot help the others to form a majority.
+        let down = self.legs.mask(|leg| !leg.is_up() || leg.eject == Some(DropReason::Lost));
         if down.or(hung).is_empty() {
             return LegMask::EMPTY; // The usual case.
         }

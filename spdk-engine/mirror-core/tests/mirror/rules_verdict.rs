@@ -217,3 +217,19 @@ fn rule_34_the_first_replica_that_returns_does_not_get_the_second_ejected() {
     pass(&mut b, 1);
     assert_eq!(b.asked().next.in_sync, set(&["a", "b"]));
 }
+
+#[test]
+fn rule_34_a_replica_that_returns_after_its_ejection_was_sent_does_not_end_the_wait() {
+    let mut b = mirror(&THREE, true);
+    b.lose(2);
+    b.settle_io();
+    pass(&mut b, 1000);
+    b.lose(1);
+    b.settle_io();
+    pass(&mut b, 1000);
+    b.back(2);
+    b.settle_io();
+    pass(&mut b, 60_000);
+    assert!(wait(&b).is_some());
+    assert_eq!(b.log.latest().in_sync, set(&["a", "b"]));
+}
