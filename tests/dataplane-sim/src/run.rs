@@ -6,7 +6,8 @@
 //! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
 //! sync again within [`RECOVERY_TIMEOUT_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
 //! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost power.
-//! Every fourth seed begins with the loss of the engine's node, and the failover must end within [`FAILOVER_NS`].
+//! Every fourth seed begins with the loss of the engine's node, and the open elsewhere must take at most [`OPEN_NS`].
+//! Every eighth begins with the loss of the membership store and a replica, which may pause hosts for [`PAUSE_NS`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +34,10 @@ const MIB: u64 = 8;
 const FAULTS_NS: Nanos = 10 * NANOS_PER_S;
 /// The default time after which the control plane considers a node down.
 const NODE_LEASE_NS: Nanos = 12 * NANOS_PER_S;
-/// Maximum time from the loss of the engine's node until hosts use another one.
-const FAILOVER_NS: Nanos = 15 * NANOS_PER_S;
+/// Maximum time from the decision to fail over until hosts use another node.
+const OPEN_NS: Nanos = 3 * NANOS_PER_S;
+/// Maximum time for which hosts may pause when a replica's machine fails together with the membership store (rule 33).
+const PAUSE_NS: Nanos = 3 * NANOS_PER_S;
 
 /// Statistics of a run.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -157,7 +160,7 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
     core.spawn(Rc::clone(&run).manage());
     core.spawn(Rc::clone(&run).play(seed));
     let ended = Rc::clone(&run);
-    fleet.run(FAILOVER_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
+    fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
     let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
     let took_ns = site.network.now();
     for machine in 1..MACHINES {
@@ -216,6 +219,9 @@ impl Run {
         }
         let updates = Rc::clone(&self.volume);
         let maintained = Rc::clone(&self.volume);
+        let released = Rc::clone(&self.volume);
+        let for_release = serving.clone();
+        self.core.spawn(async move { released.release_updates(for_release).await });
         let for_updates = serving.clone();
         let maintenance_serving = serving.clone();
         self.core.spawn(async move { updates.serve_updates(for_updates).await });
@@ -245,9 +251,10 @@ impl Run {
             }
         }
         match seed % 8 {
+            0 => self.lose_membership_store().await?,
             1 | 5 => self.power_cycle_engine().await,
             2 => self.fail_over(NODE_LEASE_NS).await?,
-            6 => self.fail_over(NANOS_PER_S).await?,
+            6 => self.fail_over(NANOS_PER_S / 2).await?,
             _ => {}
         }
         let until = self.core.now() + FAULTS_NS;
@@ -279,6 +286,28 @@ impl Run {
         }
     }
 
+    /// Disconnects the membership store and a remote replica together, as if one machine with both had failed. Hosts
+    /// must continue on the other two replicas. The random faults begin while the record is still behind.
+    async fn lose_membership_store(&self) -> Result<(), String> {
+        self.core.sleep(NANOS_PER_S).await;
+        let engine = self.wanted.get();
+        let partition = |apart| {
+            self.site.network.cut(engine, MEMBERSHIP_STORE, apart);
+            self.site.network.cut(engine, engine % 3 + 1, apart);
+        };
+        self.site.log_event(|| format!("machine {engine} loses the membership store and a replica"));
+        partition(true);
+        self.core.sleep(PAUSE_NS).await;
+        let commands = self.hosts.commands.get();
+        self.core.sleep(NANOS_PER_S / 2).await;
+        // Each client would have been blocked by a write after a few commands.
+        if self.hosts.commands.get() < commands + 10 * CLIENTS {
+            return Err(format!("hosts wait for the membership store for more than {} s", PAUSE_NS / NANOS_PER_S));
+        }
+        partition(false);
+        Ok(())
+    }
+
     /// Partitions the engine's machine from everything except the hosts, and moves the volume after `delay`. The old
     /// engine can read from its local replica until its read lease expires. The random faults are too short for that.
     async fn fail_over(&self, delay: Nanos) -> Result<(), String> {
@@ -291,12 +320,12 @@ impl Run {
         };
         self.site.log_event(|| format!("machine {old} is partitioned"));
         partition(true);
-        let deadline = self.core.now() + FAILOVER_NS;
+        let deadline = self.core.now() + delay + OPEN_NS;
         self.core.sleep(delay).await;
         self.moves.set(true);
         while self.serving.borrow().as_ref().is_none_or(|serving| serving.machine == old) {
             if self.core.now() > deadline {
-                return Err(format!("the failover from machine {old} took more than {} s", FAILOVER_NS / NANOS_PER_S));
+                return Err(format!("the failover from machine {old} took more than {} s", OPEN_NS / NANOS_PER_S));
             }
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
@@ -342,7 +371,8 @@ impl Run {
                 Some(serving) => self.volume.state(serving).await,
                 None => None,
             };
-            let equal = mirror.as_ref().is_some_and(|mirror| mirror["inherited_regions"] == 0);
+            let equal =
+                mirror.as_ref().is_some_and(|mirror| mirror["inherited_regions"] == 0 && mirror["caught_up"] == true);
             if equal && record.in_sync.len() == 3 && record.rebuilding.is_empty() {
                 return Ok(());
             }

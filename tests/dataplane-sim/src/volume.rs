@@ -136,13 +136,17 @@ impl Volume {
 
     async fn decide(&self, machine: usize, instance: &str) -> Result<OpenParams, String> {
         let text = |e: mirror_core::ConfigError| e.to_string();
+        let unreachable = self.replicas.keys().filter(|there| !self.site.network.joined(machine, **there));
         let mut opener = Opener::new(OpenerParams {
             volume: VolumeId::new("v").map_err(text)?,
             block_size: BLOCK_BYTES as u32,
             engine_incarnation: EngineIncarnation::new(instance).map_err(text)?,
             lineage: None,
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
-            unreachable: Default::default(),
+            unreachable: unreachable
+                .map(|there| ReplicaId::new(&name(*there)))
+                .collect::<Result<_, _>>()
+                .map_err(text)?,
             log: None,
             dead_engines: Default::default(),
             unserved: None,
@@ -301,6 +305,19 @@ impl Volume {
                 }
                 _ => self.core.sleep(5 * NANOS_PER_MS).await,
             }
+        }
+    }
+
+    /// Lets the engine commit its ejections on the replicas (rule 33). This must not wait for the membership store. The
+    /// simulated agent never reopens a volume from its log, so it does not store one.
+    pub async fn release_updates(&self, serving: Serving) {
+        while let Some(mirror) = self.state(&serving).await {
+            if let Some(update) = mirror["pending_update"]["update"].as_u64() {
+                let logged = json!({ "name": MIRROR, "update": update });
+                // The update may have been answered in the meantime.
+                let _ = self.call(serving.machine, "addax_mirror_update_logged", logged).await;
+            }
+            self.core.sleep(50 * NANOS_PER_MS).await;
         }
     }
 
