@@ -5,7 +5,7 @@
 //! [`crate::progress`] and [`crate::planner`] can be strict.
 
 use crate::Rng;
-use crate::faults::{Fault, FaultKind, LinkFault, MS};
+use crate::faults::{Fault, FaultKind, LinkFault, MS, Restore, Shutdown};
 use crate::health::Set;
 use crate::world::REPLICAS;
 
@@ -135,7 +135,7 @@ impl Schedule {
             let start = self.rng.range(20, latest.max(21));
             let end = start + self.rng.range(50, 1000);
             let replicas = u8::try_from(self.rng.range(1, 1 << REPLICAS)).unwrap_or(1);
-            let kind = match self.rng.range(0, 10) {
+            let kind = match self.rng.range(0, 11) {
                 0..4 => {
                     self.outage_with_failures(start, end + 200);
                     continue;
@@ -144,7 +144,11 @@ impl Schedule {
                     self.split(start, end + 400);
                     continue;
                 }
-                7..9 => self.link_fault(),
+                7 => {
+                    self.shrink_before_outage(start, end);
+                    continue;
+                }
+                8..10 => self.link_fault(),
                 _ => FaultKind::Slow { replicas },
             };
             self.add(start, end - start, kind);
@@ -164,10 +168,28 @@ impl Schedule {
         self.maybe(500, start..end, 0, FaultKind::EngineCrash);
         self.maybe(300, start + 100..start + 250, 0, FaultKind::EngineCrash);
         self.maybe(400, start..end, 0, FaultKind::EngineReboot);
+        self.maybe(100, start.saturating_sub(15)..start, 0, FaultKind::CleanSwitch);
+        let restore = Restore { replicas: 1 << ((first + 1) % REPLICAS), reboots: false, shutdown: Shutdown::Crash };
+        self.maybe(200, start.saturating_sub(200)..start + 100, end - 20, FaultKind::Restore(restore));
         for other in (0..REPLICAS).filter(|other| *other != first) {
             let returns = end + self.rng.range(0, 600);
             self.maybe(400, start + 100..end, returns, FaultKind::ReplicaCrash(other));
         }
+    }
+
+    /// The membership store shrinks the in-sync set to one replica. In the outage that follows, the ejected replicas are a
+    /// majority that knows nothing of that.
+    fn shrink_before_outage(&mut self, start: u64, end: u64) {
+        let last = self.rng.index(REPLICAS);
+        let shrunk = start + self.rng.range(150, 500);
+        for other in (0..REPLICAS).filter(|other| *other != last) {
+            self.add(start, shrunk + 10 - start, FaultKind::ReplicaCrash(other));
+        }
+        let outage = self.outage();
+        self.add(shrunk, end - start, outage);
+        self.maybe(700, shrunk..shrunk + 50, shrunk + end - start, FaultKind::ReplicaCrash(last));
+        let kind = if self.rng.permille(500) { FaultKind::EngineCrash } else { FaultKind::EngineReboot };
+        self.maybe(1000, shrunk..shrunk + 100, 0, kind);
     }
 
     /// The engine loses the membership store and one replica, and continues with the others. Another engine opens the
@@ -179,6 +201,8 @@ impl Schedule {
         for kept in (0..REPLICAS).filter(|kept| *kept != lost) {
             let until = if self.rng.permille(500) { end } else { self.rng.range(start, end) };
             self.maybe(800, start..start + 1, until, FaultKind::CutStandby(kept));
+            // The engine then does not notice that the replica is fenced, and reads from another one.
+            self.maybe(600, until.saturating_sub(20)..until, end + 300, FaultKind::CutActive(kept));
         }
         self.maybe(1000, start..start + 300, 0, FaultKind::Takeover);
         self.maybe(300, start..end, 0, FaultKind::EngineCrash);

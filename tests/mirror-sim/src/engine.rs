@@ -121,6 +121,8 @@ pub(crate) struct Process {
     instance: EngineIncarnation,
     /// The process continues the epoch of an earlier one from the node's update log.
     pub(crate) is_reopened: bool,
+    /// The opener has chosen its in-sync set.
+    pub(crate) has_decided: bool,
     pub(crate) verdicts: Verdicts,
     pub(crate) slow: SlowReplicas,
     pub(crate) epoch: Epoch,
@@ -194,7 +196,7 @@ impl Process {
         }
     }
 
-    fn leg_of(&self, replica: usize) -> Option<LegId> {
+    pub(crate) fn leg_of(&self, replica: usize) -> Option<LegId> {
         self.legs.iter().find(|(_, l)| l.replica == replica).map(|(id, _)| *id)
     }
 
@@ -271,6 +273,7 @@ impl World {
             job: Job::Opening(Box::new(opener)),
             instance,
             is_reopened,
+            has_decided: false,
             verdicts: Verdicts::default(),
             slow: SlowReplicas::default(),
             epoch: Epoch(0),
@@ -309,14 +312,12 @@ impl World {
         me
     }
 
-    /// Returns the replicas that an opener need not wait for. The reports may be missing, or wrong in a run without a
-    /// focus.
+    /// Returns the replicas that an opener need not wait for. The reports may be missing or outdated.
     fn reported_unreachable(&mut self, node: usize) -> BTreeSet<ReplicaId> {
         let is_reported = self.rng.permille(500);
-        let is_wrong = self.scenario.focus.is_none() && self.rng.permille(100);
-        let wrong = is_wrong.then(|| self.rng.index(REPLICAS));
-        let unreachable = (0..REPLICAS).filter(|r| is_reported && !self.health.reachable[node][*r].holds);
-        unreachable.chain(wrong).map(replica_id).collect()
+        let reported_at = self.now.saturating_sub(self.rng.range(0, 200 * MS));
+        let was_unreachable = |r: &usize| is_reported && !self.health.reachable[node][*r].has_held_since(reported_at);
+        (0..REPLICAS).filter(was_unreachable).map(replica_id).collect()
     }
 
     /// Returns the engines that a node's agent knows to be dead when it starts a new engine, which replaces the
@@ -409,6 +410,7 @@ impl World {
                 }
                 if let Some(process) = self.process(to) {
                     process.host_values.insert(id, value); // Captured once (rule 4).
+                    process.verdicts.commands += u32::from(process.is_serving());
                 }
                 if matches!(self.process(to).map(|p| &p.job), Some(Job::Serving(_))) {
                     if op.changes_blocks() {
@@ -568,8 +570,10 @@ impl World {
             }
             OpenAction::Event(event) => {
                 self.trace(|| format!("{me:?} {event:?}"));
-                if let OpenEvent::RolledBack(rollback) = &event {
-                    self.rollback_reported(me, rollback);
+                match &event {
+                    OpenEvent::RolledBack(rollback) => self.rollback_reported(me, rollback),
+                    OpenEvent::Decided { .. } => self.process(me).into_iter().for_each(|p| p.has_decided = true),
+                    _ => {}
                 }
             }
             OpenAction::Ready(params) => self.open_core(me, *params),
@@ -590,6 +594,7 @@ impl World {
                 self.manager.failed(me);
                 match reason {
                     OpenError::RolledBack(_) => self.all_rolled_back(),
+                    OpenError::NoMember { .. } => self.heads_rolled_back(),
                     OpenError::NoQuorum(shortfall) => self.most_rolled_back(&shortfall.in_sync),
                     _ => {}
                 }
@@ -603,7 +608,8 @@ impl World {
             leg.up = self.process(me).and_then(|p| p.legs.get(&leg.leg)).is_some_and(|l| l.conn.is_some());
         }
         if params.hosts_must_detach {
-            let members: Vec<usize> = params.config.in_sync.iter().map(replica_index).collect();
+            let members = params.legs.iter().filter(|leg| params.config.in_sync.contains(&leg.replica));
+            let members: Vec<usize> = members.map(|leg| replica_index(&leg.replica)).collect();
             if !self.hosts_refused(&members) {
                 return;
             }
@@ -611,7 +617,7 @@ impl World {
             self.post(after, Event::Engine { to: me, body: ToEngine::HostsDetached });
         }
         if params.log.is_some() {
-            self.outcome.coverage.reopens += 1;
+            self.check_reopen(me, &params.config);
         } else {
             self.start_log(me.node, &params.config);
             let record = &self.membership_store.record;
@@ -914,8 +920,10 @@ impl World {
         let replica = process.legs.get(&leg).map(|l| l.replica);
         self.trace(|| format!("{me:?} resets {leg:?}: asked at {asked:?}"));
         self.end_leg(me, leg);
-        if let (Some(asked), Some(replica), Some(process)) = (asked, replica, self.process(me)) {
-            process.losses.lost(replica, asked);
+        // The oldest request may be a metadata I/O, whose time is not recorded.
+        let overdue = self.now.saturating_sub(IO_TIMEOUT_NS);
+        if let (Some(replica), Some(process)) = (replica, self.process(me)) {
+            process.losses.lost(replica, asked.map_or(overdue, |asked| asked.min(overdue)));
         }
     }
 
@@ -950,7 +958,10 @@ impl World {
             Action::MetaIo { leg, io, op } => self.meta_io(me, leg, Some(io), op),
             Action::HostDone { id, result } => {
                 let now = self.now;
-                self.process(me).into_iter().for_each(|process| process.verdicts.completed_at = now);
+                if let Some(process) = self.process(me) {
+                    process.verdicts.commands = process.verdicts.commands.saturating_sub(1);
+                    process.verdicts.completed_at = now;
+                }
                 self.check_completion(me, id, result);
                 let data = self.process(me).and_then(|p| p.host_data.remove(&id));
                 let mut data = data.filter(|_| result.is_ok());

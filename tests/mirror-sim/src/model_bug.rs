@@ -47,7 +47,7 @@ mirror_core::injected_bugs! {
         Rule33ReopenAfterClose,
         /// The agent uses a log from an earlier boot, which the image of a system disk has brought back.
         Rule33LogOfEarlierBoot,
-        /// While the API server is down, a restored replica admits engines by the fence in its image.
+        /// A restored replica admits engines by the fence in its image, without waiting for the record.
         Rule33RestoredFenceTrusted,
         /// The planner acts on a report that was made before the loss.
         Rule34OldReportsCount,

@@ -37,7 +37,8 @@ pub(crate) struct Verdicts {
     answered: Option<u64>,
     /// The latest round has received the verdict to eject.
     pub(crate) may_eject: bool,
-    /// Time at which the engine last completed a host command.
+    /// Number of host commands that the engine has not completed, and the time at which it last completed one.
+    pub(crate) commands: u32,
     pub(crate) completed_at: u64,
     /// The in-sync set of the latest update.
     pub(crate) latest: Set,
@@ -61,8 +62,6 @@ pub(crate) struct Planner {
     due: u64,
     /// The replicas that the other node has reported as usable.
     report: Option<Set>,
-    /// The report that was last acted on.
-    previous: Option<Set>,
 }
 
 /// Returns whether a node that can use `usable` is a destination for the volume.
@@ -97,7 +96,7 @@ impl World {
         if self.planner.round != Some((active, round)) {
             self.planner.round = Some((active, round));
             self.planner.due = self.now + self.rng.range(0, 80 * MS);
-            self.planner.report = self.planner.previous.filter(|_| self.breaks(ModelBug::Rule34OldReportsCount));
+            self.planner.report = self.breaks(ModelBug::Rule34OldReportsCount).then_some(Set::ALL);
         }
         if self.now < self.planner.due {
             return;
@@ -108,7 +107,6 @@ impl World {
             self.planner.report = Some(self.health.sound_for(other));
             return;
         };
-        self.planner.previous = Some(usable);
         self.outcome.coverage.outdated_reports += u32::from(usable != self.health.sound_for(other));
         let helps = !usable.and(lost).is_empty() && is_destination(other, usable, &self.commits.config);
         let verdict = match helps {
@@ -145,7 +143,9 @@ impl World {
     pub(crate) fn judge_update(&mut self, me: EngineRef, next: &Config) {
         let Some(process) = self.process(me) else { return };
         let before = std::mem::replace(&mut process.verdicts.latest, Set::of(&next.in_sync));
-        let leaving = before.minus(process.verdicts.latest);
+        // After a restart, the mirror ejects the replicas for which it has no leg.
+        let leaving: Set =
+            before.minus(process.verdicts.latest).iter().filter(|r| process.leg_of(*r).is_some()).collect();
         let lost: Set = leaving.iter().filter(|r| process.losses.lost_at(*r).is_some()).collect();
         for r in leaving.iter() {
             let objection = self.objection(me, r, lost, before);
@@ -165,7 +165,7 @@ impl World {
         }
         let lost_at = process.losses.lost_at(r)?;
         let since = process.verdicts.answered.map_or(lost_at, |asked_at| asked_at.min(lost_at));
-        let is_awaited = core.status().inflight > 0 || process.verdicts.completed_at >= lost_at;
+        let is_awaited = process.verdicts.commands > 0 || process.verdicts.completed_at >= lost_at;
         let is_half = 2 * lost.len() >= in_sync.len();
         let is_outage = self.health.control_plane.has_failed_since(self.now.saturating_sub(GRACE_LONG_NS / 2));
         if is_half && is_outage && self.scenario.focus.is_some() && !process.verdicts.may_eject {

@@ -11,6 +11,7 @@
 //! engine that crashes interrupts this only for a moment, provided that the agent still has its log. A replica is healthy if
 //! that node reaches it, it has no fault, and the engine has not already marked it as failed.
 
+use crate::availability::Focus;
 use crate::client::ClientOp;
 use crate::engine::Job;
 use crate::faults::MS;
@@ -121,11 +122,14 @@ impl World {
 
     /// Returns since when a focused run has had everything that it needs to move the volume or to eject replicas.
     fn can_recover_since(&self, active: EngineRef) -> Option<u64> {
-        self.scenario.focus?;
+        let focus = self.scenario.focus.filter(|_| !self.reverts.detached)?;
         let usable = self.commits.in_sync().and(self.health.sound_for(active.node));
         let can_stay =
             usable.len() >= self.commits.config.members_min() && usable.iter().all(|r| !self.health.slow[r].holds);
-        let is_serving = self.process_ref(active).is_some_and(|process| process.is_serving());
+        // A minority cannot open the volume again. That excuses an engine that has crashed, but not one that was
+        // replaced because two replicas had failed.
+        let is_serving =
+            focus == Focus::TwoReplicas || self.process_ref(active).is_some_and(|process| process.is_serving());
         let can_recover =
             (can_stay && is_serving) || (usable != self.commits.in_sync() && self.can_move_from(active.node));
         let since = self.health.control_plane.since().filter(|_| can_recover)?;

@@ -40,6 +40,8 @@ pub(crate) struct Image {
     heads: BTreeMap<Option<HeadId>, SpareHead>,
     meta: Vec<u8>,
     capacity: u64,
+    /// Number of times that the machine had booted.
+    starts: u32,
     /// The epoch and the engine to which the replica was fenced.
     fence: (Epoch, Option<EngineIncarnation>),
 }
@@ -99,7 +101,17 @@ impl World {
             let heads = r.heads.clone();
             let meta = r.meta.clone();
             let capacity = self.sizes.capacity(replica) as u64;
-            Image { replica, media, snapshots, head, heads, meta, capacity, fence: (r.epoch, r.instance.clone()) }
+            Image {
+                replica,
+                media,
+                snapshots,
+                head,
+                heads,
+                meta,
+                capacity,
+                starts: r.starts,
+                fence: (r.epoch, r.instance.clone()),
+            }
         };
         let images = (0..REPLICAS).filter(|r| restore.replicas & (1 << r) != 0).map(image).collect();
         self.post(after, Event::Restore { images, restore });
@@ -128,16 +140,17 @@ impl World {
     }
 
     fn restore(&mut self, images: Vec<Image>, reboots: bool) {
-        for Image { replica: r, media, snapshots, head, heads, meta, capacity, fence } in images {
+        for Image { replica: r, media, snapshots, head, heads, meta, capacity, starts, fence } in images {
             // Within the grace window, or after it.
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
-            let trusts_fence = self.breaks(ModelBug::Rule33RestoredFenceTrusted) && self.is_api_server_down();
+            let trusts_fence = self.breaks(ModelBug::Rule33RestoredFenceTrusted);
             let replica = &mut self.replicas[r];
             replica.past.awaits_record = !trusts_fence;
             if trusts_fence {
                 (replica.epoch, replica.instance) = fence;
             }
+            replica.lost_power |= starts != replica.starts; // The image brings back a power loss that was repaired since.
             replica.media = media;
             replica.snapshots = snapshots;
             replica.head = head;
@@ -192,6 +205,15 @@ impl World {
         }
     }
 
+    /// Handles an opener that could not activate enough replicas. A restored replica takes the name of the record's head,
+    /// and cannot be activated if the record is then lost and the revert is undone.
+    pub(crate) fn heads_rolled_back(&mut self) {
+        let head = self.membership_store.record.tree.head.as_ref().map(|head| head.id.clone());
+        if self.replicas.iter().any(|replica| replica.past.image.is_some() && replica.head != head) {
+            self.most_rolled_back(&self.commits.config.in_sync.clone());
+        }
+    }
+
     /// Checks a rollback that the opener or the mirror has reported.
     pub(crate) fn rollback_reported(&mut self, me: EngineRef, rollback: &Rollback) {
         self.outcome.rollbacks_reported += 1;
@@ -209,8 +231,12 @@ impl World {
         }
     }
 
-    /// Records that an opener has read the superblock slots of a metadata area.
+    /// Records that an opener has read the superblock slots of a metadata area. A response that arrives after its decision is no
+    /// evidence.
     pub(crate) fn superblock_read(&mut self, me: EngineRef, slots: &[u8]) {
+        if self.process_ref(me).is_some_and(|process| process.has_decided) {
+            return;
+        }
         let record = newest_superblock(slots).map(|superblock| superblock.record);
         if let Some(record) = record.filter(|record| record.lineage == self.membership_store.record.lineage) {
             self.give_evidence(me, &record.checkpoints);

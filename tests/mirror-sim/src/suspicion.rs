@@ -106,7 +106,8 @@ impl World {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
-        let leaving: Vec<usize> = core.config().in_sync.difference(&next.in_sync).map(replica_index).collect();
+        let leaving = core.config().in_sync.difference(&next.in_sync).map(replica_index);
+        let leaving: Vec<usize> = leaving.filter(|r| process.leg_of(*r).is_some()).collect();
         if !process.verdicts.may_eject {
             process.losses.asks(leaving.into_iter(), now);
         }

@@ -41,6 +41,15 @@ impl World {
         self.nodes[node].log_image = self.nodes[node].log.clone();
     }
 
+    /// Checks that an engine does not reopen a volume whose clean close it has recorded.
+    pub(crate) fn check_reopen(&mut self, me: EngineRef, config: &Config) {
+        self.outcome.coverage.reopens += 1;
+        let record = &self.membership_store.record;
+        if record.clean && record.epoch == config.epoch && self.scenario.check_bits {
+            self.fail(format!("{me:?} reopens a volume that is recorded as closed"));
+        }
+    }
+
     pub(crate) fn begin_update(&mut self, me: EngineRef, update: Update) {
         self.post(WRITE_NS, Event::Engine { to: me, body: ToEngine::LogWritten(update) });
     }

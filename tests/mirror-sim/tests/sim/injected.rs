@@ -1,7 +1,7 @@
 //! Every injected bug must be detected within 20 000 seeds. A simulator that cannot fail proves nothing.
 
 use mirror_core::InjectedBug;
-use mirror_sim::{ModelBug, Scenario, find_by_invariants, run, shrink};
+use mirror_sim::{Focus, ModelBug, Scenario, find_by_invariants, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
@@ -26,6 +26,11 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("Rule22OldHeadDeletedAtOnce", 3128),
     ("Rule24ClearedWithoutCheckpoint", 317),
     ("Rule24PeersIgnored", 469),
+    ("Rule33LeaseFromRecordedSet", 385),
+    ("Rule33LogOfEarlierBoot", 329),
+    ("Rule33ReopenAfterClose", 326),
+    ("Rule33RestoredFenceTrusted", 325),
+    ("Rule33RolledBackCounts", 263),
 ];
 
 /// A bug that can be injected into the mirror or its simulated environment.
@@ -76,6 +81,17 @@ fn finds(bug: impl Switch, check_bits: bool, by: &[&str]) {
     if let Some((seed, _, outcome)) = found {
         println!("{bug:?}: seed {seed}: {}", outcome.violation.unwrap_or_default());
     }
+}
+
+/// Searches only the runs with one class of faults, which are a small part of the seeds.
+fn is_found_in(bug: impl Switch, focus: Focus, by: &str) {
+    let reveals = |seed: &u64| {
+        let scenario = Scenario { focus: Some(focus), check_invariants: false, ..Scenario::new(*seed) };
+        run(&bug.inject(scenario)).violation.is_some_and(|found| found.contains(by))
+    };
+    let seed = (0..SEEDS / 20).find(reveals);
+    assert!(seed.is_some(), "{bug:?} is not noticed by {by:?} in the runs that focus on {focus:?}");
+    println!("{bug:?}: seed {seed:?} with the focus {focus:?}");
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -355,7 +371,9 @@ fn rule_23_updates_by_a_manager_are_found() {
 fn every_bug_is_injected() {
     let source: String = include_str!("injected.rs").split_whitespace().collect();
     let is_injected = |bug: &str| {
-        ["is_found(", "is_found_on_disk(", "finds("].iter().any(|finds| source.contains(&format!("{finds}{bug},")))
+        ["is_found(", "is_found_on_disk(", "is_found_in(", "finds("]
+            .iter()
+            .any(|finds| source.contains(&format!("{finds}{bug},")))
     };
     let core = InjectedBug::ALL.iter().map(|bug| format!("InjectedBug::{bug:?}"));
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
@@ -554,17 +572,18 @@ fn rule_33_a_lease_wait_that_starts_at_an_ejected_replica_is_found() {
 
 #[test]
 fn rule_33_an_update_that_is_logged_after_it_is_sent_is_found() {
-    is_found(ModelBug::Rule33LoggedAfterSending, HISTORY);
+    // The opener finds an ejection that its log lacks, and refuses to continue.
+    is_found(ModelBug::Rule33LoggedAfterSending, &["a majority are healthy"]);
 }
 
 #[test]
 fn rule_33_a_restart_after_a_clean_close_is_found() {
-    is_found(ModelBug::Rule33ReopenAfterClose, HISTORY);
+    is_found_on_disk(ModelBug::Rule33ReopenAfterClose, "recorded as closed");
 }
 
 #[test]
 fn rule_33_a_log_from_an_earlier_boot_is_found() {
-    is_found(ModelBug::Rule33LogOfEarlierBoot, HISTORY);
+    is_found(ModelBug::Rule33LogOfEarlierBoot, &["is not in the recorded in-sync set"]);
 }
 
 #[test]
@@ -579,30 +598,30 @@ fn rule_34_an_ejection_of_half_without_a_verdict_is_found() {
 
 #[test]
 fn rule_34_an_idle_engine_that_ejects_usable_replicas_is_found() {
-    is_found(InjectedBug::Rule34EjectsWhileIdle, &["its own link has failed"]);
+    is_found_in(InjectedBug::Rule34EjectsWhileIdle, Focus::EngineLink, "its own link has failed");
 }
 
 #[test]
 fn rule_34_a_report_from_before_the_loss_is_found() {
-    is_found(ModelBug::Rule34OldReportsCount, &["its own link has failed"]);
+    is_found_in(ModelBug::Rule34OldReportsCount, Focus::TwoReplicas, "the volume can move or eject");
 }
 
 #[test]
 fn rule_34_slowness_that_costs_the_majority_is_found() {
-    is_found(InjectedBug::Rule34SlowBelowMajority, &["no majority remains"]);
+    is_found_in(InjectedBug::Rule34SlowBelowMajority, Focus::SomeSlow, "no majority remains");
 }
 
 #[test]
 fn rule_34_a_comparison_with_the_fastest_replica_is_found() {
-    is_found(InjectedBug::Rule34SlowAgainstFastest, &["is as slow"]);
+    is_found_in(InjectedBug::Rule34SlowAgainstFastest, Focus::SomeSlow, "is as slow");
 }
 
 #[test]
 fn rule_34_a_slow_replica_that_rejoins_is_found() {
-    is_found(InjectedBug::Rule34SlowRejoins, &["it is still slow"]);
+    is_found_in(InjectedBug::Rule34SlowRejoins, Focus::SomeSlow, "it is still slow");
 }
 
 #[test]
 fn rule_34_a_slow_replica_that_stays_is_found() {
-    is_found(InjectedBug::Rule34SlowStays, &["slow and not needed"]);
+    is_found_in(InjectedBug::Rule34SlowStays, Focus::SomeSlow, "slow and not needed");
 }
