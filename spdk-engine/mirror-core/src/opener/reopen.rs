@@ -55,13 +55,13 @@ impl Opener {
         for leg in self.legs.iter().filter(|leg| leg.changed && !log.recorded.in_sync.contains(&leg.replica)) {
             staying.remove(&leg.replica);
         }
-        if let Some(shortfall) = self.lacks_majority(&staying) {
-            return self.fail(OpenError::NoQuorum(shortfall), out);
-        }
         // A mirror without a bitmap could rebuild a replica and leave its metadata area as it is. The epoch in that area
         // would still be current, so the next opener would trust it.
         if !self.legs.iter().any(|leg| leg.meta && staying.contains(&leg.replica)) {
             return self.fail(OpenError::LogNeedsStore, out);
+        }
+        if let Some(shortfall) = self.lacks_majority(&staying) {
+            return self.fail(OpenError::NoQuorum(shortfall), out);
         }
         let Some(config) = &mut self.config else { return };
         self.legs.retain(|leg| staying.contains(&leg.replica) || config.rebuilding.contains(&leg.replica));

@@ -443,6 +443,7 @@ fn rule_12_a_member_that_is_silent_while_another_is_lost_looks_bad_too() {
     b.advance(500 * MS);
     assert!(b.updates.is_empty());
     complete_probe(&mut b, 2);
+    b.advance(1000 * MS);
     assert_eq!(b.asked().next.in_sync, set(&["a", "c"]), "it was one alone after all, and its window is over");
 }
 

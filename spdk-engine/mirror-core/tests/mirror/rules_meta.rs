@@ -264,6 +264,7 @@ fn rule_06_a_frozen_volume_with_cold_writes_is_healed_by_a_new_replica() {
     add(&mut b, 2, "c");
     b.commit();
     for _ in 0..200 {
+        b.advance(10 * MS);
         b.settle_meta();
         b.settle_io();
         if !b.updates.is_empty() {
