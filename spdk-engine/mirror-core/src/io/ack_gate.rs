@@ -90,10 +90,11 @@ fn is_same_record(a: &Config, b: &Config) -> bool {
 /// Infers the reason of a logged update. A snapshot is the only one that leaves the sets unchanged, because the owner
 /// does not reopen a volume after it has sent a revert, an expansion or a close.
 fn reason_of(before: &Config, next: &Config) -> UpdateReason {
-    if !next.in_sync.is_subset(&before.in_sync) {
-        UpdateReason::Join
-    } else if next.in_sync != before.in_sync {
+    // An ejection can also add a replica, if it replaced a join before the driver had logged that.
+    if !before.in_sync.is_subset(&next.in_sync) {
         UpdateReason::Leave
+    } else if next.in_sync != before.in_sync {
+        UpdateReason::Join
     } else if !next.rebuilding.is_subset(&before.rebuilding) {
         UpdateReason::StartRebuild
     } else if next.rebuilding != before.rebuilding {

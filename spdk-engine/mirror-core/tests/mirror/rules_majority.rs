@@ -339,3 +339,16 @@ fn rule_18_a_reopened_mirror_sends_no_data_while_an_in_sync_replica_lacks_the_bi
     b.settle();
     assert_eq!(b.result_of(write), Some(Ok(())));
 }
+
+#[test]
+fn rule_33_an_ejection_survives_a_reopen_if_the_driver_skipped_the_join_before_it() {
+    let mut first = serving(&THREE);
+    send_join(&mut first, 3, "d");
+    eject(&mut first, 2);
+    first.log.sent.remove(0);
+    let mut params = reopening(&first, &["a", "b", "d"]);
+    params.legs[2].leg = LegId(3);
+    let mut b = Bench::with_disks(params, first.disks.clone());
+    assert!(is_writable(&mut b));
+    assert_eq!(stored(&b, 0).record.in_sync, set(&["a", "b", "d"]));
+}
