@@ -169,7 +169,7 @@ impl Bench {
         self.a.engine.rpc("addax_mirror_get", json!({"name": "V"})).unwrap()[0].take()
     }
 
-    /// Commits every membership update until the condition is true.
+    /// Commits every membership update, and allows every ejection, until the condition is true.
     fn until(&mut self, what: &str, holds: impl Fn(&Value) -> bool) {
         let end = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -178,6 +178,10 @@ impl Bench {
                 return;
             }
             assert!(Instant::now() < end, "the mirror is never {what}: {mirror:#}\n{}", self.a.engine.log());
+            if let Some(round) = mirror["verdict_wait"]["round"].as_u64() {
+                let verdict = json!({"name": "V", "round": round, "verdict": "eject"});
+                self.a.engine.rpc("addax_mirror_set_verdict", verdict).unwrap();
+            }
             let wait = json!({"after": self.seen, "timeout_ms": 20});
             let answer = self.a.engine.rpc("addax_wait_events", wait).unwrap();
             for event in answer["events"].as_array().unwrap() {
