@@ -126,6 +126,10 @@ fn with_fast_failover(copies: &[&str], kinds: &[&str]) -> World {
 }
 
 impl World {
+    fn is_movable(&self) -> bool {
+        crate::failover::is_movable(&self.truth, self.truth.volumes.get("v").unwrap(), "n1")
+    }
+
     /// The pods of n1, and whether it has the taint of fast pod failover.
     fn pods_and_taint(&mut self) -> (String, bool) {
         let pods: Vec<String> = self.view("n1").pods.iter().flatten().map(|(uid, _)| uid.clone()).collect();
@@ -187,7 +191,7 @@ fn rule_34_a_pod_leaves_a_node_whose_storage_link_has_failed() {
     world.set_links("n1", false);
     world.seconds(7);
     assert_eq!(world.pods_and_taint(), (String::new(), true));
-    assert_eq!((world.truth.agents["n1"].engines["v"].movable, world.in_sync("v")), (Some(true), 3));
+    assert_eq!((world.is_movable(), world.in_sync("v")), (true, 3));
     world.want("v", Some("n2"));
     world.seconds(4);
     assert_eq!((world.server(), world.in_sync("v")), (Some("n2"), 2));
@@ -205,7 +209,7 @@ fn rule_34_a_volume_is_not_movable_without_the_setting_or_with_a_pod_that_stays(
         world.set_links("n1", false);
         world.seconds(30);
         assert_eq!(world.pods_and_taint(), (kinds.join(" "), false));
-        assert_eq!(world.truth.agents["n1"].engines["v"].movable, Some(false));
+        assert!(!world.is_movable());
     }
 }
 
