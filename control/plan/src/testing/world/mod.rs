@@ -257,8 +257,9 @@ impl World {
                 self.space.forget(name);
                 Ok(())
             }
-            AgentCall::StartEngine { volume, replicas, allowed_hosts, access_policy, own_process, .. } => {
+            AgentCall::StartEngine { volume, replicas, allowed_hosts, access_policy, own_process, movable, .. } => {
                 self.open(node, volume, replicas, allowed_hosts)?;
+                self.agent(node).engines.get_mut(volume).unwrap().movable = Some(*movable);
                 self.agent(node).engines.get_mut(volume).unwrap().access.access_policy = access_policy.clone();
                 self.agent(node).engines.get_mut(volume).unwrap().program = own_process.as_deref().map(upkeep::started);
                 Ok(())

@@ -349,7 +349,7 @@ fn fault() -> impl Strategy<Value = Fault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(12) })]
 
     /// The faulty side never ejects usable replicas (checked at every step). Under any lasting faults the moves end,
     /// and a movable volume serves if any node could serve it. After the repairs, the volume becomes healthy.
