@@ -9,10 +9,12 @@ use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use nvme_test_host::{Host, Names, Queue, WireError};
 use nvme_wire::admin::{AdminCommand, GetLogPage};
+use nvme_wire::command::opcode;
 use nvme_wire::discovery::{DiscoveryLog, subtype};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
+use nvme_wire::features::AsyncEvent;
 use nvme_wire::log::lid;
-use nvme_wire::{DISCOVERY_NQN, Sgl};
+use nvme_wire::{DISCOVERY_NQN, Sgl, Sqe};
 use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:v";
@@ -30,14 +32,20 @@ fn address(path: &Value, port: &str) -> SocketAddr {
     format!("{}:{}", path["listener"]["traddr"].as_str().unwrap(), path["listener"][port]).parse().unwrap()
 }
 
-/// Returns the addresses of the subsystems that the discovery service of a path's node lists for a host.
-fn discover(path: &Value, host: &str) -> Result<BTreeSet<SocketAddr>, WireError> {
+/// Connects a persistent discovery controller on a path's node, and returns its admin queue.
+fn connect_discovery(path: &Value, host: &str) -> Result<Queue, WireError> {
     let mut admin = Queue::open(address(path, "discoveryPort"))?;
-    let connect = Connect { sqsize: 31, ..Connect::default() };
+    let connect = Connect { sqsize: 31, kato_ms: 120_000, ..Connect::default() };
     let (sqe, data) = Names::new(DISCOVERY_NQN, host).connect_command(connect, CNTLID_DYNAMIC)?;
     admin.execute(sqe, &data)?;
     let enable = nvme_test_host::configure(nvme_wire::property::Configuration::enabled());
     admin.execute(enable.to_sqe(0, Sgl::NONE), &[])?;
+    Ok(admin)
+}
+
+/// Returns the addresses of the subsystems that the discovery service of a path's node lists for a host.
+fn discover(path: &Value, host: &str) -> Result<BTreeSet<SocketAddr>, WireError> {
+    let mut admin = connect_discovery(path, host)?;
     let page = GetLogPage { lid: lid::DISCOVERY, bytes: 8192, ..GetLogPage::default() };
     let (_, log) = admin.execute(AdminCommand::GetLogPage(page).to_sqe(0, 0, Sgl::transport(8192)), &[])?;
     let entries = DiscoveryLog::parse(&log).unwrap().entries;
@@ -115,9 +123,12 @@ fn every_path_is_discovered_and_enforces_the_access_policy() {
     wait_closed(third);
     lists(&paths[2], HOST, &all);
     assert!(connect(&paths[2], HOST).is_err());
+    let mut discovery = connect_discovery(&paths[2], OTHER_HOST).unwrap();
     cluster.cli(&[&attach[..], &[OTHER_HOST, "--no-auth"]].concat()).unwrap();
     let (other, _queue) = wait(|| connect(&paths[2], OTHER_HOST), Result::is_ok).unwrap();
     lists(&paths[2], HOST, &BTreeSet::new());
+    let (notice, _) = discovery.execute(Sqe::new(opcode::admin::ASYNC_EVENT_REQUEST, 0, 0, Sgl::NONE), &[]).unwrap();
+    assert_eq!(notice.dw0.get(), AsyncEvent::DiscoveryChange.dw0());
 
     // A detach removes all paths, even one whose agent has restarted since it was created.
     let agent = cluster.processes_of_role("node-3", "agent");
