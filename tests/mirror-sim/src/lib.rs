@@ -2,7 +2,8 @@
 //!
 //! *What it is.* Two engines, three replicas with disks and sessions, one membership store, and a network that delays,
 //! drops and partitions. Hosts write unique values and retry, and one host keeps reading from a superseded engine. A
-//! manager opens the volume on another node when it suspects the engine. The engines run the product's own
+//! manager opens the volume on another node when it suspects the engine, and decides which side of a fault leaves. Agents
+//! log membership updates, and restart engines from that log while the API server is down. The engines run the product's own
 //! `mirror_core::Mirror` and `mirror_core::Opener`. The seed determines the whole run.
 //!
 //! *Checks.*
@@ -11,11 +12,15 @@
 //!   than an earlier read ([`history`]).
 //! - Every record that the membership store accepts is a valid successor: the in-sync set is never empty or below its
 //!   minimum, the configuration number rises, and the epoch never falls.
-//! - The engine that owns the epoch never reads from a replica outside the recorded in-sync set.
+//! - The engine that owns the epoch never reads from a replica outside the committed in-sync set. The simulator judges
+//!   by itself which update is committed, and no engine uses an update earlier or an ejected replica later ([`commits`]).
+//! - A command completes within a bound while the engine's node and a majority are healthy (rule 33, [`progress`]).
+//! - An engine whose own link has failed does not eject usable replicas (rule 34, [`planner`]).
+//! - A replica is slow only in comparison with its peers, and slowness never costs a majority ([`slowness`]).
 //! - An engine that reaches no replica ejects none.
 //! - A replica never admits an epoch below one that it admitted before.
 //! - A superseded engine acknowledges no write that it received after it was superseded.
-//! - Write data is sent only when the write-intent bits of its regions are set on the disks of all recorded in-sync
+//! - Write data is sent only when the write-intent bits of its regions are set on the disks of all committed in-sync
 //!   replicas (rules 9 and 18). A bit is cleared only when all of them have flushed the region, and only dirty regions
 //!   are resynchronized.
 //! - A rebuild copies only regions that may have changed since the replica left ([`delta`]).
