@@ -72,7 +72,9 @@ impl Reference {
 pub(crate) enum Finding {
     /// There were too few samples, or too little I/O for the difference to matter.
     Unknown,
-    Normal,
+    Normal {
+        reference: Reference,
+    },
     Slow {
         mean: Nanos,
         reference: Reference,
@@ -85,7 +87,7 @@ pub(crate) fn compare(own: Tally, reference: Option<Reference>, factor: u64, ela
     let excess = mean.saturating_sub(reference.mean);
     let excess_min = if reference.is_local_only { EXCESS_OVER_LOCAL_MIN_NS } else { EXCESS_MIN_NS };
     if mean < reference.mean.saturating_mul(factor) || excess < excess_min {
-        Finding::Normal
+        Finding::Normal { reference }
     } else if excess.saturating_mul(own.count) < elapsed / DELAY_DIVISOR {
         Finding::Unknown
     } else {

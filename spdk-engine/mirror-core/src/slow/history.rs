@@ -1,7 +1,7 @@
 //! The state machine that turns the findings about one leg into a conclusion.
 //!
 //! ```text
-//!            score reaches TRIAL_SCORE             slow in every window
+//!            score reaches TRIAL_SCORE             slow in two windows
 //! Watched ───────────────────────────▶ OnTrial ───────────────────────▶ Conclusion::Slow
 //!    ▲                                  │    ▲
 //!    └──────── not slow: pause ─────────┘    └── Probed (a replica that left as slow; if it still is: Conclusion::Slow)
@@ -20,6 +20,7 @@ use crate::slow::compare::{Finding, Reference, SLOW_FACTOR, STILL_SLOW_FACTOR};
 const SUSPECT_SCORE: u8 = 2;
 const TRIAL_SCORE: u8 = 12;
 const TRIAL_WINDOWS: u8 = 2;
+const TRIAL_SPARE_WINDOWS: u8 = 3;
 const PROBED_WINDOWS: u8 = 2;
 /// The pause after a trial that the leg has passed. It quadruples with each further one.
 const PAUSE_FIRST_WINDOWS: u64 = 2;
@@ -51,6 +52,8 @@ pub(crate) enum Conclusion {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct History {
     phase: Phase,
+    /// Number of inconclusive windows that the current trial may still skip.
+    spare_windows: u8,
     score: u8,
     is_slow: bool,
     /// The replica left as slow, and has not shown yet that it is fast again.
@@ -106,7 +109,7 @@ impl History {
                     self.reads_avoid_until = window.saturating_add(AVOID_READS_WINDOWS);
                 }
             }
-            (_, Finding::Normal) => self.slow_read_windows = 0,
+            (_, Finding::Normal { .. }) => self.slow_read_windows = 0,
             (_, Finding::Unknown) => {}
         }
         None
@@ -123,7 +126,13 @@ impl History {
             (Phase::OnTrial { windows_left }, Finding::Slow { .. }) => {
                 self.phase = Phase::OnTrial { windows_left: windows_left - 1 };
             }
-            (Phase::OnTrial { .. }, Finding::Normal | Finding::Unknown) => {
+            // The peers carry the load, and only the leg is faster than before. A lossy link has such windows.
+            (Phase::OnTrial { .. }, Finding::Normal { reference })
+                if self.spare_windows > 0 && reference.mean <= self.slow_mean / SLOW_FACTOR =>
+            {
+                self.spare_windows -= 1;
+            }
+            (Phase::OnTrial { .. }, Finding::Normal { .. } | Finding::Unknown) => {
                 self.phase = Phase::Watched;
                 self.is_returning = false;
                 self.pause = (self.pause * 4).clamp(PAUSE_FIRST_WINDOWS, PAUSE_MAX_WINDOWS);
@@ -149,9 +158,10 @@ impl History {
                 // A leg that is known to be slow and must stay needs no further trial.
                 if self.score == TRIAL_SCORE && (!self.is_slow || (may_leave && !reference.is_local_only)) {
                     self.phase = Phase::OnTrial { windows_left: TRIAL_WINDOWS };
+                    self.spare_windows = TRIAL_SPARE_WINDOWS;
                 }
             }
-            Finding::Slow { .. } | Finding::Normal => self.score = self.score.saturating_sub(1),
+            Finding::Slow { .. } | Finding::Normal { .. } => self.score = self.score.saturating_sub(1),
             Finding::Unknown => {}
         }
         (self.score == 0 && std::mem::take(&mut self.is_slow)).then_some(Conclusion::Recovered)

@@ -391,3 +391,16 @@ fn rule_34_a_slow_replica_that_was_ejected_as_hung_is_tested_too() {
     load.run(5);
     assert_eq!(load.drops, [(LegId(2), DropReason::Lost), (LegId(2), DropReason::Slow)]);
 }
+
+#[test]
+fn rule_34_a_good_second_does_not_clear_a_replica_on_trial() {
+    let mut load = Load::new(&[FAST, FAST, SLOW_DISK], 4, 100, 1);
+    while load.writes[0] == load.writes[2] {
+        load.run(1);
+    }
+    load.devices[2] = FAST;
+    load.run(2);
+    load.devices[2] = SLOW_DISK;
+    load.run(3);
+    assert_eq!(load.drops, [(LegId(2), DropReason::Slow)]);
+}
