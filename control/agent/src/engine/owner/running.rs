@@ -28,7 +28,7 @@ use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
 use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
-use crate::rpc::{LegParams, LegState, MirrorState, MirrorStatus};
+use crate::rpc::{FailureCause, LegParams, LegState, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
 impl Owner {
@@ -157,7 +157,11 @@ impl Owner {
     fn unconnected_targets(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
-        let targets = open.config.rebuilding.iter().filter(|replica| !has_leg(replica));
+        // The record lists a slow target until the mirror has removed it. Connecting it again would bypass its backoff.
+        let is_slow = |replica: &String| {
+            open.departures.iter().any(|left| left.replica == *replica && left.cause == FailureCause::Slow)
+        };
+        let targets = open.config.rebuilding.iter().filter(|replica| !has_leg(replica) && !is_slow(replica));
         targets.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
     }
 
