@@ -17,8 +17,8 @@
 //!   to it has completed, which may be after `HostDone` if a leg was dropped.
 //! - Append every [`Action::Update`] to a durable [`crate::UpdateLog`], in order, and report that with
 //!   [`Input::UpdateLogged`]. Only then send it to the membership store. Logging must not wait for the response to an
-//!   earlier update (rule 33). A driver that keeps no log omits `UpdateLogged`, and every ejection then needs the store.
-//!   An update may be skipped entirely once a later one has been requested.
+//!   earlier update (rule 33). A driver that keeps no log omits `UpdateLogged`, and every ejection then needs the
+//!   store. An update may be skipped entirely once a later one has been requested.
 //! - Complete the latest `Update` with one [`Input::UpdateAnswer`] within the driver's own timeout. Report a timeout as
 //!   [`UpdateOutcome::Unknown`]. The mirror ignores responses to earlier requests.
 //! - After [`Event::VerdictNeeded`], either provide an [`Input::Verdict`] or close the mirror to move the volume (rule

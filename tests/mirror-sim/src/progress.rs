@@ -38,7 +38,7 @@ pub(crate) struct Progress {
 }
 
 impl World {
-    /// Records an event after which the bounds start anew, such as the crash of the engine.
+    /// Records an event after which the bounds restart, such as the crash of the engine.
     pub(crate) fn restart_bounds(&mut self) {
         self.progress.majority_since = self.now;
         self.progress.verdict_since = self.now;

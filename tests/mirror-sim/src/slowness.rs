@@ -4,7 +4,7 @@
 //! latency spikes, so it also compares the mirror's findings with the true speeds of the disks:
 //! - A replica is reported as slow only if it was slow and its in-sync peers were not. A cluster that is slow everywhere
 //!   therefore ejects nothing.
-//! - The only slow replica leaves within [`EJECTION_NS`] while hosts write, if the volume can do without it.
+//! - The only slow replica leaves within [`EJECTION_NS`] while hosts write, unless the volume needs it.
 //! - It does not join again while it is still slow and not needed.
 
 use crate::engine::Job;

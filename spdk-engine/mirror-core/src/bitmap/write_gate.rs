@@ -20,8 +20,8 @@
 //! also begins when a checkpoint is due, even if there is no region to clear.
 //!
 //! *Invariants.* The data of a write is sent only when the bits of all its regions are durable on every expected leg.
-//! Only one round runs at a time. A reopened mirror neither writes nor clears a bit while an in-sync replica has no leg,
-//! because that replica could neither store the bit nor flush.
+//! Only one round runs at a time. A reopened mirror neither writes nor clears a bit while an in-sync replica has no
+//! leg, because that replica could neither store the bit nor flush.
 //!
 //! *Failures.* A lost leg is waited for until it reconnects or is ejected, so a bit that cannot become durable delays a
 //! write like a missing completion. A leg that cannot flush is ejected. If the last in-sync replica fails its flush, it

@@ -1,9 +1,10 @@
 //! The steady state, in which only host I/O happens.
 //!
 //! Most inputs are host commands and successful completions that arrive while every replica is connected, no change of
-//! the in-sync set and no copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Mirror::run`]
-//! examines. After each call of that function (a *full pass*), [`Mirror::update_steady_state`] determines whether the
-//! mirror is in this state and for how long. While the state lasts, these inputs skip the full pass.
+//! the in-sync set and no copy is in progress, and no deadline has expired. Such inputs cannot change anything that
+//! [`Mirror::run`] examines. After each call of that function (a *full pass*), [`Mirror::update_steady_state`]
+//! determines whether the mirror is in this state and for how long. While the state lasts, these inputs skip the full
+//! pass.
 //!
 //! *Invariants.* Only a full pass enters the steady state. Any input other than a host command or a successful
 //! completion ends it, as does any flag with which host I/O requests more work ([`Mirror::has_pending_work`]).

@@ -32,7 +32,8 @@ impl UpdateLog {
         Self { committed: recorded.config_number, recorded, sent: Vec::new(), reopens: 0 }
     }
 
-    /// Adds the content of an [`crate::Action::Update`]. Returns `true` if the log has changed and must be stored again.
+    /// Adds the content of an [`crate::Action::Update`]. Returns `true` if the log has changed and must be stored
+    /// again.
     pub fn append(&mut self, expect: &ConfigVersion, committed: ConfigNumber, next: &Config) -> bool {
         let before = self.clone();
         let position = |config: &Config| (config.config_number, config.clean);

@@ -10,8 +10,8 @@
 //! replicas are a majority of every unsettled set. An opener that has fenced half of the newest set that it knows has
 //! therefore seen every commit.
 //!
-//! *Failures.* The ejection waits for the store if a remaining replica has no metadata area, was rolled back, or ignores
-//! flushes (rule 28), because an opener could not rely on finding the ejection there.
+//! *Failures.* The ejection waits for the store if a remaining replica has no metadata area, was rolled back, or
+//! ignores flushes (rule 28), because an opener could not rely on finding the ejection there.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,10 @@
 //! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12,
 //! 33, 34).
 //!
-//! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_update`] compares the flags with
-//! the record and requests the most urgent update: leave, snapshot, revert, expand, abandon a rebuild, start a rebuild,
-//! join, close. All but the first wait until the store has confirmed the earlier ones. An update takes effect only when
-//! it is committed, by the store or on the superblocks ([`majority`]).
+//! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_update`] compares the flags
+//! with the record and requests the most urgent update: leave, snapshot, revert, expand, abandon a rebuild, start a
+//! rebuild, join, close. All but the first wait until the store has confirmed the earlier ones. An update takes effect
+//! only when it is committed, by the store or on the superblocks ([`majority`]).
 //!
 //! *Handling of an in-sync replica whose connection is lost.*
 //!
@@ -463,8 +463,8 @@ impl Mirror {
         let marked = |role| self.legs.iter().filter(is_marked).filter(move |l| l.role == role).map(|l| &l.replica);
         let sent = self.legs.mask(|l| l.role == Role::Member && !latest.contains(&l.replica)).len();
         // A failed write can mark more replicas than strict mode lets leave. The others stay required, so the volume
-        // freezes instead of acknowledging on too few replicas. A replica whose join is unsettled leaves like the others,
-        // but does not replace one, because it is not a source yet.
+        // freezes instead of acknowledging on too few replicas. A replica whose join is unsettled leaves like the
+        // others, but does not replace one, because it is not a source yet.
         let members = marked(Role::Member).take(self.may_leave().saturating_sub(sent));
         let leaving = self.absent.intersection(latest).chain(members).chain(marked(Role::Admitted));
         let mut leaving = leaving.take(latest.len().saturating_sub(self.members_min())).peekable();

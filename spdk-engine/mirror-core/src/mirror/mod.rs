@@ -135,7 +135,8 @@ pub struct Mirror {
     pub(crate) barrier: Option<LockKey>,
     /// Replicas whose rebuild was abandoned but that are still in `R`.
     pub(crate) abandoned: Vec<ReplicaId>,
-    /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are ejected.
+    /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are
+    /// ejected.
     pub(crate) absent: BTreeSet<ReplicaId>,
     /// State of the wait for a verdict (rule 34).
     pub(crate) verdicts: Verdicts,

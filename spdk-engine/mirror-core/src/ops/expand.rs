@@ -12,16 +12,16 @@
 //! have stored the record in the new layout. Earlier writes need no write-intent bit, because they are flushed and
 //! covered by a checkpoint (rule 24).
 //!
-//! Writes are not paused for a membership store that is late (rule 33). The expansion is then *deferred*: hosts continue
-//! in the old layout, and the stages start again when the store has responded. If the new size is recorded by then,
-//! `Recording` is skipped.
+//! Writes are not paused for a membership store that is late (rule 33). The expansion is then *deferred*: hosts
+//! continue in the old layout, and the stages start again when the store has responded. If the new size is recorded by
+//! then, `Recording` is skipped.
 //!
 //! *Invariants.*
 //! - The new size is recorded only when every replica in `S` has been expanded.
 //! - The new size is reported ([`Action::ExpandDone`](crate::Action::ExpandDone)) only when every replica in `S` has
 //!   stored it.
-//! - No metadata is written from `Settling` until the layout changes or the expansion is deferred, so a write in the old
-//!   layout cannot corrupt the new one.
+//! - No metadata is written from `Settling` until the layout changes or the expansion is deferred, so a write in the
+//!   old layout cannot corrupt the new one.
 //! - An expansion starts only when there is no dirty region, rebuild, snapshot or revert. No replica joins while it
 //!   runs.
 //!
