@@ -869,7 +869,7 @@ spec:
       expression: "request.userInfo.username.matches('^system:serviceaccount:addax-system:addax-(manager|agent|csi-node|host-.+)$')"
   matchConstraints:
     resourceRules:
-      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, nodes/status, pods] }
       - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [backingimages, engineimages, nodes, recurringjobs] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
@@ -913,7 +913,7 @@ spec:
     # A shorter retention would make the backup controller delete backups.
     - message: a node may not change the spec of a RecurringJob
       expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec
-    # RBAC allows the remaining three only if the node-down settings are enabled.
+    # RBAC allows the remaining four only if fast pod failover or the node-down settings are enabled.
     - message: a node may delete only pods that have a persistent volume and that a StatefulSet or ReplicaSet recreates
       expression: >-
         variables.resource != '/pods' || object == null &&
@@ -921,12 +921,21 @@ spec:
         oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind in ['StatefulSet', 'ReplicaSet'])
     - message: a node may delete only the VolumeAttachments of csi.addax.io
       expression: variables.resource != 'storage.k8s.io/volumeattachments' || oldObject.spec.attacher == 'csi.addax.io'
-    - message: a node may change only the out-of-service taint of a Kubernetes Node
+    - message: a node may change only the taints out-of-service and addax.io/unreachable of a Kubernetes Node
       expression: >-
         variables.resource != '/nodes' || variables.keepsMetadata && object.metadata.?annotations == oldObject.metadata.?annotations &&
         [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'taints' || object.spec[?field] == oldObject.spec[?field])) &&
-        object.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service') ==
-        oldObject.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service')
+        [[object, oldObject].map(node, node.spec.?taints.orValue([]).filter(taint,
+          taint.key != 'node.kubernetes.io/out-of-service' && (taint.key != 'addax.io/unreachable' || taint.effect != 'NoSchedule')))
+        ].all(others, others[0] == others[1])
+    - message: a node may change the status of a Kubernetes Node only by removing volumes of csi.addax.io from volumesInUse
+      expression: >-
+        variables.resource != '/nodes' ||
+        [object.status, oldObject.status].all(status, status.all(field,
+          field == 'volumesInUse' || object.status[?field] == oldObject.status[?field])) &&
+        object.status.?volumesInUse.orValue([]).all(name, name in oldObject.status.?volumesInUse.orValue([])) &&
+        oldObject.status.?volumesInUse.orValue([]).all(name,
+          name.startsWith('kubernetes.io/csi/csi.addax.io^') || name in object.status.?volumesInUse.orValue([]))
 ---
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -450,6 +450,7 @@ spec:
                       - DataLost
                       - NoSource
                       - OperationMissed
+                      - Slow
                       nullable: true
                       type: string
                     message:

@@ -119,6 +119,30 @@ spec:
               engineIncarnation:
                 description: Incarnation ID of the data-plane process. It changes when the process restarts.
                 type: string
+              hostListener:
+                description: Addresses at which hosts reach the node's data-plane process.
+                nullable: true
+                properties:
+                  discoveryPort:
+                    description: Port of the discovery service.
+                    format: int32
+                    maximum: 65535.0
+                    minimum: 1.0
+                    type: integer
+                  traddr:
+                    description: IP address.
+                    type: string
+                  trsvcid:
+                    description: Port of the volume's subsystem.
+                    format: int32
+                    maximum: 65535.0
+                    minimum: 1.0
+                    type: integer
+                required:
+                - discoveryPort
+                - traddr
+                - trsvcid
+                type: object
               image:
                 description: |-
                   Last EngineImage that ran successfully as the data plane. Empty for the executable that was installed with the
@@ -174,6 +198,19 @@ spec:
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
+              paths:
+                additionalProperties:
+                  description: A path as the agent of its node reports it.
+                  properties:
+                    message:
+                      description: Why it has not.
+                      type: string
+                    ready:
+                      description: Whether the data plane has applied the path.
+                      type: boolean
+                  type: object
+                description: The paths that the agent offers for volumes with failover, by volume.
+                type: object
               version:
                 description: Version of the agent.
                 type: string

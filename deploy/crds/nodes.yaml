@@ -448,6 +448,30 @@ spec:
                 description: Status of each disk, by name.
                 maxProperties: 128
                 type: object
+              flappingPeers:
+                additionalProperties:
+                  description: Recent losses of another node on the storage network.
+                  properties:
+                    count:
+                      description: Number of recent losses.
+                      format: int32
+                      minimum: 0.0
+                      type: integer
+                    heldBack:
+                      description: >-
+                        Whether the node should be avoided for failovers, placement and rebuilds. This
+                        takes effect if two nodes set it.
+                      type: boolean
+                    reachedAt:
+                      description: Time at which the node was reached again. Unset while it is lost.
+                      format: date-time
+                      nullable: true
+                      type: string
+                  required:
+                  - count
+                  type: object
+                description: Other nodes that this node has recently lost on the storage network, by name.
+                type: object
               kubernetes:
                 description: >-
                   State of the Kubernetes Node with the same name. Unset if there has never been
@@ -470,6 +494,36 @@ spec:
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
+              storageNetwork:
+                description: >-
+                  Other nodes that this node reaches on the storage network. Unset while the
+                  node's agent is down.
+                nullable: true
+                properties:
+                  address:
+                    description: "`ip:port` at which the node's data plane answers probes. Unset while the data plane restarts."
+                    type: string
+                  completedRound:
+                    description: Latest round of probes that this node has completed.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                  peers:
+                    additionalProperties:
+                      description: Result of one node's probes of another node's data plane.
+                      enum:
+                      - reached
+                      - refused
+                      - unreachable
+                      type: string
+                    description: Result for each other node, by name. A node whose result is unknown is absent.
+                    type: object
+                  requestedRound:
+                    description: Latest round of probes that this node has requested from all nodes.
+                    format: int64
+                    minimum: 0.0
+                    type: integer
+                type: object
               version:
                 description: Version of the manager.
                 type: string

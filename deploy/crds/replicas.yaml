@@ -72,6 +72,13 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              flapCount:
+                description: >-
+                  Number of recent times that the replica left the in-sync set. From the third,
+                  its rebuild is held back for a growing time.
+                format: int32
+                minimum: 0.0
+                type: integer
               fullCloneOf:
                 description: |-
                   UUID of the source snapshot of a full clone, whose data is copied from other replicas. Empty if the replica is
@@ -121,6 +128,9 @@ spec:
                     type: string
                   outOfSpace:
                     description: Whether the replica's disk ran out of space.
+                    type: boolean
+                  slow:
+                    description: Whether the replica was persistently slower than its peers.
                     type: boolean
                 type: object
               lastHealthyAt:

@@ -109,6 +109,17 @@ spec:
             self.metadata.name != 'engine-upgrade-wait-seconds' || !has(self.spec.value) ||
             self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
             int(self.spec.value) >= 0 && int(self.spec.value) <= 604800)
+        - message: fast-pod-failover must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'fast-pod-failover' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: >-
+            hold-back-max-seconds must be a whole number from 0 to 3600, or empty for the
+            default
+          rule: >-
+            self.metadata.name != 'hold-back-max-seconds' || !has(self.spec.value) ||
+            self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 3600)
         - message: node-down-out-of-service-taint must be true or false, or empty for the default
           rule: >-
             self.metadata.name != 'node-down-out-of-service-taint' || !has(self.spec.value)
@@ -227,6 +238,10 @@ spec:
           rule: >-
             self.metadata.name != 'replica-zone-soft-anti-affinity' ||
             !has(self.spec.value) || self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: slow-replica-ejection must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'slow-replica-ejection' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['true', 'false']
         - message: >-
             snapshot-max-count must be a whole number from 0 to 500, or empty for the
             default

@@ -1185,9 +1185,70 @@ spec:
                   Whether the volume is attached only for maintenance: a snapshot, an expansion, a revert, a rebuild or an eviction. No host
                   can connect, and a request to attach the volume takes precedence.
                 type: boolean
+              nextControllerIdRange:
+                description: Index of the controller ID range that the next new path gets.
+                format: int32
+                maximum: 62.0
+                minimum: 0.0
+                type: integer
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
+              paths:
+                description: >-
+                  The active path and the standby paths of a volume that is attached with
+                  failover, ordered by node.
+                items:
+                  description: A node through which hosts reach a volume, now or after a move or failover.
+                  properties:
+                    controllerIdRange:
+                      description: Index of the range from which the standby path assigns controller IDs.
+                      format: int32
+                      maximum: 62.0
+                      minimum: 0.0
+                      type: integer
+                    listener:
+                      description: Addresses of the path. Discovery lists the path only while they are set.
+                      nullable: true
+                      properties:
+                        discoveryPort:
+                          description: Port of the discovery service.
+                          format: int32
+                          maximum: 65535.0
+                          minimum: 1.0
+                          type: integer
+                        traddr:
+                          description: IP address.
+                          type: string
+                        trsvcid:
+                          description: Port of the volume's subsystem.
+                          format: int32
+                          maximum: 65535.0
+                          minimum: 1.0
+                          type: integer
+                      required:
+                      - discoveryPort
+                      - traddr
+                      - trsvcid
+                      type: object
+                    message:
+                      description: Why the path is unavailable.
+                      type: string
+                    node:
+                      description: Name of the node.
+                      type: string
+                    state:
+                      default: unavailable
+                      description: State of the path.
+                      enum:
+                      - unavailable
+                      - standby
+                      - active
+                      type: string
+                  required:
+                  - node
+                  type: object
+                type: array
               previousReverts:
                 description: |-
                   IDs of up to 100 earlier revert requests. A request that reuses one is rejected, so that applying an old
@@ -1248,6 +1309,9 @@ spec:
                           type: string
                         outOfSpace:
                           description: Whether the replica's disk ran out of space.
+                          type: boolean
+                        slow:
+                          description: Whether the replica was persistently slower than its peers.
                           type: boolean
                       type: object
                     count:
