@@ -976,7 +976,10 @@ impl World {
                 self.trace(|| {
                     format!("{me:?} asks to update to {} {:?}: {reason:?}", next.config_number, next.in_sync)
                 });
-                if reason == UpdateReason::Leave && self.process(me).is_some_and(|p| p.alone) {
+                // After a restart, the opener has decided on the replicas that have no leg.
+                let ejects_leg =
+                    |p: &Process| p.verdicts.latest.minus(Set::of(&next.in_sync)).iter().any(|r| p.leg_of(r).is_some());
+                if reason == UpdateReason::Leave && self.process_ref(me).is_some_and(|p| p.alone && ejects_leg(p)) {
                     return self.fail(format!("{me:?} ejects members although it reaches none itself"));
                 }
                 if reason == UpdateReason::Leave {

@@ -113,7 +113,9 @@ impl World {
         if self.is_paused(active.node) {
             return self.rng.permille(150);
         }
-        self.process(active).is_none_or(|p| matches!(p.job, Job::Finished))
+        // An opener may have raised the epoch and died before it fenced a replica, so the engine notices nothing.
+        let owner = self.faults_over.then(|| self.membership_store.read()).flatten().map(|record| record.epoch);
+        self.process(active).is_none_or(|p| matches!(p.job, Job::Finished) || owner > Some(p.epoch))
     }
 
     pub(crate) fn became_ready(&mut self, engine: EngineRef) {

@@ -1,35 +1,38 @@
 //! Every injected bug must be detected within 20 000 seeds. A simulator that cannot fail proves nothing.
 
 use mirror_core::InjectedBug;
-use mirror_sim::{Focus, ModelBug, Scenario, find_by_invariants, run, shrink};
+use mirror_sim::{Fault, FaultKind, Focus, ModelBug, Restore, Scenario, Shutdown, find_by_invariants, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
 /// Seeds that last revealed the rarer bugs. They are tried first, which saves minutes. An outdated entry only makes its
 /// test slower; `--nocapture` prints the new seed.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
-    ("Rule01CacheLossIgnored", 853),
+    ("Rule01AnySource", 202),
+    ("Rule01CacheLossIgnored", 263),
+    ("Rule01HostsStay", 208),
     ("Rule06BrokenNeedNotCarry", 4701),
-    ("Rule08StampsByNumber", 2678),
-    ("Rule09JoinWithoutStamps", 681),
-    ("Rule12HungAlone", 990),
-    ("Rule13NoDrain", 340),
-    ("Rule16ClockStops", 1384),
-    ("Rule16IdleOverstated", 503),
-    ("Rule16LastOwnerDead", 771),
-    ("Rule17LateCommands", 593),
-    ("Rule18ReadInherited", 118),
-    ("Rule19SnapshotUnflushed", 556),
+    ("Rule08StampsByNumber", 405),
+    ("Rule09DirtyNotStamped", 294),
+    ("Rule09JoinWithoutStamps", 453),
+    ("Rule09RevertKeepsStamps", 68),
+    ("Rule12EjectAlthoughSuspect", 210),
+    ("Rule12OneByOne", 69),
+    ("Rule13FencedCountsAsDone", 94),
+    ("Rule13NoDrain", 181),
+    ("Rule14EpochForgotten", 61),
+    ("Rule16ClockStops", 156),
+    ("Rule16IdleOverstated", 232),
+    ("Rule16LastOwnerDead", 232),
     ("Rule21ReadUnfenced", 14205),
-    ("Rule21ReadsBeforeCarried", 6774),
-    ("Rule22DeleteAtOnce", 1188),
     ("Rule22OldHeadDeletedAtOnce", 3128),
-    ("Rule24ClearedWithoutCheckpoint", 317),
-    ("Rule24PeersIgnored", 469),
+    ("Rule24CleanOpenUnchecked", 86),
+    ("Rule24PeersIgnored", 113),
+    ("Rule24ReconnectWithoutResync", 126),
     ("Rule33LeaseFromRecordedSet", 385),
     ("Rule33LogOfEarlierBoot", 329),
-    ("Rule33ReopenAfterClose", 326),
-    ("Rule33RestoredFenceTrusted", 325),
+    ("Rule33OneReplicaOpens", 263),
+    ("Rule33RestoredFenceTrusted", 841),
     ("Rule33RolledBackCounts", 263),
 ];
 
@@ -85,13 +88,28 @@ fn finds(bug: impl Switch, check_bits: bool, by: &[&str]) {
 
 /// Searches only the runs with one class of faults, which are a small part of the seeds.
 fn is_found_in(bug: impl Switch, focus: Focus, by: &str) {
+    search(bug, |seed| Scenario { focus: Some(focus), ..Scenario::new(seed) }, &[by]);
+}
+
+/// Searches runs with faults that favor the bug, which random faults reveal only after thousands of seeds.
+fn is_found_with(bug: impl Switch, faults: &[Vec<Fault>], by: &[&str]) {
+    let faults = Some(faults.concat());
+    search(bug, |seed| Scenario { faults: faults.clone(), focus: None, check_bits: false, ..Scenario::new(seed) }, by);
+}
+
+fn search(bug: impl Switch, scenario: impl Fn(u64) -> Scenario, by: &[&str]) {
     let reveals = |seed: &u64| {
-        let scenario = Scenario { focus: Some(focus), check_invariants: false, ..Scenario::new(*seed) };
-        run(&bug.inject(scenario)).violation.is_some_and(|found| found.contains(by))
+        let scenario = bug.inject(Scenario { check_invariants: false, ..scenario(*seed) });
+        run(&scenario).violation.is_some_and(|found| by.iter().any(|what| found.contains(what)))
     };
-    let seed = (0..SEEDS / 20).find(reveals);
-    assert!(seed.is_some(), "{bug:?} is not noticed by {by:?} in the runs that focus on {focus:?}");
-    println!("{bug:?}: seed {seed:?} with the focus {focus:?}");
+    let seed = (0..SEEDS).find(reveals);
+    assert!(seed.is_some(), "{bug:?} is not noticed by {by:?} within {SEEDS} seeds");
+    println!("{bug:?}: seed {}", seed.unwrap_or_default());
+}
+
+/// Returns a fault that starts at each of these times. All times are in milliseconds.
+fn at(starts: impl IntoIterator<Item = u64>, duration: u64, kind: FaultKind) -> Vec<Fault> {
+    starts.into_iter().map(|start| Fault { at: start * 1_000_000, for_ns: duration * 1_000_000, kind }).collect()
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -222,7 +240,10 @@ fn rule_12_losses_that_are_judged_one_by_one_are_found() {
 
 #[test]
 fn rule_12_a_slow_member_judged_without_its_peers_is_found() {
-    is_found(InjectedBug::Rule12HungAlone, &["shortly after others"]);
+    // Without the manager, no verdict can end the long grace window.
+    let faults =
+        [FaultKind::DiskHang(1), FaultKind::DiskHang(2), FaultKind::ManagerAway].map(|kind| at([300], 900, kind));
+    is_found_with(InjectedBug::Rule12HungAlone, &faults, &["shortly after others"]);
 }
 
 #[test]
@@ -275,7 +296,8 @@ fn rule_16_taking_all_engines_for_dead_because_the_last_owner_is_is_found() {
 
 #[test]
 fn rule_17_late_commands_of_a_connection_that_was_replaced_are_found() {
-    is_found(ModelBug::Rule17LateCommands, HISTORY);
+    let faults = [0, 1, 2].map(|host| at((50..1200).step_by(20), 0, FaultKind::HostBreak(host)));
+    is_found_with(ModelBug::Rule17LateCommands, &faults, HISTORY);
 }
 
 #[test]
@@ -301,7 +323,9 @@ fn rule_18_clearing_though_a_write_began_is_found() {
 
 #[test]
 fn rule_19_a_snapshot_of_members_that_may_differ_is_found() {
-    is_found(InjectedBug::Rule19SnapshotWhileInherited, SNAPSHOT);
+    let faults =
+        [at((150..2400).step_by(150), 0, FaultKind::EngineCrash), at([0], 2400, FaultKind::Slow { replicas: 2 })];
+    is_found_with(InjectedBug::Rule19SnapshotWhileInherited, &faults, SNAPSHOT);
 }
 
 #[test]
@@ -316,7 +340,8 @@ fn rule_19_a_snapshot_of_what_only_a_cache_holds_is_found() {
 
 #[test]
 fn rule_19_a_member_without_the_snapshot_is_found() {
-    is_found(InjectedBug::Rule19MissedStays, &["has not taken it"]);
+    let faults = [at([50], 2000, FaultKind::HostsIdle), at([400], 1600, FaultKind::Full(1))];
+    is_found_with(InjectedBug::Rule19MissedStays, &faults, &["has not taken it"]);
 }
 
 #[test]
@@ -358,7 +383,8 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
 fn rule_22_deleting_what_is_still_needed_is_found() {
     // A deleted replica also lacks the record in its superblock.
     let seen = [HISTORY, &["does not carry"]].concat();
-    is_found(ModelBug::Rule22DeleteAtOnce, &seen);
+    let faults = [0, 1, 2].map(|replica| at([300], 100, FaultKind::Delete(replica)));
+    is_found_with(ModelBug::Rule22DeleteAtOnce, &faults, &seen);
 }
 
 #[test]
@@ -371,7 +397,7 @@ fn rule_23_updates_by_a_manager_are_found() {
 fn every_bug_is_injected() {
     let source: String = include_str!("injected.rs").split_whitespace().collect();
     let is_injected = |bug: &str| {
-        ["is_found(", "is_found_on_disk(", "is_found_in(", "finds("]
+        ["is_found(", "is_found_on_disk(", "is_found_in(", "is_found_with(", "finds("]
             .iter()
             .any(|finds| source.contains(&format!("{finds}{bug},")))
     };
@@ -457,7 +483,11 @@ fn rule_22_a_head_that_is_deleted_before_anything_carries_the_new_one_is_found()
 
 #[test]
 fn rule_21_reads_of_a_revert_that_an_old_record_takes_back_are_found() {
-    is_found(InjectedBug::Rule21ReadsBeforeCarried, &["serves", "a write was lost"]);
+    // The replicas cannot store the revert before the record is lost.
+    let full = FaultKind::OutOfSpace { replicas: 7, copy_on_write: true };
+    let faults =
+        [at((300..2400).step_by(150), 100, full), at((360..2400).step_by(150), 0, FaultKind::MembershipStoreRestore)];
+    is_found_with(InjectedBug::Rule21ReadsBeforeCarried, &faults, &["serves", "a write was lost"]);
 }
 
 #[test]
@@ -502,7 +532,9 @@ fn rule_24_a_false_alarm_is_found() {
 
 #[test]
 fn rule_24_clearing_bits_without_a_checkpoint_is_found() {
-    is_found(InjectedBug::Rule24ClearedWithoutCheckpoint, HISTORY);
+    let restore = FaultKind::Restore(Restore { replicas: 1, reboots: false, shutdown: Shutdown::None });
+    let faults = [at((200..1400).step_by(300), 40, restore)];
+    is_found_with(InjectedBug::Rule24ClearedWithoutCheckpoint, &faults, HISTORY);
 }
 
 #[test]

@@ -135,7 +135,8 @@ fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     let mut cleared = 0;
     let mut without_copies = 0;
     for seed in 0..40 {
-        let outcome = run(&Scenario { faults: Some(vec![crash]), ..Scenario::new(seed) });
+        // A focused run has no latency spikes, which would eject replicas for reasons other than the crash.
+        let outcome = run(&Scenario { faults: Some(vec![crash]), focus: Some(Focus::Outage), ..Scenario::new(seed) });
         assert_eq!(outcome.violation, None, "seed {seed}");
         inherited += outcome.inherited;
         regions += outcome.inherited_of;
@@ -144,7 +145,8 @@ fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     }
     assert!(inherited > 40 && inherited * 2 < regions, "{inherited} of {regions} regions inherited");
     assert!(cleared > 1000, "only {cleared} bits cleared");
-    assert!(without_copies >= 28, "only {without_copies} of 40 went on without a full copy");
+    // In one run in five, replicas may lack a metadata area, and are then rebuilt.
+    assert!(without_copies >= 32, "only {without_copies} of 40 went on without a full copy");
 }
 
 /// Without other faults, the simulator accepts no resync as a reason to eject a full replica, also after a crash of the engine.
