@@ -9,7 +9,8 @@
 //! - An engine ejects half or more of its in-sync replicas as lost only after a verdict, or for a waiting host if the
 //!   volume cannot move.
 //! - An engine that cannot reach half or more of them ejects none that the other node has been able to use throughout,
-//!   unless the volume cannot move and a host has waited.
+//!   unless the volume cannot move and a host has waited. The other node must be a destination. A verdict to eject covers
+//!   all replicas of its round, so ejecting the first of them does not turn that node into one.
 //! - In a focused run, an engine does not request such an ejection during an outage of the API server. It could be neither
 //!   committed nor withdrawn.
 //! - In a focused run, a replica is ejected as lost only if it had a fault other than being slow.
@@ -37,6 +38,8 @@ pub(crate) struct Verdicts {
     answered: Option<u64>,
     /// The latest round has received the verdict to eject.
     pub(crate) may_eject: bool,
+    /// The committed configuration for which the planner first chose that verdict in the latest round.
+    decided_for: Option<Config>,
     /// Number of host commands that the engine has not completed, and the time at which it last completed one.
     pub(crate) commands: u32,
     pub(crate) completed_at: u64,
@@ -80,6 +83,7 @@ impl World {
         process.verdicts.round = Some(round);
         process.verdicts.lost = lost;
         process.verdicts.may_eject = false;
+        process.verdicts.decided_for = None;
         process.verdicts.asked_at = Some(now);
     }
 
@@ -118,6 +122,10 @@ impl World {
             true => Verdict::EjectForHost,
             false => Verdict::Eject,
         };
+        let config = self.commits.config.clone();
+        if let Some(process) = self.process(active).filter(|_| verdict == Verdict::Eject) {
+            process.verdicts.decided_for.get_or_insert(config);
+        }
         let after = self.rng.range(MS / 5, 10 * MS);
         self.post(after, Event::Engine { to: active, body: ToEngine::Verdict { round, verdict } });
     }
@@ -181,10 +189,13 @@ impl World {
         let unreachable: Set =
             in_sync.iter().filter(|r| self.health.reachable[me.node][*r].has_failed_since(since)).collect();
         let usable: Set = Set::ALL.iter().filter(|r| self.health.sound[other][*r].has_held_since(since)).collect();
+        let is_covered = process.verdicts.may_eject && process.verdicts.lost.has(r);
+        let decided_for = process.verdicts.decided_for.as_ref().filter(|_| is_covered);
         let is_faulty_side = 2 * unreachable.len() >= in_sync.len()
             && unreachable.and(usable).has(r)
             && self.commits.is_current(core.config())
-            && is_destination(other, usable, &self.commits.config);
+            && is_destination(other, usable, &self.commits.config)
+            && decided_for.is_none_or(|config| is_destination(other, usable, config));
         is_faulty_side.then(|| {
             format!("{me:?} ejects r{r} although its own link has failed and another node can use the replica")
         })
