@@ -113,11 +113,17 @@ impl World {
             }
         }
         self.trace(|| format!("{me:?} expands to {num_blocks} blocks, for which {grown:?} have room"));
+        if let Some(process) = self.process(me) {
+            process.slow.expansions += 1;
+        }
         self.feed_core(me, Input::Expand { num_blocks, grown, hold_ns: HOLD_NS });
     }
 
     pub(crate) fn expansion_done(&mut self, me: EngineRef, num_blocks: u64, result: &Result<(), ExpandError>) {
         self.trace(|| format!("{me:?} expansion to {num_blocks} blocks: {result:?}"));
+        if let Some(process) = self.process(me) {
+            process.slow.expansions = process.slow.expansions.saturating_sub(1);
+        }
         if result.is_err() {
             return;
         }

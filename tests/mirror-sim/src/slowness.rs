@@ -24,6 +24,8 @@ const EJECTION_NS: u64 = 1500 * MS;
 pub(crate) struct SlowReplicas {
     /// Time since which the engine has been serving, and has had no other operation in progress.
     pub(crate) measured_since: u64,
+    /// Number of expansions for which the mirror has not reported a result.
+    pub(crate) expansions: u32,
     /// Each such replica, with the time of its ejection.
     left: Vec<(usize, u64)>,
 }
@@ -80,7 +82,8 @@ impl World {
             return;
         }
         // The ejection is optional, so it waits for other operations, which may be waiting for the API server.
-        if process.snapshot.is_some() || process.revert.is_some() || self.commits.unsettled().count() > 1 {
+        let is_operating = process.snapshot.is_some() || process.revert.is_some() || process.slow.expansions > 0;
+        if is_operating || self.commits.unsettled().count() > 1 {
             let now = self.now;
             return self.process(me).into_iter().for_each(|process| process.slow.measured_since = now);
         }
