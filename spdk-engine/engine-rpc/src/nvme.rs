@@ -61,7 +61,8 @@ pub struct SetHostPsk {
     pub psk: Option<String>,
 }
 
-/// Parameters of `addax_nvmf_get_idle_ns`, which returns a number, and of SPDK's methods that report on a subsystem.
+/// Parameters of `addax_nvmf_get_idle_ns`, which returns a number, of `addax_nvmf_remove_paths`, and of SPDK's methods
+/// that report on a subsystem.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SubsystemName {

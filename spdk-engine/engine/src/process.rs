@@ -304,6 +304,7 @@ mod tests {
             include_str!("../../engine-rpc/src/frontend.rs"),
             include_str!("../../engine-rpc/src/lvol.rs"),
             include_str!("../../engine-rpc/src/nvme.rs"),
+            include_str!("../../engine-rpc/src/probe.rs"),
             include_str!("../../engine-rpc/src/request.rs"),
             include_str!("../../engine-rpc/src/response.rs"),
         ];
