@@ -335,7 +335,9 @@ fn arguments(config: &GuestConfig, image: &Image, directory: &Path) -> Vec<Strin
     add("-initrd", image.initrd.display().to_string());
     let tsc = if config.use_tsc { "reliable" } else { "unstable" };
     let root = config.root.as_ref().map_or(String::new(), |device| format!(" volume={device}"));
-    add("-append", format!("console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc={tsc} intel_iommu=on{root}"));
+    // The kernel's check of the timer panics if the emulator is descheduled during it.
+    let options = "console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off no_timer_check";
+    add("-append", format!("{options} tsc={tsc} intel_iommu=on{root}"));
     add("-serial", format!("file:{}", file("console.log")));
     add("-qmp", format!("unix:{},server=on,wait=off", file("qmp")));
     add("-netdev", "user,id=net,net=10.0.2.0/24,restrict=off".into());
