@@ -111,6 +111,15 @@ impl Agent {
                     }
                     (pb::Mode::Rebuilding, true) if !is_slow => self.record(&volume, join).await,
                     (pb::Mode::Lost, true) => self.record(&volume, |_| {}).await,
+                    // A replica that was lost during another update has not been ejected yet. One that must stay is not
+                    // published again, because that would wake this loop.
+                    (pb::Mode::Lost, false) => {
+                        let epoch = self.fleet.look(&self.node, |machine| Some(machine.engines.get(&volume)?.epoch));
+                        match self.swap(&volume, Some(epoch.unwrap_or(0)), |config| eject(config, name)).await {
+                            Ok(config) if !config.is_in_sync(name) => self.record(&volume, |_| {}).await,
+                            _ => continue,
+                        }
+                    }
                     _ => continue,
                 };
                 if done.is_err() {
