@@ -3,7 +3,7 @@
 //! In every run, a replica leaves as slow only if a majority of the requested replicas remains. A focused run has no
 //! latency spikes, so it also compares the mirror's findings with the true speeds of the disks:
 //! - A replica is reported as slow only if it was slow and its in-sync peers were not. A cluster that is slow everywhere
-//!   therefore ejects nothing.
+//!   therefore ejects nothing. A returning replica is also slow if its link fails while the mirror tests it.
 //! - The only slow replica leaves within [`EJECTION_NS`] while hosts write, unless the volume needs it.
 //! - It does not join again while it is still slow and not needed.
 
@@ -16,6 +16,8 @@ use crate::world::{EngineRef, World};
 pub(crate) const WINDOW_NS: u64 = 20 * MS;
 /// Time after which a change of a disk's speed must no longer affect a new finding.
 const MEMORY_NS: u64 = 400 * MS;
+/// Duration of the test of a returning replica: two windows of probes, and a trial of one window.
+const RETURN_TEST_NS: u64 = 3 * WINDOW_NS;
 /// Time within which a slow replica must be ejected.
 const EJECTION_NS: u64 = 1500 * MS;
 
@@ -39,6 +41,10 @@ impl World {
     /// Checks the mirror's finding that a replica is slow.
     pub(crate) fn check_slow_finding(&mut self, me: EngineRef, r: usize) {
         if self.scenario.focus.is_none() {
+            return;
+        }
+        let has_link = self.health.reachable[me.node][r].has_held_since(self.now.saturating_sub(RETURN_TEST_NS));
+        if !has_link && !self.commits.in_sync().has(r) {
             return;
         }
         let recently = self.now.saturating_sub(MEMORY_NS);
