@@ -179,7 +179,9 @@ async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -
             start_node(layout, &node.name).await?;
         }
         if !options.quiet {
-            progress.suspend(|| eprintln!("warning: the node's processes are running, but the API server does not respond"));
+            progress.suspend(|| {
+                eprintln!("warning: the node's processes are running, but the API server does not respond")
+            });
         }
         if !waits_for_api_host {
             progress.finish_and_clear();

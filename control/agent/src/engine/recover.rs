@@ -233,7 +233,8 @@ impl Work<'_> {
         let incomplete = knows.as_ref().is_some_and(|s| s.state == ReplicaState::Rebuilding);
         let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
-        let mut stored = BTreeMap::from_iter(knows.iter().map(|superblock| (chosen.clone(), superblock.record.clone())));
+        let mut stored =
+            BTreeMap::from_iter(knows.iter().map(|superblock| (chosen.clone(), superblock.record.clone())));
         // Another reachable replica may know that the chosen one was ejected (rule 33).
         let is_reachable = |replica: &&ReplicaId| matches!(found.get(*replica), Some(Found::Used { .. }));
         for peer in record.in_sync.iter().filter(|replica| *replica != chosen).filter(is_reachable) {

@@ -297,7 +297,8 @@ mod tests {
         let found = [("a", USED), ("b", lost), ("c", lost), ("d", USED), ("e", USED)];
         let mut evidence = evidence(&["a", "b", "c", "d", "e"], 1, &found, "e");
         evidence.record.clean = false;
-        let ejection = Config { config_number: ConfigNumber(6), in_sync: ids(&["a", "b", "c"]), ..evidence.record.clone() };
+        let ejection =
+            Config { config_number: ConfigNumber(6), in_sync: ids(&["a", "b", "c"]), ..evidence.record.clone() };
         evidence.stored.insert(id("a"), ejection);
         let refusal = ForceRefusal::MemberReachable { chosen: id("e"), member: id("a") };
         assert_eq!(force_open(&evidence).unwrap_err(), refusal);

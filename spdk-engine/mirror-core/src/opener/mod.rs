@@ -244,7 +244,8 @@ impl Opener {
                 let promoted = self.count_members(sets).promoted;
                 ensure(promoted >= members_needed(sets), "enough in-sync replicas are activated (rule 15)")?;
                 let is_fenced = promoted == sets.in_sync.len() || self.was_clean || self.follows_dead;
-                let earliest = self.old_lease_end(sets).map(|end| end.saturating_add(self.params.waits.connect_wait_ns));
+                let earliest =
+                    self.old_lease_end(sets).map(|end| end.saturating_add(self.params.waits.connect_wait_ns));
                 let has_waited = earliest.is_some_and(|earliest| earliest <= *until);
                 ensure(is_fenced || has_waited, "the open waits for the old engine's read lease (rule 16)")
             }
@@ -560,7 +561,8 @@ impl Opener {
         // This runs before disconnected legs are filtered out, because the mirror must keep a bitmap if any replica has
         // a metadata area, even a disconnected one.
         let meta = self.meta_init(geometry, &config, &legs);
-        let is_used = |l: &LegInit| config.in_sync.contains(&l.replica) || (l.up && config.rebuilding.contains(&l.replica));
+        let is_used =
+            |l: &LegInit| config.in_sync.contains(&l.replica) || (l.up && config.rebuilding.contains(&l.replica));
         let legs = legs.into_iter().filter(is_used).collect();
         out.push(OpenAction::Ready(Box::new(OpenParams {
             volume: self.params.volume.clone(),

@@ -11,8 +11,8 @@ use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, 
 use mirror_core::{
     Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineIncarnation, Epoch, Event, ExpandError, HeadId,
     HostId, HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
-    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, TreeVersion, UpdateId, UpdateOutcome,
-    UpdateLog, UpdateReason, Verdict, VolumeId,
+    Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, TreeVersion, UpdateId, UpdateLog,
+    UpdateOutcome, UpdateReason, Verdict, VolumeId,
 };
 
 pub const MS: Nanos = 1_000_000;
