@@ -66,11 +66,11 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     load.end().unwrap();
     target.check(&log, &[]).unwrap();
 
-    // The volume is attached again after all nodes have crashed.
-    let epoch = hosts.epoch();
+    // The volume is served again after all nodes have crashed. It keeps its epoch if its node starts before the API
+    // server does (rule 33).
     [2, 3, 1].into_iter().for_each(|node| hosts.kill(node));
     [2, 3].into_iter().for_each(|node| drop(hosts.run(node, "up").unwrap()));
-    wait(|| hosts.epoch(), |current| *current > epoch);
+    target.check(&log, &[]).unwrap();
     hosts.wait_healthy(3);
 
     hosts.fails(2, "leave", "volume data is attached");
