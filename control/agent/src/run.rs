@@ -108,6 +108,9 @@ pub enum RunError {
         /// The underlying error.
         source: std::io::Error,
     },
+    /// The process lacks a thread or a file descriptor.
+    #[error("cannot start the probes of other nodes: {0}; check the limits on threads and open files")]
+    Prober(std::io::Error),
     /// The address is in use or does not belong to this machine.
     #[error("cannot listen at {address}: {source}")]
     Listen {
@@ -256,8 +259,8 @@ impl Agent {
             shutdown.clone(),
         ));
         let (probes, requests) = watch::channel(pb::Probes::default());
-        let prober = crate::reach::run(hub.clone(), requests, plane.clone(), data.address);
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(prober));
+        let prober = crate::reach::start(hub.clone(), requests, plane.clone(), data.address, shutdown.clone());
+        prober.await.map_err(RunError::Prober)?;
         let data_plane_location =
             DataPlaneLocation { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
         let services = Services {

@@ -24,8 +24,9 @@ use nix::sys::socket::{getsockopt, sockopt};
 use pb::event::Object;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::schedule::{Outcome, Probe, Schedule, Target};
 use crate::hub::{Hub, Key};
@@ -36,18 +37,33 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// Delay before the data plane is asked again to listen.
 const LISTEN_RETRY: Duration = Duration::from_secs(5);
 
-/// Runs the probes that `requests` asks for, and lets this node's data plane respond to those of other nodes.
-pub(crate) async fn run(
+/// Runs the probes that `requests` asks for, and lets this node's data plane respond to those of other nodes, until
+/// `shutdown`.
+///
+/// The probes have their own thread. They are the main activity of an idle agent, and on the shared runtime each of them
+/// would also wake a second worker.
+pub(crate) async fn start(
     hub: Hub,
     requests: watch::Receiver<pb::Probes>,
     plane: watch::Receiver<PlaneStatus>,
     data_address: SocketAddr,
-) {
+    shutdown: CancellationToken,
+) -> io::Result<()> {
     let (address, listening) = watch::channel(None);
-    tokio::select! {
-        () = listen(plane, data_address, address) => {}
-        () = probe_peers(hub, requests, listening) => {}
-    }
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(listen(plane, data_address, address)));
+    let (started, result) = oneshot::channel();
+    std::thread::Builder::new().name("prober".to_owned()).spawn(move || {
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = started.send(Ok(()));
+                runtime.block_on(shutdown.run_until_cancelled(probe_peers(hub, requests, listening)));
+            }
+            Err(error) => {
+                let _ = started.send(Err(error));
+            }
+        }
+    })?;
+    result.await.map_err(io::Error::other)?
 }
 
 /// Opens the port in each data-plane process, and publishes the address while it is open.

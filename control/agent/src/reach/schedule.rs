@@ -76,6 +76,13 @@ impl Peer {
     }
 }
 
+/// The first multiple of [`WATCH_INTERVAL`] after `time`. Watched peers are probed at these times, so that one wakeup
+/// serves all of them.
+fn next_tick(time: Duration) -> Duration {
+    let elapsed = time.as_nanos() % WATCH_INTERVAL.as_nanos();
+    time + WATCH_INTERVAL - Duration::from_nanos(elapsed as u64)
+}
+
 /// The state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
@@ -156,7 +163,7 @@ impl Schedule {
             peer.misses = 0;
             peer.completed_round = probe.round;
             peer.due = match probe.round == self.round {
-                true => peer.target.is_watched.then_some(probe.started + WATCH_INTERVAL),
+                true => peer.target.is_watched.then_some(next_tick(probe.started)),
                 false => Some(now),
             };
         }
@@ -317,6 +324,17 @@ mod tests {
         network.request(3);
         network.run(ms(20), |_| healthy());
         assert_eq!((network.schedule.completed_round(), network.link("1")), (Some(3), Some(Link::Reached)));
+    }
+
+    #[test]
+    fn peers_that_were_added_at_different_times_are_probed_together() {
+        let target = |n: u16| (n.to_string(), Target { address: ([10, 0, 0, 1], n).into(), is_watched: true });
+        let mut network = Network::new(1);
+        network.run(ms(130), |_| healthy());
+        network.schedule.set([target(0), target(1)].into(), 0, network.now);
+        network.run(ms(100), |_| healthy());
+        assert_eq!(network.schedule.next_due(), Some(ms(5500)));
+        assert_eq!(network.schedule.start_due(ms(5500)).len(), 2);
     }
 
     #[test]
