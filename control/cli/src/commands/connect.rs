@@ -33,7 +33,11 @@ use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
 use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, bail, ensure};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::runtime::WatchStreamExt;
+use kube::runtime::watcher::watch_object;
 use kube::{Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -396,12 +400,26 @@ async fn follow(state: State) -> Result<()> {
     }
 }
 
+/// Yields an item whenever the volume gets another endpoint, and never ends. Errors are ignored, because the caller also
+/// polls.
+fn endpoint_changes(client: &Client, name: &str) -> BoxStream<'static, ()> {
+    let mut last = None;
+    let changes = watch_object(api::<Volume>(client), name).default_backoff().filter_map(move |found| {
+        let endpoint = found.ok().flatten().and_then(|volume| volume.status?.endpoint);
+        let is_new = endpoint.is_some_and(|endpoint| last.replace(endpoint.clone()) != Some(endpoint));
+        std::future::ready(is_new.then_some(()))
+    });
+    changes.chain(stream::pending()).boxed()
+}
+
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
     let mut cached = None::<Client>;
+    let mut changes = stream::pending::<()>().boxed();
     let mut reported = String::new();
     let mut is_serving = false;
     while state.record_file(&name).exists() {
+        let is_new_client = cached.is_none();
         let refresh = async {
             let record = state.load(&name)?.context("it was disconnected")?;
             // A failed request drops the client, so that the next one reads a replaced kubeconfig.
@@ -429,6 +447,9 @@ async fn follow_volume(state: State, name: String) {
         };
         let (newer, problem) = match refreshed.await {
             Ok((client, newer)) => {
+                if is_new_client {
+                    changes = endpoint_changes(&client, &name);
+                }
                 cached = Some(client);
                 (newer, String::new())
             }
@@ -445,7 +466,7 @@ async fn follow_volume(state: State, name: String) {
             tracing::info!(volume = name, "{report}");
             reported = report;
         }
-        sleep(POLL_INTERVAL).await;
+        let _ = timeout(POLL_INTERVAL, changes.next()).await;
     }
 }
 

@@ -6,18 +6,21 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
 
 use super::fabrics::{self, Fabrics};
 use super::{attribute, find_namespace};
-use crate::node::host::{Connection, HostKeys};
+use crate::node::host::{Connection, HostKeys, TransportId};
 use crate::node::paths;
 
 /// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the kernel to find the namespace of a new connection.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
+const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The NVMe-oF controllers of one host NQN.
 #[derive(Debug)]
@@ -34,6 +37,19 @@ impl PlainHost {
         Ok(self.0.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
     }
 
+    /// Starts to delete the connections that `to` replaces, and returns whether the connection to `to` is missing.
+    fn delete_obsolete(&self, volume: &str, to: &TransportId) -> io::Result<bool> {
+        let present = self.connections(volume)?;
+        let has_multipath = attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y");
+        let (obsolete, is_missing) = paths::decide(&present, to, has_multipath);
+        for name in obsolete.into_iter().map(|one| one.name.clone()) {
+            // Deleting the controller of a lost node can take a minute, which must not delay the next failover.
+            let fabrics = self.0.clone();
+            std::thread::Builder::new().spawn(move || fabrics.disconnect(&name))?;
+        }
+        Ok(is_missing)
+    }
+
     /// Takes one step towards a single connection to `endpoint`. Returns the block device once that connection serves I/O.
     ///
     /// # Errors
@@ -43,14 +59,7 @@ impl PlainHost {
         if [&keys.own, &keys.controller].into_iter().flatten().any(|key| key.text().contains([',', '\n'])) {
             return Err(io::Error::other("a key is not of the form DHHC-1:…; replace the host's Secret"));
         }
-        let present = self.connections(volume)?;
-        let has_multipath = attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y");
-        let (obsolete, is_missing) = paths::decide(&present, &to, has_multipath);
-        for name in obsolete.into_iter().map(|one| one.name.clone()) {
-            // Deleting the controller of a lost node can take a minute, which must not delay the next failover.
-            let fabrics = self.0.clone();
-            std::thread::Builder::new().spawn(move || fabrics.disconnect(&name))?;
-        }
+        let is_missing = self.delete_obsolete(volume, &to)?;
         if is_missing {
             // The module may be built in or already loaded, and the check reports its absence.
             let _ = std::process::Command::new("modprobe").arg(format!("nvme-{}", to.transport.as_str())).output();
@@ -61,6 +70,13 @@ impl PlainHost {
                     .map_err(|error| io::Error::new(error.kind(), format!("cannot reach {address}: {error}")))?;
             }
             self.0.connect(&to, keys)?;
+            // I/O stays on the path to a lost node until that path is deleted, so this must not wait for the next step.
+            let deadline = Instant::now() + SCAN_TIMEOUT;
+            let is_scanning = |one: &Connection| one.to == to && !one.serves;
+            while self.connections(volume)?.iter().any(is_scanning) && Instant::now() < deadline {
+                std::thread::sleep(SCAN_POLL_INTERVAL);
+            }
+            self.delete_obsolete(volume, &to)?;
         }
         let Some(current) = self.connections(volume)?.into_iter().find(|one| one.to == to) else { return Ok(None) };
         // A process that was killed while it connected may have left the keys readable.
