@@ -75,12 +75,31 @@ pub struct PathReport {
     /// Why it has not.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The withdrawal that the node confirms. It has neither a standby path nor an engine of another epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawal: Option<PathWithdrawal>,
+}
+
+/// Identifies a request to withdraw the standby paths of a volume, so that none has the old size after an expansion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PathWithdrawal {
+    /// Generation of the Volume that requests the expansion.
+    pub generation: i64,
+    /// Epoch of the engine that performs the expansion.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub epoch: u64,
 }
 
 impl crate::Volume {
     /// Returns the paths in the status.
     pub fn paths(&self) -> &[VolumePath] {
         self.status.as_ref().map(|status| status.paths.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns the request to withdraw the standby paths, if there is one.
+    pub fn path_withdrawal(&self) -> Option<PathWithdrawal> {
+        self.status.as_ref()?.path_withdrawal
     }
 
     /// Returns the path on a node.

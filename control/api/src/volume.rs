@@ -552,6 +552,10 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<crate::paths::VolumePath>,
 
+    /// Set during the last step of an expansion, in which no node offers a standby path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path_withdrawal: Option<crate::paths::PathWithdrawal>,
+
     /// Index of the controller ID range that the next new path gets.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 62))]

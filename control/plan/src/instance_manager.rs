@@ -36,7 +36,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             status.api_version = agent.api_version;
             status.instances = instances(agent);
             status.host_listener.clone_from(&agent.host_listener);
-            status.paths = agent.paths.iter().map(|(volume, path)| (volume.clone(), path.report.clone())).collect();
+            status.paths = crate::paths::reports(observed, node, agent);
             status.version.clone_from(&agent.software.version);
             status.images = engine_image::on_node(observed, agent);
             if node == observed.this_node.name {

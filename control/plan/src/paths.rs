@@ -7,14 +7,18 @@
 //! replica of the volume, so that hosts do not lose a controller during a rebuild. A path admits the hosts of the Engine's
 //! spec that are not denied (rules 1 and 30). Between two engines it stays as it is, so that hosts stay connected.
 //!
-//! *Invariants.* The paths of a volume have distinct controller ID ranges. Ranges are assigned in rotation, because a
-//! host may still have a controller of a path that was removed, and would reject a second one with the same ID.
+//! *Invariants.*
+//! - The paths of a volume have distinct controller ID ranges. Ranges are assigned in rotation, because a host may
+//!   still have a controller of a path that was removed, and would reject a second one with the same ID.
+//! - An InstanceManager reports a path from before its agent offers it until after the data plane has removed it.
+//! - No path has an outdated size, because a volume is expanded only after every node that reports a path has confirmed
+//!   its withdrawal ([`unconfirmed`]). Linux would shrink its device to that size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use addax_api::access::{AccessPolicy, Frontend};
-use addax_api::paths::{CONTROLLER_ID_RANGES, HostListener, PathReport, PathState, VolumePath};
+use addax_api::paths::{CONTROLLER_ID_RANGES, HostListener, PathReport, PathState, PathWithdrawal, VolumePath};
 use addax_api::volume::VolumeState;
 use addax_api::{Engine, ResourceExt, Volume};
 use jiff::Timestamp;
@@ -119,7 +123,10 @@ fn describe(observed: &Observed, volume: &Volume, node: &str, now: Timestamp) ->
     if observed.engine_of(&name).map_or_else(is_isolated, |engine| engine.spec.isolated) {
         return unavailable("a volume with a dedicated process has no standby paths");
     }
-    let PathReport { ready, message } = agent.paths.get(&name).cloned().unwrap_or_default();
+    if volume.path_withdrawal().is_some() {
+        return VolumePath { listener: Some(listener), ..unavailable("the path is withdrawn for an expansion") };
+    }
+    let PathReport { ready, message, .. } = agent.paths.get(&name).cloned().unwrap_or_default();
     let state = if ready { PathState::Standby } else { PathState::Unavailable };
     VolumePath { state, listener: Some(listener), message, ..VolumePath::default() }
 }
@@ -130,13 +137,14 @@ fn desired(volume: &Volume, engine: &Engine, path: &VolumePath) -> Option<Desire
     let mut host_secrets = engine.spec.access_policy.host_secrets.clone();
     host_secrets.retain(|host, _| allowed_hosts.contains(host));
     let listed = |path: &VolumePath| Some((path.listener.as_ref()?.address()?, path.state != PathState::Unavailable));
+    let is_standby = !engine.spec.isolated && volume.path_withdrawal().is_none();
     Some(DesiredPath {
         uuid: engine.spec.uuid.clone(),
         // Only the record has the size that hosts see; the Engine's spec is ahead during an expansion.
         size_bytes: volume.status.as_ref()?.config.as_ref()?.size,
         sector_size: engine.spec.sector_size,
         reservations: engine.spec.reservations,
-        controller_id_range: (!engine.spec.isolated).then_some(path.controller_id_range),
+        controller_id_range: is_standby.then_some(path.controller_id_range),
         allowed_hosts,
         access_policy: AccessPolicy { host_secrets, ..AccessPolicy::default() },
         addresses: volume.paths().iter().filter_map(listed).collect(),
@@ -153,6 +161,48 @@ fn candidates<'a>(observed: &'a Observed, node: &str) -> Vec<&'a str> {
 pub fn volumes_on<'a>(observed: &'a Observed, node: &str) -> BTreeMap<&'a str, &'a Volume> {
     let volumes = candidates(observed, node).into_iter().filter_map(|name| Some((name, observed.volumes.get(name)?)));
     volumes.filter(|(_, volume)| volume.path_on(node).is_some()).collect()
+}
+
+/// Returns the reports for the status of a node's InstanceManager.
+pub(crate) fn reports(observed: &Observed, node: &str, agent: &AgentView) -> BTreeMap<String, PathReport> {
+    let has_paths = |name: &&str| {
+        agent.host_listener.is_some() && observed.volumes.get(name).is_some_and(|volume| needs_paths(observed, volume))
+    };
+    // A superseded engine is a path too, even if the node no longer has one in the volume's status.
+    let expected = volumes_on(observed, node).into_keys().chain(agent.engines.keys().map(String::as_str));
+    let mut reports: BTreeMap<String, PathReport> =
+        expected.filter(has_paths).map(|name| (name.to_owned(), PathReport::default())).collect();
+    for (name, path) in &agent.paths {
+        let mut report = path.report.clone();
+        if report.ready && path.desired.as_ref().is_some_and(|desired| desired.controller_id_range.is_none()) {
+            let has_no_other_engine = |requested: &PathWithdrawal| {
+                agent.engines.get(name).is_none_or(|engine| engine.epoch == requested.epoch)
+            };
+            report.ready = false;
+            report.withdrawal =
+                observed.volumes.get(name).and_then(Volume::path_withdrawal).filter(has_no_other_engine);
+        }
+        reports.insert(name.clone(), report);
+    }
+    reports
+}
+
+/// Returns the nodes that may offer a path of the volume and have not confirmed this withdrawal, or `None` if the volume
+/// has no paths. A node that was removed from the cluster does not count.
+pub(crate) fn unconfirmed<'a>(
+    observed: &'a Observed,
+    volume: &Volume,
+    withdrawal: PathWithdrawal,
+) -> Option<Vec<&'a str>> {
+    let name = volume.name_any();
+    let unconfirmed = observed.instance_managers.iter().filter_map(|manager| {
+        let node = manager.spec.node_id.as_str();
+        let status = manager.status.as_ref()?;
+        let is_expected = status.host_listener.is_some() && volume.path_on(node).is_some();
+        let may_offer = status.paths.get(&name).map_or(is_expected, |report| report.withdrawal != Some(withdrawal));
+        (may_offer && observed.nodes.get(node).is_some()).then_some(node)
+    });
+    needs_paths(observed, volume).then(|| unconfirmed.collect())
 }
 
 /// The objects whose paths a change to this object affects.
@@ -183,6 +233,10 @@ fn call(observed: &Observed, node: &str, agent: &AgentView, name: &str) -> Optio
     let Some((volume, path)) = volume.and_then(|volume| Some((volume, volume.path_on(node)?))) else {
         return seen.map(|_| AgentCall::RemovePath { volume: name.to_owned() });
     };
+    // The path is offered only once it is reported, so that an expansion cannot overlook it.
+    if seen.is_none() && !observed.instance_managers.get(node)?.status.as_ref()?.paths.contains_key(name) {
+        return None;
+    }
     // An engine whose tickets have moved is about to close, and its spec may no longer list their hosts.
     let is_requested = |engine: &&Engine| failover_nodes(observed, volume).any(|node| node == engine.spec.node_id);
     let desired = desired(volume, observed.engine_of(name).filter(is_requested)?, path)?;

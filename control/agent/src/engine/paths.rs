@@ -6,6 +6,8 @@
 //! - A volume's subsystem has one writer. While an engine holds a [`Claim`], the task updates only the discovery entries.
 //! - Requests are not persisted, so that a node never returns with outdated hosts or an outdated size. A restarted agent
 //!   reports the paths that its data plane still has, and a manager then updates or removes them.
+//! - A path is reported as withdrawn or removed only after the data plane has deleted its placeholder, because an
+//!   expansion relies on that report.
 //!
 //! *Failures.* A failed step is reported in the path's message, and retried after [`RETRY_PAUSE`].
 
@@ -20,7 +22,7 @@ use addax_proto::engine_v1 as pb;
 use engine_rpc::nvme::{ListedHost, ListedPath, SetPaths};
 use pb::event::Object;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::frontend::standby::{self, StandbyPath};
 use super::{EngineContext, Engines, check_hosts, invalid, parse_policy};
@@ -31,6 +33,8 @@ use crate::state::AccessPolicy;
 use crate::supervise::Plane;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long a call waits for the removal of a path.
+const REMOVE_DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of addresses of one volume.
 const ADDRESSES_MAX: usize = 32;
 
@@ -87,7 +91,10 @@ struct Entry {
     desired: Desired,
     /// The hosts that the standby path is known to admit, with their keys.
     admitted: BTreeMap<String, Keys>,
+    /// Whether the data plane has applied a request with the controller ID range of the current one.
     is_ready: bool,
+    /// Whether the data plane has applied [`Desired::Absent`].
+    is_removed: bool,
     message: String,
 }
 
@@ -99,6 +106,10 @@ impl Entry {
         }
     }
 
+    fn has_range_of(&self, other: &Request) -> bool {
+        self.request().is_some_and(|request| request.spec.controller_id_range == other.spec.controller_id_range)
+    }
+
     fn describe(&self, volume: &str) -> pb::Path {
         let spec = self.request().map(|request| request.spec.clone());
         pb::Path { volume: volume.to_owned(), spec, ready: self.is_ready, message: self.message.clone() }
@@ -106,10 +117,7 @@ impl Entry {
 
     fn publish(&self, hub: &Hub, volume: &str) {
         let key = Key::Path(volume.to_owned());
-        match self.desired {
-            Desired::Absent => hub.remove(key),
-            Desired::Unknown | Desired::Present(_) => hub.set(key, Object::Path(self.describe(volume))),
-        }
+        if self.is_removed { hub.remove(key) } else { hub.set(key, Object::Path(self.describe(volume))) }
     }
 }
 
@@ -169,6 +177,8 @@ impl Engines {
         let mut path = pb::Path::default();
         paths.0.send_modify(|state| {
             let entry = state.entries.entry(volume.clone()).or_default();
+            entry.is_ready &= entry.has_range_of(&request);
+            entry.is_removed = false;
             entry.desired = Desired::Present(Box::new(request));
             entry.publish(&self.context.hub, &volume);
             path = entry.describe(&volume);
@@ -178,14 +188,22 @@ impl Engines {
     }
 
     /// Removes a volume's path, if it has one.
-    pub fn remove_path(&self, volume: &str) {
+    ///
+    /// # Errors
+    /// [`AgentError::Unavailable`] if the removal takes too long. It then continues in the background.
+    pub async fn remove_path(&self, volume: &str) -> Result<(), AgentError> {
+        let mut changes = self.context.paths.0.subscribe();
         self.context.paths.0.send_modify(|state| {
-            if let Some(entry) = state.entries.get_mut(volume) {
+            if let Some(entry) = state.entries.get_mut(volume).filter(|entry| !entry.is_removed) {
                 *entry = Entry { desired: Desired::Absent, ..Entry::default() };
                 entry.publish(&self.context.hub, volume);
                 state.pending.insert(volume.to_owned());
             }
         });
+        let is_removed = |state: &State| state.entries.get(volume).is_none_or(|entry| entry.is_removed);
+        timeout(REMOVE_DEADLINE, changes.wait_for(is_removed)).await.map(drop).map_err(|_| {
+            AgentError::Unavailable(format!("the data plane has not removed the path of volume '{volume}' yet"))
+        })
     }
 }
 
@@ -287,7 +305,8 @@ async fn apply_next(context: &EngineContext, plane: &Plane) -> Option<String> {
             tracing::warn!(volume, error = message, "cannot update the standby path yet");
         }
         entry.message = message;
-        entry.is_ready = result.is_ok() && matches!(desired, Desired::Present(_));
+        entry.is_ready = result.is_ok() && matches!(&desired, Desired::Present(applied) if entry.has_range_of(applied));
+        entry.is_removed = result.is_ok() && matches!((&desired, &entry.desired), (Desired::Absent, Desired::Absent));
         if !is_claimed {
             entry.admitted = match &desired {
                 Desired::Present(request) if result.is_ok() => request.admitted_hosts(),
@@ -295,8 +314,7 @@ async fn apply_next(context: &EngineContext, plane: &Plane) -> Option<String> {
             };
         }
         entry.publish(&context.hub, &volume);
-        let is_removed = matches!((&desired, &entry.desired), (Desired::Absent, Desired::Absent));
-        if is_removed && result.is_ok() && !is_claimed {
+        if entry.is_removed && !is_claimed {
             state.entries.remove(&volume);
         }
     });
@@ -320,7 +338,8 @@ async fn offer(
     standby::serve_discovery(plane, discovery, address).await?;
     let pb::PathSpec { size_bytes, sector_size, reservations, .. } = request.spec;
     match request.spec.controller_id_range {
-        _ if is_claimed => Ok(()),
+        Some(_) if is_claimed => Ok(()),
+        None if is_claimed => standby::require_absent(plane, volume).await,
         Some(controller_id_range) => {
             let uuid = request.uuid;
             let path = StandbyPath {
@@ -340,7 +359,9 @@ async fn offer(
 }
 
 async fn remove(plane: &Plane, volume: &str, is_claimed: bool) -> Result<(), AgentError> {
-    if !is_claimed {
+    if is_claimed {
+        standby::require_absent(plane, volume).await?;
+    } else {
         standby::withdraw(plane, volume).await?;
     }
     Ok(plane.client.addax_nvmf_remove_paths(&volume_nqn(volume)).await?)

@@ -384,8 +384,7 @@ impl pb::engines_server::Engines for Services {
     }
 
     async fn remove_path(&self, request: Request<pb::RemovePathRequest>) -> Answer<pb::RemovePathResponse> {
-        self.engines.remove_path(&request.into_inner().volume);
-        answer(Ok(pb::RemovePathResponse {}))
+        answer(self.engines.remove_path(&request.into_inner().volume).await.map(|()| pb::RemovePathResponse {}))
     }
 
     async fn recover_volume(&self, request: Request<pb::RecoverVolumeRequest>) -> Answer<pb::RecoverVolumeResponse> {

@@ -140,7 +140,8 @@ pub(crate) fn path_change(pb::Path { volume, spec, ready, message }: pb::Path) -
         access_policy,
         addresses: spec.addresses.iter().filter_map(|path| Some((path.address.parse().ok()?, path.ready))).collect(),
     });
-    AgentChange::Path(volume, Some(AgentPath { desired, versions, report: PathReport { ready, message } }))
+    let report = PathReport { ready, message, withdrawal: None };
+    AgentChange::Path(volume, Some(AgentPath { desired, versions, report }))
 }
 
 fn rollback(told: pb::Rollback) -> Rollback {

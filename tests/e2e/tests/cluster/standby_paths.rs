@@ -90,14 +90,18 @@ fn every_path_is_discovered_and_enforces_the_access_policy() {
         assert!(connect(path, OTHER_HOST).is_err());
     }
 
-    // A controller of a standby path serves I/O after a move, at the size of the expanded volume.
+    // An expansion withdraws the standby paths, which return with the new size. The active path is not interrupted.
     let (_first, mut first) = connect(&paths[0], HOST).unwrap();
-    let (_second, mut second) = connect(&paths[1], HOST).unwrap();
-    write(&mut first, 1).unwrap();
-    assert!(is_inaccessible(&mut second));
+    let (withdrawn, _queue) = connect(&paths[1], HOST).unwrap();
     cluster.cli(&["volume", "expand", "v", "32MiB"]).unwrap();
-    let placeholder = || cluster.rpc("node-3", "bdev_get_bdevs", json!({"name": "p.v"})).unwrap();
-    wait(placeholder, |found| found[0]["num_blocks"] == 8192);
+    wait_closed(withdrawn);
+    let placeholder = || cluster.rpc("node-3", "bdev_get_bdevs", json!({"name": "p.v"}));
+    assert_eq!(wait(placeholder, Result::is_ok).unwrap()[0]["num_blocks"], 8192);
+    write(&mut first, 1).unwrap();
+
+    // A controller of a standby path serves I/O after a move.
+    let (_second, mut second) = wait(|| connect(&paths[1], HOST), Result::is_ok).unwrap();
+    assert!(is_inaccessible(&mut second));
     cluster.cli(&["volume", "move", "v", "--node", "node-2"]).unwrap();
     wait_states(&cluster, ["standby", "active", "standby"]);
     write(&mut second, 2).unwrap();

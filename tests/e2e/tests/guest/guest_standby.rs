@@ -113,6 +113,7 @@ fn a_host_with_only_connect_all_follows_a_move_and_failovers() {
 
     cluster.cli(&["volume", "expand", "v", "32MiB"]).unwrap();
     host.run("until [ \"$(cat /sys/block/nvme*/size | sort -u)\" = 65536 ]; do sleep 0.2; done");
+    host.wait_paths(text(&first["listener"]["traddr"]));
     host.wait_writes();
 
     let controller_id = host.controller_id(second);

@@ -134,6 +134,16 @@ pub(in crate::engine) async fn withdraw(plane: &Plane, volume: &str) -> Result<(
     }
 }
 
+/// Fails if the volume has a standby path, which only the engine that has claimed it may change.
+pub(in crate::engine) async fn require_absent(plane: &Plane, volume: &str) -> Result<(), AgentError> {
+    match plane.client.find_bdev(&placeholder_name(volume)).await? {
+        Some(_) => {
+            Err(AgentError::Unavailable(format!("the engine of volume '{volume}' has not taken its path over yet")))
+        }
+        None => Ok(()),
+    }
+}
+
 async fn delete(plane: &Plane, volume: &str) -> Result<(), AgentError> {
     crate::engine::build::delete_subsystem(plane, volume).await?;
     Ok(plane.client.addax_placeholder_delete(&placeholder_name(volume)).await?)

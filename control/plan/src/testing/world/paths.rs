@@ -13,7 +13,7 @@ const HOST: &str = "nqn.2026-11.io.addax:host:a";
 
 impl World {
     pub(super) fn set_path(&mut self, node: &str, volume: &str, desired: &DesiredPath) {
-        let report = PathReport { ready: true, message: String::new() };
+        let report = PathReport { ready: true, ..PathReport::default() };
         let path = AgentPath { desired: Some(desired.clone()), versions: BTreeMap::new(), report };
         self.agent(node).paths.insert(volume.to_owned(), path);
     }
@@ -112,6 +112,35 @@ fn a_replacement_replica_gets_an_unused_controller_id_range() {
     let after = world.status("v").paths;
     let new = after.iter().find(|path| before.iter().all(|old| old.node != path.node)).unwrap();
     assert!(before.iter().all(|old| old.controller_id_range != new.controller_id_range));
+}
+
+#[test]
+fn rule_20_an_expansion_waits_for_every_node_that_may_offer_the_old_size() {
+    for state in [PathState::Standby, PathState::Active] {
+        let mut world = attached();
+        let size = |world: &World| world.status("v").config.unwrap().size;
+        let before = size(&world);
+        let away = world.status("v").paths.into_iter().find(|path| path.state == state).unwrap().node;
+        // The other nodes cannot tell a node without power from a frozen one.
+        world.power_off(&away);
+        world.settle();
+        world.want_size(2 * GIB);
+        world.settle();
+        assert_eq!(size(&world), before);
+        let reason = world.says(Kind::Volume, "v", "Expanded");
+        assert!(reason.contains(&format!("node {away} does not respond")), "{reason}");
+        world.assert_paths_settled();
+
+        world.power_on(&away);
+        for _ in 0..30 {
+            world.tick();
+            let mut offered = NODES.into_iter().filter_map(|node| world.offered(node));
+            assert!(offered.all(|path| path.controller_id_range.is_none() || path.size_bytes == size(&world)));
+        }
+        world.settle();
+        assert_eq!(size(&world), 2 * GIB);
+        world.assert_paths_settled();
+    }
 }
 
 #[test]

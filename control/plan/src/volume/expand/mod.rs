@@ -12,7 +12,8 @@
 //!
 //! *Flow.* The replicas are expanded first, through their own `spec.size`. The agent of the engine's node then has the
 //! mirror expand the volume online. Only an engine changes the membership record, so `maintenance` attaches a detached
-//! volume for this. Replicas that are not in sync, such as those of a dead node, do not delay the expansion.
+//! volume for this. Replicas that are not in sync, such as those of a dead node, do not delay the expansion. A volume
+//! with failover first withdraws its standby paths, and waits for every node that may still offer a path (ADR 64).
 //!
 //! *Invariants.*
 //! - Either all readable in-sync replicas are expanded or none. Replicas that an earlier attempt left larger are
@@ -23,6 +24,7 @@
 //! *Failures.* Every reconcile starts from the current state. An error from the engine is shown in the condition, and
 //! the call is retried after its backoff.
 
+use addax_api::paths::PathWithdrawal;
 use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig};
 use addax_api::{Replica, ResourceExt, condition};
 
@@ -30,11 +32,15 @@ use super::{Pass, members, revert};
 use crate::health::{self, named};
 use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::observed::Tabled;
+use crate::model::patch;
 use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::{InsufficientSpace, Scheduler, bytes};
 
 const INSUFFICIENT_SPACE: &str = "InsufficientSpace";
 const CANNOT_SHRINK: &str = "CannotShrink";
+/// Interval of the checks of nodes that have not withdrawn their paths. Those that are no longer in `status.paths` do not
+/// trigger a reconcile.
+const WITHDRAWAL_POLL_SECONDS: i64 = 2;
 
 /// Whether an expansion is pending that an engine can carry out.
 pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
@@ -53,6 +59,10 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let kept: Vec<String> = pass.replicas.values().filter(is_kept).map(ResourceExt::name_any).collect();
     request_size(pass, config.size, &kept);
     let wanted = pass.new.spec.size;
+    if wanted <= config.size {
+        // A withdrawal ends no earlier than this, because a call to the engine may be in progress.
+        pass.status().path_withdrawal = None;
+    }
     if wanted == config.size {
         condition::remove(&mut pass.status().conditions, CONDITION_EXPANDED);
         return;
@@ -124,11 +134,45 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     waits.unwrap_or_else(|| ask(pass, config, wanted))
 }
 
+/// Requests the withdrawal of the standby paths. Returns what it is waiting for, if a path may still have the old size.
+fn withdraw_paths(pass: &mut Pass<'_>, config: &VolumeConfig) -> Option<Pending> {
+    let observed = pass.observed;
+    let volume = pass.name;
+    let withdrawal = PathWithdrawal { generation: pass.old.metadata.generation.unwrap_or(0), epoch: config.epoch };
+    let unconfirmed = crate::paths::unconfirmed(observed, &pass.new, withdrawal);
+    let is_done = unconfirmed.as_ref().is_none_or(|nodes| nodes.is_empty() && pass.old.path_withdrawal().is_some());
+    let nodes = unconfirmed.unwrap_or_default();
+    let down = nodes.iter().find(|node| !observed.is_alive(node, pass.now));
+    // The other nodes keep their paths while the expansion is known to be blocked.
+    if down.is_none() {
+        pass.status().path_withdrawal = Some(withdrawal);
+    }
+    if is_done {
+        return None;
+    }
+    pass.actions.push(Action::RequeueAt(patch::after(pass.now, WITHDRAWAL_POLL_SECONDS)));
+    Some(match down {
+        Some(node) => Pending(
+            "Waiting",
+            format!(
+                "node {node} does not respond, and may still offer the volume to hosts with its old size; {}; \
+                 alternatively, disconnect the hosts and run `addax volume detach {volume}`",
+                health::revive_node(node)
+            ),
+        ),
+        None if nodes.is_empty() => Pending("Expanding", "the standby paths are being withdrawn".to_owned()),
+        None => Pending("Expanding", format!("the standby paths are being withdrawn on {}", nodes.join(", "))),
+    })
+}
+
 /// Requests the expansion from the engine.
 fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let to = bytes(wanted);
     if revert::is_under_way(pass) {
         return Pending("Waiting", "the volume is being reverted to a snapshot".to_owned());
+    }
+    if let Some(pending) = withdraw_paths(pass, config) {
+        return pending;
     }
     let Some((node, agent)) = revert::engine_agent(pass) else {
         let node = &pass.new.spec.node_id;
