@@ -213,6 +213,15 @@ impl Paths {
         Claim { paths: self.clone(), volume: volume.to_owned() }
     }
 
+    /// Returns whether a volume has a path on this node, and may have one on another node too.
+    pub(super) fn may_have_others(&self, volume: &str) -> bool {
+        self.0.borrow().entries.get(volume).is_some_and(|entry| match &entry.desired {
+            Desired::Unknown => true,
+            Desired::Present(request) => request.addresses.len() > 1,
+            Desired::Absent => false,
+        })
+    }
+
     /// Returns the hosts that a volume's standby path is known to admit, with their keys.
     pub(super) fn admitted_hosts(&self, volume: &str) -> BTreeMap<String, Keys> {
         self.0.borrow().entries.get(volume).map(|entry| entry.admitted.clone()).unwrap_or_default()

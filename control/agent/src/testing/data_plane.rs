@@ -56,6 +56,7 @@ pub(crate) struct FakeMirror {
     pub(crate) pending: Option<Value>,
     pub(crate) next_update: u64,
     pub(crate) hosts_must_detach: bool,
+    pub(crate) verdict_wait: Option<Value>,
 }
 
 /// An lvol on a fake disk.
@@ -852,7 +853,15 @@ impl FakeState {
                 let config = params["config"].clone();
                 let hosts_must_detach = params["hosts_must_detach"].as_bool().unwrap();
                 let state = "open".to_owned();
-                let mirror = FakeMirror { state, config, legs, pending: None, next_update: 1, hosts_must_detach };
+                let mirror = FakeMirror {
+                    state,
+                    config,
+                    legs,
+                    pending: None,
+                    next_update: 1,
+                    hosts_must_detach,
+                    verdict_wait: None,
+                };
                 self.mirrors.insert(name.to_owned(), mirror);
                 Ok(json!(name))
             }
@@ -884,7 +893,7 @@ impl FakeState {
                 let entry = |(name, mirror): (&String, &FakeMirror)| {
                     json!({"name": name, "volume": name, "state": mirror.state, "config": mirror.config,
                         "legs": mirror.legs, "pending_update": mirror.pending,
-                        "hosts_must_detach": mirror.hosts_must_detach})
+                        "hosts_must_detach": mirror.hosts_must_detach, "verdict_wait": mirror.verdict_wait})
                 };
                 if !self.mirrors.contains_key(name) {
                     return Err(absent());

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use addax_api::access::{Reservations, Transport};
 use addax_api::nqn::volume_nqn;
@@ -29,6 +30,8 @@ use crate::supervise::Plane;
 
 /// Maximum number of controllers in one subsystem.
 const CONTROLLERS_MAX: u16 = 512;
+/// How long the removal of a host waits for commands that cannot complete. SPDK treats zero as its default timeout.
+const DISCONNECT_WAIT: Duration = Duration::from_millis(10);
 /// Number of consecutive engines whose controller ID ranges are disjoint.
 const CONTROLLER_ID_RANGES: u64 = addax_api::paths::CONTROLLER_ID_RANGES as u64;
 
@@ -133,6 +136,22 @@ pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: Socke
     if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Inaccessible).await {
         tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }
+}
+
+/// Removes all hosts from the allow-list and closes their connections, without waiting for their commands.
+pub(in crate::engine) async fn disconnect_hosts(plane: &Plane, volume: &str) -> Result<(), AgentError> {
+    let client = &plane.host_target().client;
+    let nqn = volume_nqn(volume);
+    let Some(found) = client.find_subsystem(&nqn).await? else { return Ok(()) };
+    for host in found.hosts() {
+        // The call reports a timeout if commands are outstanding, although it has removed the host.
+        if let Err(error) = client.nvmf_subsystem_remove_host(&nqn, &host, DISCONNECT_WAIT).await
+            && client.find_subsystem(&nqn).await?.is_some_and(|found| found.hosts().contains(&host))
+        {
+            return Err(error.into());
+        }
+    }
+    Ok(())
 }
 
 /// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.

@@ -2,7 +2,8 @@
 //!
 //! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
 //! Calls are handled in `commands`, `snapshots`, `reverts`, `restores` and `expansion`, and status is reported in
-//! `status`. `facts` records on the replicas what must never be forgotten.
+//! `status`. `facts` records on the replicas what must never be forgotten, and `cutoff` disconnects the hosts of an
+//! engine that is cut off.
 //!
 //! *States.*
 //! ```text
@@ -29,6 +30,7 @@
 //! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`].
 
 mod commands;
+mod cutoff;
 mod expansion;
 mod facts;
 mod lookups;
@@ -143,6 +145,7 @@ struct Open {
     keep_slow: Option<bool>,
     /// The mirror's state under rule 34.
     verdicts: verdicts::Verdicts,
+    cutoff: cutoff::Cutoff,
     /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
     /// Queries to the agents of replicas that are not connected.
@@ -295,7 +298,7 @@ impl Owner {
         let shutdown = self.context.shutdown.clone();
         let timer = match &self.phase {
             Phase::Waiting { until, .. } if self.context.plane.borrow().plane.is_some() => Some(*until),
-            Phase::Open(_) => self.repair_at,
+            Phase::Open(open) => self.repair_at.into_iter().chain(open.cutoff.check_at).min(),
             _ => None,
         };
         let background = async {
@@ -341,5 +344,6 @@ impl Owner {
             }
             _ => {}
         }
+        self.settle_cutoff().await;
     }
 }

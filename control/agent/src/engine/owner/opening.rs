@@ -323,6 +323,7 @@ impl Owner {
             replica_count: Some(0),
             keep_slow: None,
             verdicts: super::verdicts::Verdicts::new(),
+            cutoff: super::cutoff::Cutoff::default(),
             departures: Vec::new(),
             lookups: super::lookups::Lookups::default(),
             facts_failing_since: None,
@@ -346,6 +347,8 @@ impl Owner {
             Ok(()) => frontend::export(&open.plane, &self.desired, &open.identity, &self.context, &self.log).await,
             Err(error) => Err(error),
         };
+        // The export has admitted the hosts again, or will be retried.
+        open.cutoff.has_removed_hosts = false;
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.desired.volume, %reason, "cannot export the volume yet");

@@ -167,7 +167,7 @@ impl Owner {
 
     /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
     /// Otherwise, `begin` detects the takeover.
-    async fn end(&mut self, reason: &str) {
+    pub(super) async fn end(&mut self, reason: &str) {
         let Phase::Open(open) = &self.phase else { return };
         open.release();
         self.previous = mirror_to_config(&open.config).ok();

@@ -35,6 +35,11 @@ impl Verdicts {
         self.movable == Some(!movable)
     }
 
+    /// Returns whether the mirror has lost half or more of its replicas, and has not ejected them.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.wait.is_some()
+    }
+
     pub(super) fn describe(&self) -> Option<pb::VerdictWait> {
         let wait = self.wait.as_ref()?;
         let verdict = match wait.verdict {

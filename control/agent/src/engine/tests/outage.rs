@@ -110,3 +110,35 @@ async fn rule_33_the_last_of_three_replicas_stays_closed_and_the_status_names_th
     assert!(engine.message.contains("1 of v-r-0, v-r-1") && engine.message.contains("--replica v-r-2"), "{engine:#?}");
     assert_eq!(in_sync(&cluster.membership_store), NAMES);
 }
+
+#[tokio::test]
+async fn an_engine_with_standby_paths_refuses_its_hosts_while_it_is_cut_off() {
+    let cluster = cluster(3).await;
+    cluster.open(0).await;
+    let node = &cluster.nodes[0];
+    let address = |node: &Node| pb::PathAddress { address: node.data.to_string(), ready: true };
+    let addresses = cluster.nodes.iter().map(address).collect();
+    let spec = pb::PathSpec { uuid: UUID.to_owned(), addresses, ..pb::PathSpec::default() };
+    node.services.engines.set_path(pb::SetPathRequest { volume: "v".to_owned(), spec: Some(spec) }).unwrap();
+    let set_wait = |wait: Option<serde_json::Value>| {
+        let mut state = node.plane.state.lock().unwrap();
+        state.mirrors.get_mut("v.v").unwrap().verdict_wait = wait;
+        state.event(json!({"type": "mirror_state", "name": "v.v", "state": "open", "reason": "test"}));
+    };
+    let wait = json!({"round": 1, "lost": NAMES[1..], "waited_ms": 0});
+    cluster.membership_store.set_unreachable(true);
+    set_wait(Some(wait.clone()));
+    let is_refusing = |state: &FakeState| state.subsystems["nqn.2026-11.io.addax:volume:v"].hosts.is_empty();
+    node.plane.wait_until("refusing", is_refusing).await;
+
+    // The replicas return, and the API server does not.
+    set_wait(None);
+    assert_eq!(cluster.reopened().await.epoch, 1);
+    assert_eq!(node.admitted(), [HOST]);
+
+    // An engine that reaches the API server learns of a failover from the record.
+    cluster.membership_store.set_unreachable(false);
+    cluster.open(1).await;
+    set_wait(Some(wait));
+    node.wait_engine("lost", |engine| engine.state() == pb::State::Error).await;
+}
