@@ -8,11 +8,14 @@
 //! ```
 //! *Invariants.* The record is marked clean only when all in-sync replicas are identical and flushed. A close does not
 //! wait for a resync, which may take long. Dirty regions keep their bits, and the next engine resumes the resync.
+//! A clean record also has a checkpoint that follows the last write. If a failing metadata area made the close skip that
+//! checkpoint, and has recovered or left the in-sync set by the end of the flush, the close returns to `Draining`.
 //!
 //! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
 //! the mirror stops and the record stays unclean.
 
 use super::{Lifecycle, Mirror};
+use crate::bitmap::Bitmap;
 use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, UpdateReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -61,6 +64,16 @@ impl Mirror {
         // page on disk count as valid.
         let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
+            // The checkpoint was skipped if a metadata area was failing. Without it, a rollback to before the last
+            // writes leaves no evidence, so neither may bits be cleared nor the record be marked clean (rule 24).
+            if self.bitmap.as_ref().is_some_and(Bitmap::has_uncovered) {
+                if self.broken().next().is_some() {
+                    return self.closed(out);
+                }
+                self.life = Lifecycle::Draining;
+                self.rescan = true;
+                return;
+            }
             self.life = Lifecycle::ClosingMeta;
             // Bits may be cleared only if the region generations are durable on every replica.
             if let Some(bitmap) = self.bitmap.as_mut().filter(|_| !stuck) {

@@ -125,3 +125,24 @@ fn rule_27_a_volume_closes_although_its_metadata_areas_are_full() {
     }
     assert!(b.closed && b.updates.is_empty(), "the close is not recorded as clean, and no replica leaves");
 }
+
+#[test]
+fn rule_24_a_close_writes_the_checkpoint_that_it_skipped_while_the_metadata_areas_were_full() {
+    let mut b = opened(&["a", "b"], &[]);
+    warm(&mut b, 1);
+    let before = b.core.record().checkpoints;
+    b.write(0, 1);
+    settle_with_full(&mut b, &[0, 1]);
+    b.input(Input::Close);
+    settle_with_full(&mut b, &[0, 1]);
+    for io in b.ios.clone() {
+        b.finish(io, Ok(()));
+    }
+    // The checkpoint is abandoned, and space is freed during the final flush.
+    b.advance(1_000 * MS);
+    b.settle_meta();
+    b.settle();
+    let record = &b.asked().next;
+    assert!(record.clean && before.len() == 2);
+    assert!(before.iter().all(|(replica, old)| record.checkpoints[replica] > *old), "{record:?}");
+}
