@@ -37,6 +37,11 @@ impl Tally {
         self.total_ns = self.total_ns.wrapping_add(latency);
     }
 
+    /// Adds the time for which an outstanding I/O has waited so far. It is not a sample until it completes.
+    pub(crate) fn add_wait(&mut self, waited: Nanos) {
+        self.total_ns = self.total_ns.saturating_add(waited);
+    }
+
     /// Returns the mean latency, or `None` if there are too few samples.
     pub(crate) fn mean(self) -> Option<Nanos> {
         (self.count >= SAMPLES_MIN).then(|| self.total_ns / self.count)

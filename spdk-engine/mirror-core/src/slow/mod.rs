@@ -179,6 +179,7 @@ impl Mirror {
 
     fn compare_writes(&mut self, window: u64, out: &mut Vec<Action>) {
         let elapsed = self.now.saturating_sub(self.slowness.writes_began);
+        self.tally_outstanding_writes();
         // A peer without a mean may be the slowest of all.
         let are_all_measured =
             self.legs.iter().all(|leg| !leg.is_source() || leg.gauge.tallies[WRITES].mean().is_some());
@@ -191,6 +192,17 @@ impl Mirror {
             self.act_on_conclusion(id, conclusion, out);
         }
         self.restart_writes();
+    }
+
+    /// Counts a stall in the window in which it begins. That window would otherwise look normal, and would cancel the one
+    /// in which the stall ends.
+    fn tally_outstanding_writes(&mut self) {
+        for entry in self.io.in_flight().filter(|entry| !entry.reads && matches!(entry.owner, Owner::Host { .. })) {
+            for id in entry.legs.iter() {
+                let Some(leg) = self.legs.get_mut(id) else { continue };
+                leg.gauge.tallies[WRITES].add_wait(self.now.saturating_sub(entry.sent));
+            }
+        }
     }
 
     fn restart_writes(&mut self) {

@@ -26,9 +26,14 @@ struct Device {
     limit: u64,
     /// Reads take no time on the disk.
     caches_reads: bool,
+    /// The node stops for `stopped` at the start of each `period`, unless that is 0.
+    stopped: Nanos,
+    period: Nanos,
 }
 
-const FAST: Device = Device { service: MS, delay: MS / 2, lost_per_mille: 0, limit: 0, caches_reads: false };
+const FAST: Device =
+    Device { service: MS, delay: MS / 2, lost_per_mille: 0, limit: 0, caches_reads: false, stopped: 0, period: 0 };
+const SSD: Device = Device { service: MS / 10, delay: MS / 5, ..FAST };
 const SLOW_DISK: Device = Device { service: 10 * MS, ..FAST };
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -113,6 +118,9 @@ impl Load {
             queue.link_free_at = queue.link_free_at.max(self.now + RETRANSMISSION);
         }
         let mut at = self.now.max(queue.link_free_at);
+        if let Some(phase) = at.checked_rem(device.period) {
+            at += device.stopped.saturating_sub(phase);
+        }
         if !(device.caches_reads && op == Op::Read) {
             at = at.max(queue.disk_free_at);
             if device.limit > 0 && queue.granted >= device.limit {
@@ -188,6 +196,15 @@ impl Load {
         self.now = end;
         self.mirror.check_invariants().unwrap();
         (self.completed - before) / seconds
+    }
+
+    /// Runs until a leg is dropped, but for no more than 30 s, and returns the drops.
+    fn run_until_drop(&mut self) -> &[(LegId, DropReason)] {
+        let end = self.now + 30 * SECOND;
+        while self.drops.is_empty() && self.now < end {
+            self.run(1);
+        }
+        &self.drops
     }
 
     fn add(&mut self, leg: u32) {
@@ -403,4 +420,47 @@ fn rule_34_a_good_second_does_not_clear_a_replica_on_trial() {
     load.devices[2] = SLOW_DISK;
     load.run(3);
     assert_eq!(load.drops, [(LegId(2), DropReason::Slow)]);
+}
+
+#[test]
+fn rule_34_a_replica_whose_link_loses_packets_leaves() {
+    for lost_per_mille in [10, 20, 50, 100] {
+        for depth in [1, 32] {
+            let mut load = Load::new(&[SSD, SSD, Device { lost_per_mille, ..SSD }], depth, 100, 1);
+            assert_eq!(load.run_until_drop(), [(LegId(2), DropReason::Slow)], "{lost_per_mille} at depth {depth}");
+        }
+    }
+}
+
+/// The short periods are those of a CPU quota. With the long ones, a window can end before the stall that began in it.
+#[test]
+fn rule_34_a_replica_whose_node_stops_periodically_leaves() {
+    for (stopped, period) in [(90, 100), (450, 500), (900, 1000), (1300, 1500), (1700, 2000), (1800, 2100)] {
+        for depth in [1, 32] {
+            let node = Device { stopped: stopped * MS, period: period * MS, ..FAST };
+            let mut load = Load::new(&[FAST; 3], depth, 100, 1);
+            // The windows then end at about the time at which the node runs.
+            load.now += (stopped + period) / 2 * MS;
+            load.devices[2] = node;
+            assert_eq!(load.run_until_drop(), [(LegId(2), DropReason::Slow)], "{node:?} at depth {depth}");
+        }
+    }
+}
+
+#[test]
+fn rule_34_replicas_that_all_stall_at_different_times_stay() {
+    let lossy = |lost_per_mille| Device { lost_per_mille, ..FAST };
+    let stopping = |stopped, period| Device { stopped: stopped * MS, period: period * MS, ..FAST };
+    for devices in [
+        [FAST, lossy(10), lossy(10)],
+        [FAST, lossy(100), lossy(100)],
+        [stopping(40, 70), stopping(60, 110), stopping(80, 130)],
+        [FAST, stopping(900, 1700), stopping(1000, 1900)],
+    ] {
+        for depth in [1, 32] {
+            let mut load = Load::new(&devices, depth, 100, 1);
+            load.run(60);
+            assert_eq!((load.reported(), load.in_sync()), (vec![], 3), "{devices:?} at depth {depth}");
+        }
+    }
 }
