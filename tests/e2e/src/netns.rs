@@ -197,6 +197,14 @@ pub fn ip(args: &[&str]) -> Result<()> {
     tool("ip", args)
 }
 
+/// Runs an nftables script in a namespace.
+///
+/// # Errors
+/// `nft` is not installed, or rejects the script.
+pub fn nft(namespace: &str, script: &str) -> Result<()> {
+    ip(&["netns", "exec", namespace, "nft", script])
+}
+
 fn tool(name: &str, args: &[&str]) -> Result<()> {
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let done = Command::new(name).env("PATH", path).args(args).stdin(Stdio::null()).output();

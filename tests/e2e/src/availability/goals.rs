@@ -14,7 +14,7 @@ use anyhow::{Result, bail, ensure};
 use nix::unistd::{SysconfVar, sysconf};
 
 use super::clients::{Clients, LIGHT_LOAD};
-use super::{API_HOST, DISK_LATENCY, ENGINE_NODE, NODES, Options, Testbed, history};
+use super::{API_HOST, ENGINE_NODE, NODES, Options, Testbed, history};
 use crate::cluster::cpu_ticks;
 
 /// The names of the measurements.
@@ -24,6 +24,9 @@ pub const PARTS: [&str; 4] = ["engine", "api", "slow", "idle"];
 const SETTLE: Duration = Duration::from_secs(3);
 /// The period over which a rate is averaged.
 const RATE_PERIOD: Duration = Duration::from_secs(2);
+/// The latency of the healthy disks. It must exceed the time that a write spends in the network and waiting for a CPU, or a
+/// disk that is ten times slower would not make its replica nearly as much slower.
+const HEALTHY_LATENCY: Duration = Duration::from_millis(10);
 /// The time after which a slow replica is considered undetected.
 const SLOW_LIMIT: Duration = Duration::from_secs(90);
 /// The period over which the CPU time is averaged.
@@ -70,12 +73,15 @@ fn pause_without(node: u32) -> Result<f64> {
 /// The seconds from the slowdown of one disk until the end of the first period with 0.8 of the previous write rate.
 fn slow_disk() -> Result<f64> {
     let testbed = Testbed::start(Options { has_slow_disks: true, ..Options::default() })?;
+    NODES.into_iter().try_for_each(|node| testbed.set_disk_latency(node, HEALTHY_LATENCY))?;
     let clients = Clients::start(&testbed, Duration::ZERO)?;
-    let before = clients.write_rate(SETTLE);
-    let latency = DISK_LATENCY * 10;
-    // Each of the two writers waits for the slow disk, which must therefore keep the rate below the goal.
+    // The first writes allocate space, and would lower the rate to which the volume must return.
+    sleep(SETTLE);
+    let before = clients.write_rate(2 * RATE_PERIOD);
+    let latency = HEALTHY_LATENCY * 10;
+    // Each of the two writers waits for the slow disk, which must limit the rate to well below the goal.
     let limit = 2.0 / latency.as_secs_f64();
-    ensure!(0.8 * before > limit, "the machine is too busy to measure a slow disk: {before:.0} writes per second");
+    ensure!(before > 3.0 * limit, "the machine is too busy to measure a slow disk: {before:.0} writes per second");
     testbed.set_disk_latency(3, latency)?;
     let start = Instant::now();
     loop {

@@ -268,6 +268,20 @@ impl Testbed {
         self.hosts.ip(HUB, &format!("link set storage{node} mtu {mtu}"))
     }
 
+    /// Drops a random `percent` of the packets that a machine receives on the storage network.
+    ///
+    /// # Errors
+    /// The rule cannot be changed.
+    pub fn set_packet_loss(&self, node: u32, percent: u32) -> Result<()> {
+        let mut script = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
+                          flush table ip loss"
+            .to_owned();
+        if percent > 0 {
+            script += &format!("; add rule ip loss input iifname eth1 numgen random mod 100 < {percent} drop");
+        }
+        netns::nft(&self.hosts.net.namespace(&format!("node-{node}")), &script)
+    }
+
     /// Drops or admits the packets between a machine and the other two, on both networks. Hosts still reach all machines.
     ///
     /// # Errors

@@ -160,6 +160,19 @@ fn a_replica_that_is_slower_than_its_peers_leaves_until_it_is_fast_again() {
 
 #[test]
 #[ignore = "needs minutes of faults"]
+fn a_replica_whose_link_loses_packets_leaves_until_the_link_is_repaired() {
+    let (testbed, clients) = start(Options::default(), Duration::from_millis(5));
+    let first = testbed.membership().unwrap();
+    testbed.set_packet_loss(3, 10).unwrap();
+    let record = testbed.wait_in_sync(2).unwrap();
+    assert_eq!(record.epoch, first.epoch, "the link of a replica must not move the volume");
+    clients.wait_served(&[ENGINE_NODE]).unwrap();
+    testbed.set_packet_loss(3, 0).unwrap();
+    finish(&testbed, clients);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
 fn steps_of_the_wall_clocks_neither_move_the_volume_nor_eject_a_replica() {
     let (testbed, clients) = start(Options { has_fake_clocks: true, ..Options::default() }, LIGHT_LOAD);
     let first = testbed.membership().unwrap();
