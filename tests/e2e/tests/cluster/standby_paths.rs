@@ -9,7 +9,7 @@ use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use nvme_test_host::{Host, Names, Queue, WireError};
 use nvme_wire::admin::{AdminCommand, GetLogPage};
-use nvme_wire::command::opcode;
+use nvme_wire::command::{BlockRange, IoCommand, opcode};
 use nvme_wire::discovery::{DiscoveryLog, subtype};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
 use nvme_wire::features::AsyncEvent;
@@ -146,4 +146,33 @@ fn every_path_is_discovered_and_enforces_the_access_policy() {
         lists(path, OTHER_HOST, &BTreeSet::new());
         wait(|| connect(path, OTHER_HOST).is_err(), |is_refused| *is_refused);
     }
+}
+
+#[test]
+fn an_engine_that_is_cut_off_disconnects_its_host_until_the_replicas_return() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create("v", 16).unwrap();
+    cluster.cli(&["volume", "attach", "v", "--node", "node-1", "--failover", "--host-nqn", HOST, "--no-auth"]).unwrap();
+    let active = wait_states(&cluster, ["active", "standby", "standby"]).remove(0);
+    drop(wait(|| discover(&active, HOST), |listed| listed.as_ref().is_ok_and(|listed| listed.len() == 3)));
+    let (host, mut queue) = connect(&active, HOST).unwrap();
+    write(&mut queue, 1).unwrap();
+
+    let own = cluster.node_processes("node-1");
+    let peers = [cluster.node_processes("node-2"), cluster.node_processes("node-3")].concat();
+    let mut api = cluster.processes();
+    api.retain(|process| !own.contains(process) && !peers.contains(process));
+    LocalCluster::signal(&api, Signal::SIGSTOP).unwrap();
+    LocalCluster::signal(&peers, Signal::SIGSTOP).unwrap();
+    let held = IoCommand::Write(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::in_capsule(BLOCK));
+    queue.send(held, &[2; BLOCK as usize]).unwrap();
+    wait_closed(host);
+    assert!(connect(&active, HOST).is_err());
+
+    // The held write does not land after one that is sent on the next connection (rule 17).
+    LocalCluster::signal(&peers, Signal::SIGCONT).unwrap();
+    let (_host, mut queue) = wait(|| connect(&active, HOST), Result::is_ok).unwrap();
+    write(&mut queue, 3).unwrap();
+    assert_eq!(queue.execute(Queue::read_command(0, 1, BLOCK), &[]).unwrap().1, [3; BLOCK as usize]);
+    LocalCluster::signal(&api, Signal::SIGCONT).unwrap();
 }
