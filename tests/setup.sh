@@ -69,6 +69,9 @@ from_conda() {
 from_conda helm kubernetes-helm=4.2
 from_conda kubectl 'kubernetes-client>=1.31'
 from_conda minio minio-server
+# Debian's Go is too old, and a toolchain is more than one executable.
+command -v go >/dev/null ||
+	echo "go is not on the PATH; install Go 1.26 or newer for the tiers that need it, such as faults and kubernetes" >&2
 # Under Debian 12's valgrind, a thread that waits in io_uring blocks all other threads of addax-spdk.
 if [ -n "${SPDK_DIR:-}" ] && [ ! -x /opt/addax-valgrind/bin/valgrind ]; then
 	micromamba create -q -y -p /opt/addax-valgrind -c conda-forge 'valgrind>=3.27' >/dev/null ||
