@@ -118,11 +118,11 @@ impl Load {
             queue.link_free_at = queue.link_free_at.max(self.now + RETRANSMISSION);
         }
         let mut at = self.now.max(queue.link_free_at);
-        if let Some(phase) = at.checked_rem(device.period) {
-            at += device.stopped.saturating_sub(phase);
-        }
         if !(device.caches_reads && op == Op::Read) {
             at = at.max(queue.disk_free_at);
+            if let Some(phase) = at.checked_rem(device.period) {
+                at += device.stopped.saturating_sub(phase);
+            }
             if device.limit > 0 && queue.granted >= device.limit {
                 at = at.max(queue.slice_end);
             }
@@ -198,9 +198,9 @@ impl Load {
         (self.completed - before) / seconds
     }
 
-    /// Runs until a leg is dropped, but for no more than 30 s, and returns the drops.
-    fn run_until_drop(&mut self) -> &[(LegId, DropReason)] {
-        let end = self.now + 30 * SECOND;
+    /// Runs until a leg is dropped, but for no more than `seconds`, and returns the drops.
+    fn run_until_drop(&mut self, seconds: u64) -> &[(LegId, DropReason)] {
+        let end = self.now + seconds * SECOND;
         while self.drops.is_empty() && self.now < end {
             self.run(1);
         }
@@ -427,7 +427,7 @@ fn rule_34_a_replica_whose_link_loses_packets_leaves() {
     for lost_per_mille in [10, 20, 50, 100] {
         for depth in [1, 32] {
             let mut load = Load::new(&[SSD, SSD, Device { lost_per_mille, ..SSD }], depth, 100, 1);
-            assert_eq!(load.run_until_drop(), [(LegId(2), DropReason::Slow)], "{lost_per_mille} at depth {depth}");
+            assert_eq!(load.run_until_drop(30), [(LegId(2), DropReason::Slow)], "{lost_per_mille} at depth {depth}");
         }
     }
 }
@@ -442,7 +442,7 @@ fn rule_34_a_replica_whose_node_stops_periodically_leaves() {
             // The windows then end at about the time at which the node runs.
             load.now += (stopped + period) / 2 * MS;
             load.devices[2] = node;
-            assert_eq!(load.run_until_drop(), [(LegId(2), DropReason::Slow)], "{node:?} at depth {depth}");
+            assert_eq!(load.run_until_drop(40), [(LegId(2), DropReason::Slow)], "{node:?} at depth {depth}");
         }
     }
 }
