@@ -268,18 +268,24 @@ impl Testbed {
         self.hosts.ip(HUB, &format!("link set storage{node} mtu {mtu}"))
     }
 
-    /// Drops a random `percent` of the packets that a machine receives on the storage network.
+    /// Drops a random `percent` of the packets between a machine and the other two on the storage network.
     ///
     /// # Errors
-    /// The rule cannot be changed.
+    /// A rule cannot be changed.
     pub fn set_packet_loss(&self, node: u32, percent: u32) -> Result<()> {
-        let mut script = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
-                          flush table ip loss"
-            .to_owned();
-        if percent > 0 {
-            script += &format!("; add rule ip loss input iifname eth1 numgen random mod 100 < {percent} drop");
+        let chain = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }";
+        let address = storage_address(node).ip();
+        // The receiver drops the packets, because the sender's TCP would learn of a local drop at once.
+        for receiver in NODES {
+            let mut script = format!("{chain}; flush table ip loss");
+            if percent > 0 {
+                let field = if receiver == node { "daddr" } else { "saddr" };
+                let packets = format!("iifname eth1 ip {field} {address} numgen random mod 100 < {percent}");
+                script = format!("{script}; add rule ip loss input {packets} drop");
+            }
+            netns::nft(&self.hosts.net.namespace(&format!("node-{receiver}")), &script)?;
         }
-        netns::nft(&self.hosts.net.namespace(&format!("node-{node}")), &script)
+        Ok(())
     }
 
     /// Drops or admits the packets between a machine and the other two, on both networks. Hosts still reach all machines.
