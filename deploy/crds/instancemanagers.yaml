@@ -208,6 +208,26 @@ spec:
                     ready:
                       description: Whether the data plane has applied the path.
                       type: boolean
+                    withdrawal:
+                      description: >-
+                        The withdrawal that the node confirms. It has neither a standby path nor an
+                        engine of another epoch.
+                      nullable: true
+                      properties:
+                        epoch:
+                          description: Epoch of the engine that performs the expansion.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        generation:
+                          description: Generation of the Volume that requests the expansion.
+                          format: int64
+                          type: integer
+                      required:
+                      - epoch
+                      - generation
+                      type: object
                   type: object
                 description: The paths that the agent offers for volumes with failover, by volume.
                 type: object

@@ -1194,6 +1194,26 @@ spec:
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
+              pathWithdrawal:
+                description: >-
+                  Set during the last step of an expansion, in which no node offers a standby
+                  path.
+                nullable: true
+                properties:
+                  epoch:
+                    description: Epoch of the engine that performs the expansion.
+                    format: int64
+                    maximum: 9007199254740991.0
+                    minimum: 0.0
+                    type: integer
+                  generation:
+                    description: Generation of the Volume that requests the expansion.
+                    format: int64
+                    type: integer
+                required:
+                - epoch
+                - generation
+                type: object
               paths:
                 description: >-
                   The active path and the standby paths of a volume that is attached with
