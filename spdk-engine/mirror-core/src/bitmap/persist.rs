@@ -176,6 +176,8 @@ pub(crate) struct MetaState {
     pub(crate) shrunk: bool,
     /// An in-sync replica that cannot be ejected has no space for its metadata.
     pub(crate) blocked: bool,
+    /// Time at which a close asked for full metadata areas to be retried, or 0.
+    retried_at: Nanos,
     /// Number of metadata writes sent.
     pub(crate) writes: u64,
     /// Data of the read whose completion is being processed.
@@ -194,6 +196,7 @@ impl MetaState {
             outdated,
             shrunk: false,
             blocked: false,
+            retried_at: 0,
             writes: 0,
             read: None,
         }
@@ -302,6 +305,7 @@ impl Mirror {
 
     /// Retries full metadata areas immediately, because space freed since the last attempt allows a clean close.
     pub(crate) fn retry_full_meta(&mut self) {
+        self.meta.retried_at = self.now;
         for meta in self.legs.iter_mut().filter_map(|l| l.meta.as_deref_mut()) {
             self.meta.pump |= meta.full.take().is_some();
         }
@@ -556,6 +560,7 @@ impl Mirror {
         &mut self,
         id: LegId,
         part: MetaPart,
+        sent_at: Nanos,
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
@@ -612,8 +617,12 @@ impl Mirror {
                 }
             }
         }
+        // A write that was in flight when the close began is not the close's retry, because space may have been freed
+        // since it was rejected. `pump_meta` sends it again.
+        let is_retried = !joins && sent_at < self.meta.retried_at;
         if let Err(error) = result
             && error != LegError::Gone
+            && !(error == LegError::NoSpace && is_retried)
         {
             self.meta_failed(id, error, None, out);
         }

@@ -545,7 +545,7 @@ impl Mirror {
             Owner::ClearFlush { round } => self.clear_flush_done(round, id, result),
             Owner::Region { slot } => self.region_io_done(slot, id, result, out),
             Owner::Meta(MetaPart::Verify) => self.verification_done(id, result, out),
-            Owner::Meta(part) => self.meta_io_done(id, part, result, out),
+            Owner::Meta(part) => self.meta_io_done(id, part, entry.sent, result, out),
             Owner::PageRead { region } => self.page_read(id, region, result),
             Owner::PageWrite { region } => self.page_written(id, region, result, out),
             Owner::PageRoom => self.page_space_probed(id, result),

@@ -127,6 +127,21 @@ fn rule_27_a_volume_closes_although_its_metadata_areas_are_full() {
 }
 
 #[test]
+fn rule_27_a_close_retries_a_metadata_write_whose_rejection_was_in_flight() {
+    let mut b = opened(&["a", "b"], &[]);
+    b.write(0, 1);
+    let in_flight = b.metas.clone();
+    assert!(!in_flight.is_empty());
+    b.advance(MS);
+    b.input(Input::Close);
+    for meta in &in_flight {
+        b.finish_meta(meta, FULL);
+    }
+    b.settle();
+    assert!(!b.closed && b.asked().next.clean);
+}
+
+#[test]
 fn rule_24_a_close_writes_the_checkpoint_that_it_skipped_while_the_metadata_areas_were_full() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 1);

@@ -111,6 +111,13 @@ fn a_page_of_checksums_that_was_given_up_is_replaced() {
     assert_eq!(run(&Scenario::new(38_514)).violation, None);
 }
 
+/// A replica rejected a superblock for lack of space, and the response arrived during a close. The close did not retry
+/// the write although space had been freed, and left the record unclean.
+#[test]
+fn rule_27_a_late_rejection_does_not_prevent_a_clean_close() {
+    assert_eq!(run(&Scenario::new(33_343)).violation, None);
+}
+
 /// A sole replica had no space for its bitmap, yet its resynchronized regions became writable. After a peer had joined,
 /// data was sent although the first replica lacked the write-intent bits.
 #[test]
