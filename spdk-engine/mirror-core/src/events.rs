@@ -376,6 +376,9 @@ pub enum ExpandError {
     /// The pause of host writes timed out before the membership update was sent.
     #[error("the expansion exceeded the time limit for pausing host writes")]
     TooSlow,
+    /// An in-sync replica reconnected, and may have been rolled back to its old size (rule 24).
+    #[error("a replica reconnected during the expansion, so its size must be checked again: try again later")]
+    Reconnected,
     /// An in-sync replica could not flush.
     #[error("an in-sync replica could not flush: {0}")]
     Flush(LegError),

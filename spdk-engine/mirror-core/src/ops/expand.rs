@@ -17,7 +17,8 @@
 //! then, `Recording` is skipped.
 //!
 //! *Invariants.*
-//! - The new size is recorded only when every replica in `S` has been expanded.
+//! - The new size is recorded only when every replica in `S` has been expanded. A replica that reconnects may have
+//!   been rolled back to its old size, so it must have a checkpoint that is newer than the expansion (rule 24).
 //! - The new size is reported ([`Action::ExpandDone`](crate::Action::ExpandDone)) only when every replica in `S` has
 //!   stored it.
 //! - No metadata is written from `Settling` until the layout changes or the expansion is deferred, so a write in the
@@ -42,6 +43,7 @@ use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::new::{geometry, open_sums};
 use crate::mirror::{Lifecycle, Mirror};
+use crate::rollback::Checkpoint;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -67,6 +69,8 @@ pub(crate) struct Expansion {
     stage: Stage,
     /// Deadline of the expansion.
     until: Nanos,
+    /// The mirror's checkpoint when the expansion began. A disk image with a later one has the new size.
+    began_at: Checkpoint,
     /// Paused commands, in arrival order.
     waiting: VecDeque<u32>,
 }
@@ -126,7 +130,8 @@ impl Mirror {
                 let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
                 let stage = Stage::Draining;
                 let waiting = VecDeque::new();
-                self.expansion = Some(Expansion { num_blocks, geometry, stage, until, waiting });
+                let began_at = self.checkpoints.current;
+                self.expansion = Some(Expansion { num_blocks, geometry, stage, until, began_at, waiting });
                 // The record must get a new checkpoint, so that a rollback to a disk image from before the expansion is
                 // detected (rule 24).
                 self.checkpoints.wanted = true;
@@ -337,6 +342,14 @@ impl Mirror {
             if !(self.injects_publish_before_update() && result.is_ok()) {
                 out.push(Action::ExpandDone { num_blocks: expansion.num_blocks, result });
             }
+        }
+    }
+
+    /// Aborts the expansion if a replica that has reconnected with the checkpoint `found` may have its old size again.
+    /// The membership update follows a confirmed checkpoint, so such a rollback is detected once the update is sent.
+    pub(crate) fn interrupt_expansion(&mut self, found: Checkpoint, out: &mut Vec<Action>) {
+        if self.expansion_is_early() && self.expansion.as_ref().is_some_and(|e| found <= e.began_at) {
+            self.end_expansion(Err(ExpandError::Reconnected), out);
         }
     }
 

@@ -121,6 +121,7 @@ impl Mirror {
                     // Regions are marked dirty before the replay, so that no read returns stale data from this replica.
                     self.resync_uncovered(id, out);
                     self.announce_back(id, out);
+                    self.interrupt_expansion(found.checkpoint, out);
                 }
             }
         }

@@ -90,6 +90,30 @@ fn rule_20_expansion_times_out_and_writes_resume() {
 }
 
 #[test]
+fn rule_20_a_replica_that_reconnects_with_an_earlier_checkpoint_ends_the_expansion() {
+    let mut b = opened(&["a", "b"], &[]);
+    b.start();
+    b.lose(1);
+    expand(&mut b, MORE, &["a", "b"]);
+    let held = b.write(0, 1);
+    b.back(1);
+    b.settle();
+    assert_eq!(b.expansions, [(MORE, Err(ExpandError::Reconnected))]);
+    assert!(b.updates.is_empty());
+    assert_eq!(b.result_of(held), Some(Ok(())));
+
+    // The next attempt has confirmed a checkpoint when it sends its update, so a reconnection is harmless.
+    expand(&mut b, MORE, &["a", "b"]);
+    b.settle();
+    b.lose(1);
+    b.back(1);
+    b.settle();
+    b.commit();
+    b.settle();
+    assert_eq!(b.expansions[1..], [(MORE, Ok(()))]);
+}
+
+#[test]
 fn rule_20_a_member_that_cannot_flush_ends_it() {
     let mut b = Bench::of(&["a", "b"]);
     expand(&mut b, MORE, &["a", "b"]);

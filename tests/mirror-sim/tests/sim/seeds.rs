@@ -132,6 +132,13 @@ fn rule_06_a_failed_write_waits_until_the_survivors_have_stored_a_removal() {
     assert_eq!(run(&Scenario::new(32_014)).violation, None);
 }
 
+/// A replica was expanded and then restored to an image of its old size, which no checkpoint revealed. The expansion
+/// continued after the replica had reconnected.
+#[test]
+fn rule_20_a_restore_during_an_expansion_leaves_no_replica_too_small() {
+    assert_eq!(run(&Scenario::new(32_754)).violation, None);
+}
+
 /// Rule 18: an engine that crashes with writes in flight leaves the in-sync replicas different. The next engine
 /// resynchronizes only the dirty regions, which every run checks, and copies no replica in full.
 #[test]
