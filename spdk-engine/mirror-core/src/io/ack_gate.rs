@@ -162,6 +162,11 @@ impl Gate {
         self.unsettled().any(|set| set.contains(replica))
     }
 
+    /// Whether an update that adds an in-sync replica may still commit.
+    pub(crate) fn is_join_unsettled(&self) -> bool {
+        self.unsettled().any(|set| !set.is_subset(&self.config.in_sync))
+    }
+
     /// Whether the store has confirmed every update.
     pub(crate) fn is_caught_up(&self) -> bool {
         self.sent.is_empty()

@@ -23,8 +23,8 @@
 //!   stored it.
 //! - No metadata is written from `Settling` until the layout changes or the expansion is deferred, so a write in the
 //!   old layout cannot corrupt the new one.
-//! - An expansion starts only when there is no dirty region, rebuild, snapshot or revert. No replica joins while it
-//!   runs.
+//! - An expansion starts only when there is no dirty region, rebuild, unsettled join, snapshot or revert. No replica
+//!   joins while it runs.
 //!
 //! *Failures.* See [`ExpandError`]. The volume keeps its size, and the next attempt reuses the expanded replicas. A
 //! timeout applies until the membership update is sent. If the engine crashes after the update, superblocks with the
@@ -157,7 +157,8 @@ impl Mirror {
         if self.inherited_left() > 0 || self.barrier.is_some() || self.legs.iter().any(|l| l.unequal) {
             return Err(ExpandError::Unequal { regions: self.inherited_left() });
         }
-        if self.has_rebuild_targets() {
+        // After a reopen, the log may hold the join of a replica that has no leg.
+        if self.has_rebuild_targets() || self.gate.is_join_unsettled() {
             return Err(ExpandError::Rebuilding);
         }
         self.check_expanded(grown)?;

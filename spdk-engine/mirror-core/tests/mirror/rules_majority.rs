@@ -3,8 +3,8 @@
 use crate::common::{BLOCKS, Bench, MS, config, opened, replica, set, warm, with_bits};
 use mirror_core::format::{Superblock, decode_stamps, newest_superblock};
 use mirror_core::{
-    Config, ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, Mirror, OpenParams, SnapshotId,
-    StopReason, UpdateLog, UpdateOutcome, UpdateReason, instance_ignoring_flushes,
+    Config, ConfigNumber, CoreError, DropReason, Epoch, Event, ExpandError, Input, LegError, LegId, Mirror, OpenParams,
+    SnapshotId, StopReason, UpdateLog, UpdateOutcome, UpdateReason, instance_ignoring_flushes,
 };
 
 const THREE: [&str; 3] = ["a", "b", "c"];
@@ -288,6 +288,23 @@ fn rule_33_a_reopened_mirror_writes_to_a_replica_whose_join_is_unsettled_but_doe
     }
     let write = b.write(0, 1);
     assert_eq!((b.legs_of(write), b.asked().reason), (vec![0, 1], UpdateReason::Join));
+}
+
+#[test]
+fn rule_20_a_reopened_mirror_does_not_expand_while_the_join_of_a_replica_without_a_leg_is_unsettled() {
+    let expand = || Input::Expand { num_blocks: 2 * BLOCKS, grown: set(&["a", "b"]), hold_ns: 5000 * MS };
+    let mut first = serving(&["a", "b"]);
+    send_join(&mut first, 2, "c");
+    let mut b = reopen(&first, &["a", "b"]);
+    b.input(Input::Tick);
+    b.settle();
+    b.input(expand());
+    assert_eq!(b.expansions, [(2 * BLOCKS, Err(ExpandError::Rebuilding))]);
+    respond(&mut b, UpdateOutcome::Committed);
+    b.settle();
+    b.input(expand());
+    b.settle();
+    assert_eq!((b.asked().reason, &b.asked().next.in_sync), (UpdateReason::Expand, &set(&["a", "b"])));
 }
 
 #[test]

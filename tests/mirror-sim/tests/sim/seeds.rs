@@ -103,6 +103,12 @@ fn rule_18_a_clean_record_means_that_everything_was_flushed() {
     }
 }
 
+/// An expansion started in a reopened mirror whose log held the unsettled join of a replica without a leg.
+#[test]
+fn rule_20_no_expansion_starts_while_a_logged_join_is_unsettled() {
+    assert_eq!(run(&Scenario::new(24_444)).violation, None);
+}
+
 /// Regression found in a million seeds: a region was rewritten while its checksum page was in flight. All checksums of
 /// the region then became unknown, so no new page was written. The old page remained valid, and correct data was
 /// rejected.
