@@ -80,6 +80,7 @@ impl World {
 
     /// Adds a completed command to the statistics.
     pub(crate) fn command_completed(&mut self, op: &ClientOp) {
+        self.count_compared_write(op);
         let from = self.counts_from(op);
         let coverage = &mut self.outcome.coverage;
         let longest = match self.scenario.focus {

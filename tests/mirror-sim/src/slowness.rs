@@ -4,9 +4,15 @@
 //! latency spikes, so it also compares the mirror's findings with the true speeds of the disks:
 //! - A replica is reported as slow only if it was slow and its in-sync peers were not. A cluster that is slow everywhere
 //!   therefore ejects nothing. A returning replica is also slow if its link fails while the mirror tests it.
-//! - The only slow replica leaves within [`EJECTION_NS`] while hosts write, unless the volume needs it.
+//! - The only slow replica leaves within [`EJECTION_NS`] or [`EJECTION_WRITES`], whichever takes longer, unless the
+//!   volume needs it.
 //! - It does not join again while it is still slow and not needed.
 
+use std::collections::VecDeque;
+
+use mirror_core::Op;
+
+use crate::client::ClientOp;
 use crate::engine::Job;
 use crate::faults::MS;
 use crate::health::Set;
@@ -20,6 +26,10 @@ const MEMORY_NS: u64 = 400 * MS;
 const RETURN_TEST_NS: u64 = 3 * WINDOW_NS;
 /// Time within which a slow replica must be ejected.
 const EJECTION_NS: u64 = 1500 * MS;
+/// Number of writes and flushes that the mirror may need for an ejection. It needs 14 comparisons, and may lose the one
+/// in which the disk becomes slow and one more. Each takes four writes and the rest of a window, which adds about two
+/// at the rates at which this limit applies.
+const EJECTION_WRITES: usize = 16 * 6;
 
 /// The replicas that one engine has ejected as slow.
 #[derive(Debug, Default)]
@@ -30,6 +40,8 @@ pub(crate) struct SlowReplicas {
     pub(crate) expansions: u32,
     /// Each such replica, with the time of its ejection.
     left: Vec<(usize, u64)>,
+    /// Completion times of the latest [`EJECTION_WRITES`] writes and flushes, oldest first.
+    writes: VecDeque<u64>,
 }
 
 impl World {
@@ -60,6 +72,17 @@ impl World {
         let now = self.now;
         self.outcome.coverage.slow_ejections += 1;
         self.process(me).into_iter().for_each(|process| process.slow.left.push((r, now)));
+    }
+
+    /// Records a completed command, if the mirror compares its replicas by it.
+    pub(crate) fn count_compared_write(&mut self, op: &ClientOp) {
+        let now = self.now;
+        let Some(me) = op.sent_to.filter(|_| op.op != Op::Read) else { return };
+        let Some(process) = self.process(me) else { return };
+        if process.slow.writes.len() == EJECTION_WRITES {
+            process.slow.writes.pop_front();
+        }
+        process.slow.writes.push_back(now);
     }
 
     /// Checks a replica that has joined the in-sync set.
@@ -93,7 +116,9 @@ impl World {
             let now = self.now;
             return self.process(me).into_iter().for_each(|process| process.slow.measured_since = now);
         }
-        let limit = self.now.saturating_sub(EJECTION_NS);
+        let writes = &process.slow.writes;
+        let Some(oldest_write) = writes.front().filter(|_| writes.len() == EJECTION_WRITES) else { return };
+        let limit = self.now.saturating_sub(EJECTION_NS).min(*oldest_write);
         let is_overdue = |r: &usize| {
             self.health.slow[*r].has_held_since(limit) && self.fast_peers_since(me, *r).is_some_and(|at| at <= limit)
         };

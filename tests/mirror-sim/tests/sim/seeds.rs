@@ -84,6 +84,12 @@ fn rule_34_a_slow_replica_leaves_and_a_slow_cluster_ejects_nothing() {
     assert!(all.slow_ejections == 0 && all.verdict_waits == 0, "{all}");
 }
 
+/// Hosts wrote so rarely that the mirror could not complete its comparisons in the time that suffices for busy hosts.
+#[test]
+fn rule_34_the_ejection_of_a_slow_replica_waits_for_enough_writes() {
+    assert_eq!(run(&Scenario::new(20_083)).violation, None);
+}
+
 /// Regression found in a million seeds: hosts read an unacknowledged write from the last in-sync replica before its
 /// superblock recorded that it was the last (rule 6). The engine, that replica and the record were then lost, and a
 /// replica without the write was considered in sync.
