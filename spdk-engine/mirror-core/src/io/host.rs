@@ -222,6 +222,9 @@ impl Mirror {
             _ => None,
         };
         if let Some(error) = refusal {
+            if error == HostError::PathGone && self.revert.is_none() {
+                self.note_rejected_host();
+            }
             out.push(Action::HostDone { id, result: Err(error) });
             return;
         }

@@ -70,6 +70,8 @@ pub(crate) struct Verdicts {
     store_responds_until: Nanos,
     /// End of the grace window that the unreachable replicas get when another one has returned.
     reprieve_until: Nanos,
+    /// A host whose command was rejected counts as waiting until this time.
+    host_retries_until: Nanos,
 }
 
 impl Verdicts {
@@ -82,6 +84,7 @@ impl Verdicts {
             last_round: u64::from(reopens) << u32::BITS,
             store_responds_until: 0,
             reprieve_until: 0,
+            host_retries_until: 0,
         }
     }
 }
@@ -203,10 +206,17 @@ impl Mirror {
         (self.suspect && !missed.is_empty()) || (needs_verdict && !self.has_verdict_to_eject())
     }
 
-    /// Whether any host command needs more than the reachable replica to which it was sent.
+    /// Notes that a command was rejected because an in-sync replica has yet to store a revert. The host retries it, and
+    /// therefore waits for that replica although the mirror holds no command.
+    pub(crate) fn note_rejected_host(&mut self) {
+        self.verdicts.host_retries_until = self.now.saturating_add(self.options.grace_ns.max(1));
+    }
+
+    /// Whether a host is retrying a command, or any command needs more than the reachable replica to which it was sent.
     fn host_waits(&self) -> bool {
         let is_reachable = |op: &HostOp| !op.sent.without(self.verdicts.legs).is_empty();
-        !self.host.iter().all(|op| op.op == Op::Read && op.stage == Stage::Running && is_reachable(op))
+        let is_retrying = self.rejects_hosts() && self.now < self.verdicts.host_retries_until;
+        is_retrying || !self.host.iter().all(|op| op.op == Op::Read && op.stage == Stage::Running && is_reachable(op))
     }
 
     /// Returns the time at which a close stops waiting for a verdict.

@@ -225,6 +225,27 @@ fn hosts_are_kept_out_only_until_the_head_is_carried_once() {
     assert_eq!(b.result_of(r), Some(Ok(())));
 }
 
+#[test]
+fn rule_34_a_host_that_is_rejected_after_a_revert_counts_as_waiting() {
+    let mut p = with_bits(&["a", "b"], &[], 1, &[]);
+    p.config = reverted(p.config);
+    p.meta.as_mut().unwrap().reverted = true;
+    let mut b = Bench::new(p);
+    b.lose(1);
+    b.settle_meta();
+    b.advance(60_000 * MS);
+    b.settle();
+    assert!(b.updates.is_empty(), "no host waits yet");
+    let rejected = b.read(0, 1);
+    assert_eq!(b.result_of(rejected), Some(Err(HostError::PathGone)));
+    assert_eq!(b.asked().next.in_sync, set(&["a"]));
+    b.commit();
+    b.settle();
+    let retried = b.read(0, 1);
+    b.settle();
+    assert_eq!(b.result_of(retried), Some(Ok(())));
+}
+
 fn area(name: &str, held: Option<Head>) -> Arc<[u8]> {
     let plain = superblock(name, 5, "");
     let tree = Tree { head: held, ..plain.record.tree.clone() };

@@ -193,6 +193,13 @@ fn rule_27_full_replicas_leave_or_writes_fail() {
     assert!(left > 20 && failed > 200, "{left} replicas left, {failed} changes failed");
 }
 
+/// The engine's link failed before the replicas had stored a revert. The mirror rejected every command, and therefore
+/// saw no host for which it could eject them.
+#[test]
+fn rule_34_a_rejected_host_lets_the_engine_eject() {
+    assert_eq!(run(&Scenario::new(46_878)).violation, None);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let a = run(&Scenario::new(77));
