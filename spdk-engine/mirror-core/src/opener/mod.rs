@@ -104,6 +104,10 @@ struct Candidate {
     facts: ReplicaFacts,
     unusable: bool,
     retry_at: Option<Nanos>,
+    /// A repeated activation is in flight.
+    is_requested: bool,
+    /// The replica was reactivated, and the next round connects its leg again.
+    reconnects: bool,
 }
 
 /// The state of the activations of an in-sync set.
@@ -400,6 +404,7 @@ impl Opener {
         out: &mut Vec<OpenAction>,
     ) {
         let Some(candidate) = self.candidates.get_mut(replica) else { return };
+        candidate.is_requested = false;
         if candidate.promoted {
             return self.apply_promoted_again(now, replica, result, out);
         }
@@ -492,6 +497,7 @@ impl Opener {
         for (replica, candidate) in &mut self.candidates {
             if candidate.retry_at.is_some_and(|at| at <= now) {
                 candidate.retry_at = None;
+                candidate.is_requested = true;
                 out.push(promote(&self.params.options, config, replica));
             }
         }
@@ -526,13 +532,17 @@ impl Opener {
         Members { promoted: self.fences(config).count(), awaited: config.in_sync.iter().filter(is_awaited).count() }
     }
 
-    /// Connects the activated replicas that have no leg yet.
+    /// Connects the activated replicas that have no leg yet, or were reactivated.
     fn connect_all(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         let Some(config) = &self.config else { return };
         self.phase = Phase::Connecting { until: now.saturating_add(self.params.waits.connect_wait_ns) };
         for replica in config.in_sync.iter().chain(&config.rebuilding) {
-            let Some(candidate) = self.candidates.get(replica).filter(|c| c.promoted) else { continue };
-            if self.legs.iter().any(|leg| leg.replica == *replica) {
+            let Some(candidate) = self.candidates.get_mut(replica).filter(|c| c.promoted) else { continue };
+            if let Some(init) = self.legs.iter().find(|init| init.replica == *replica) {
+                if std::mem::take(&mut candidate.reconnects) {
+                    self.connected &= !(1u32 << init.leg.0.min(31));
+                    out.push(OpenAction::Connect { leg: init.leg, replica: replica.clone() });
+                }
                 continue;
             }
             let leg = LegId(u32::try_from(self.legs.len()).unwrap_or(u32::MAX));

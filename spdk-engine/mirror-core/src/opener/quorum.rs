@@ -5,7 +5,8 @@
 //! every one of them once it has read half of the newest set, because any half overlaps with every majority.
 //!
 //! A replica *counts* if it is fenced, its superblock was read, and it was not rolled back. If too few count, or if the
-//! newest set changes the wait for the read lease, the opener returns to activating replicas. It keeps what it has read.
+//! newest set changes the wait for the read lease, the opener returns to activating replicas. It keeps what it has read,
+//! and reactivates the replicas that did not respond (see [`super::reread`]).
 //!
 //! *Invariant.* The newest set need not be committed. Its replicas have every acknowledged write in either case.
 //!
@@ -67,6 +68,7 @@ impl Opener {
             _ if has_unread => {}
             Some(shortfall) if may_improve => {
                 self.promoted_min = self.candidates.values().filter(|c| c.promoted).count() + 1;
+                self.await_unread(now, &shortfall);
                 out.push(OpenAction::Event(OpenEvent::QuorumWait(shortfall.clone())));
                 self.short_of = Some(shortfall);
             }

@@ -10,10 +10,13 @@
 //! the previous one. A replica that does not reconnect in time is *unread*: it may still hold every acknowledged write
 //! (see [`super::power`]).
 //!
+//! If too few replicas were read to open the volume, the opener keeps reactivating the unread ones while it waits for
+//! further replicas (rule 33). Whichever responds first starts the next round.
+//!
 //! *Failures.* The open fails if a replica has a newer epoch. After the last attempt, the area counts as unreadable.
 
 use super::bits::MemberBits;
-use super::{OpenAction, OpenError, Opener, Phase, PromoteError, ReplicaFacts, promote};
+use super::{OpenAction, OpenError, OpenEvent, Opener, Phase, PromoteError, ReplicaFacts, Shortfall, promote};
 use crate::events::{LegId, Nanos};
 use crate::membership::record::ReplicaId;
 
@@ -41,8 +44,51 @@ impl Opener {
                 if let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica) {
                     leg.up = false;
                 }
+                if let Some(candidate) = self.candidates.get_mut(replica) {
+                    candidate.is_requested = true;
+                }
                 out.push(promote(&self.params.options, config, replica));
             }
+        }
+    }
+
+    /// Schedules the reactivation of the unread replicas that could end a wait for a quorum.
+    pub(super) fn await_unread(&mut self, now: Nanos, shortfall: &Shortfall) {
+        let unread = self.unread(&shortfall.in_sync);
+        for replica in unread.difference(&shortfall.usable) {
+            let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica) else { continue };
+            let Some(candidate) = self.candidates.get_mut(replica) else { continue };
+            // A replica whose read hangs would start one round after another, and no other is activated during a round.
+            let pause = if leg.up { self.params.waits.promote_wait_ns } else { self.params.waits.retry_ns };
+            candidate.retry_at = (!candidate.is_requested).then_some(now.saturating_add(pause));
+            leg.up = false;
+            self.bits.insert(replica.clone(), MemberBits::Unreadable);
+        }
+    }
+
+    /// Handles the response to a reactivation between two rounds.
+    fn apply_unread_promoted(
+        &mut self,
+        now: Nanos,
+        replica: &ReplicaId,
+        result: Result<ReplicaFacts, PromoteError>,
+        out: &mut Vec<OpenAction>,
+    ) {
+        let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica && !l.up) else { return };
+        let Some(candidate) = self.candidates.get_mut(replica) else { return };
+        match result {
+            Ok(facts) => {
+                leg.meta = facts.meta;
+                leg.instance = facts.instance.clone();
+                candidate.facts = facts;
+                candidate.reconnects = true;
+                self.bits.remove(replica);
+                self.promoted_min = 0;
+                out.push(OpenAction::Event(OpenEvent::Promoted { replica: replica.clone() }));
+            }
+            Err(PromoteError::Newer) => self.fail(OpenError::Superseded, out),
+            Err(PromoteError::Unreachable) => candidate.retry_at = Some(now.saturating_add(self.params.waits.retry_ns)),
+            Err(PromoteError::Unusable) => {}
         }
     }
 
@@ -64,6 +110,9 @@ impl Opener {
         result: Result<ReplicaFacts, PromoteError>,
         out: &mut Vec<OpenAction>,
     ) {
+        if matches!((&self.phase, self.bits.get(replica)), (Phase::Promoting, Some(MemberBits::Unreadable))) {
+            return self.apply_unread_promoted(now, replica, result, out);
+        }
         let Some(reads) = self.attempts_if_retrying(replica) else { return };
         let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica) else { return };
         match result {

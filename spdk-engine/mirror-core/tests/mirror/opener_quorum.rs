@@ -2,7 +2,7 @@
 
 use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
 use mirror_core::{
-    Checkpoint, Config, ConfigNumber, Epoch, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenerParams,
+    Checkpoint, Config, ConfigNumber, Epoch, LegId, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenerParams,
     PromoteError, ReplicaFacts, Shortfall, UnservedEpoch, UpdateLog, UpdateOutcome,
 };
 
@@ -74,6 +74,29 @@ fn rule_33_a_replica_that_returns_reveals_the_ejection() {
     let params = b.ready().unwrap();
     assert_eq!(params.legs.len(), 1);
     Mirror::open(params).unwrap();
+}
+
+#[test]
+fn rule_33_a_replica_that_restarts_after_its_activation_completes_the_quorum() {
+    let mut b = Bench::raised(&after(0, ALL));
+    activate(&mut b, "a");
+    activate(&mut b, "b");
+    b.advance(2_000 * MS);
+    b.input(OpenInput::Connected { leg: LegId(0), up: false });
+    b.input(OpenInput::Connected { leg: LegId(1), up: true });
+    read(&mut b, 1, &stored("b", 0, ALL));
+    assert!(waits_for_quorum(&b));
+    for _ in 0..10 {
+        b.advance(250 * MS);
+        assert_eq!(b.promotes(), ["a"]);
+        b.promoted("a", Err(PromoteError::Unreachable));
+    }
+    b.advance(250 * MS);
+    activate(&mut b, "a");
+    b.connect_all();
+    assert_eq!(b.bits_asked(), 1);
+    read(&mut b, 0, &stored("a", 0, ALL));
+    assert_eq!(b.asked().unwrap().1.in_sync, set(&["a", "b"]));
 }
 
 #[test]

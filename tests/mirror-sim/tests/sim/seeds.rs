@@ -200,6 +200,13 @@ fn rule_34_a_rejected_host_lets_the_engine_eject() {
     assert_eq!(run(&Scenario::new(46_878)).violation, None);
 }
 
+/// A replica restarted between its activation and the read of its superblock. The opener then waited only for the third
+/// replica, which was down.
+#[test]
+fn rule_33_an_open_uses_a_replica_that_has_restarted() {
+    assert_eq!(run(&Scenario::new(39_164)).violation, None);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let a = run(&Scenario::new(77));
