@@ -9,7 +9,7 @@
 //! - A mirror does not treat an update as committed before it is.
 //! - No join and no clean close is sent while the record lacks a committed ejection.
 //! - A new engine does not count an ejected replica as in sync. The exception is the window of rule 24: a remaining replica
-//!   was restored to an image without the ejection, and no evidence of that exists.
+//!   was restored to an image without the ejection, and no evidence of that has reached the engine or the record.
 
 use mirror_core::{Config, UpdateReason};
 
@@ -126,9 +126,7 @@ impl World {
     pub(crate) fn engine_decided(&mut self, config: &Config) {
         let complete = self.commits.unsettled().fold(Set::default(), Set::or);
         let ejected = Set::of(&config.in_sync).minus(complete);
-        let is_restored =
-            |r: usize| self.replicas[r].past.image.is_some() && !self.replicas[r].past.is_known_rollback();
-        if self.commits.in_sync().iter().any(is_restored) {
+        if self.commits.in_sync().iter().any(|r| self.is_rollback_hidden(r, config)) {
             ejected.iter().for_each(|r| self.escape(r));
         } else if let Some(r) = ejected.iter().next().filter(|_| self.scenario.check_bits) {
             return self.fail(format!("epoch {} counts r{r} as in sync although it was ejected", config.epoch));

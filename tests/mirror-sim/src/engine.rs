@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use mirror_core::rollback::merge_evidence;
 use mirror_core::{
     Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent, HostId, Input,
     IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
@@ -57,6 +58,8 @@ pub(crate) struct Node {
     instances: BTreeSet<EngineIncarnation>,
     /// Membership record of the last mirror that stopped or closed on this node.
     previous: Option<Config>,
+    /// Evidence of the rollbacks that failed opens have found since the last successful one on this node (rule 24).
+    evidence: Option<Config>,
     /// The update log of the last engine that served here since the machine booted (rule 33).
     pub(crate) log: Option<UpdateLog>,
     /// The first version of that log, as an image of the system disk would have it.
@@ -264,7 +267,7 @@ impl World {
             unserved: self.unserved[node].take_if(|_| !is_reopened),
             log,
             unreachable: self.reported_unreachable(node),
-            previous: self.nodes[node].previous.clone(),
+            previous: merge_evidence(self.nodes[node].evidence.clone(), self.nodes[node].previous.clone()),
             options,
             waits,
         });
@@ -582,7 +585,12 @@ impl World {
                 if let Some(process) = self.process(me) {
                     let job = std::mem::replace(&mut process.job, Job::Finished);
                     let instance = process.instance.clone();
-                    if process.is_reopened {
+                    let is_reopened = process.is_reopened;
+                    if let Job::Opening(opener) = &job {
+                        let evidence = &mut self.nodes[me.node].evidence;
+                        *evidence = merge_evidence(opener.rollback_evidence(), evidence.take());
+                    }
+                    if is_reopened {
                         self.nodes[me.node].log.take_if(|_| reason == OpenError::Superseded);
                     } else if let Job::Opening(opener) = job {
                         self.unserved[me.node] = opener.unserved_epoch();
@@ -603,6 +611,7 @@ impl World {
     }
 
     fn open_core(&mut self, me: EngineRef, mut params: mirror_core::OpenParams) {
+        self.nodes[me.node].evidence = None;
         // A connection may have been established or lost since the opener was last notified.
         for leg in &mut params.legs {
             leg.up = self.process(me).and_then(|p| p.legs.get(&leg.leg)).is_some_and(|l| l.conn.is_some());

@@ -224,6 +224,17 @@ impl World {
         }
     }
 
+    /// Returns whether a replica is rolled back, and the engine that chose `config` could not know that. A report by
+    /// another engine is not enough, because that engine may have ended before it could record its evidence.
+    pub(crate) fn is_rollback_hidden(&self, r: usize, config: &Config) -> bool {
+        let past = &self.replicas[r].past;
+        let Some(found) = past.image else { return false };
+        let exposes = |evidence: &Checkpoints| Rollback::detect(&replica_id(r), found, evidence).is_some();
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let is_shown = processes.any(|p| *p.instance() == config.engine_incarnation && exposes(&p.evidence));
+        !(past.reported && (is_shown || exposes(&self.membership_store.record.checkpoints)))
+    }
+
     /// Records that an engine has learned these confirmed checkpoints.
     pub(crate) fn give_evidence(&mut self, me: EngineRef, checkpoints: &Checkpoints) {
         if let Some(process) = self.process(me) {

@@ -39,6 +39,7 @@ use engine_rpc::RequestConfig;
 use engine_rpc::request::CreateOptions;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use mirror_core::rollback::merge_evidence;
 use mirror_core::{
     Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
     OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch, VolumeId,
@@ -90,6 +91,8 @@ struct FailedAttemptsState {
     raised: Option<UnservedEpoch>,
     /// Incarnation IDs of engines that never served the volume and whose predecessors have all ended.
     dead: BTreeSet<EngineIncarnation>,
+    /// Evidence of the rollbacks that the attempts have found, which the membership record may lack (rule 24).
+    evidence: Option<Config>,
 }
 
 impl FailedAttempts {
@@ -105,6 +108,8 @@ impl FailedAttempts {
             Some(opener) if opener.unserved_epoch().is_none() => {}
             Some(opener) => {
                 state.raised = opener.unserved_epoch();
+                let older = state.evidence.take();
+                state.evidence = merge_evidence(opener.rollback_evidence(), older);
                 if opener.follows_dead() {
                     state.dead.insert(instance.clone());
                 } else {
@@ -259,7 +264,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let desired = attempt.desired.borrow();
     let local = desired.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
-    let FailedAttemptsState { raised: unserved, dead } = attempt.unserved.get();
+    let FailedAttemptsState { raised: unserved, dead, evidence } = attempt.unserved.get();
     let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
     let served = served.map_err(OpenError::from)?;
     // Failed attempts count as dead only if the engine that served before them is dead too.
@@ -278,7 +283,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         local,
         dead_engines,
         unserved,
-        previous: attempt.previous.clone(),
+        previous: merge_evidence(evidence, attempt.previous.clone()),
         options: Options::default(),
         waits,
     })

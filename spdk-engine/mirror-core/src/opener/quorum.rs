@@ -19,7 +19,7 @@ use super::{OpenAction, OpenError, OpenEvent, Opener, Phase, Shortfall};
 use crate::events::Nanos;
 use crate::io::flushes::{ignores_flushes, may_have_lost_flushed};
 use crate::membership::record::{Config, ReplicaId};
-use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
+use crate::rollback::{Checkpoint, Checkpoints, Rollback, merge_checkpoints};
 
 /// Returns how many replicas of an in-sync set must be read to see every ejection from it. A set of two cannot shrink
 /// without the membership store, so its superblocks cannot add anything.
@@ -86,21 +86,47 @@ impl Opener {
         record.in_sync.iter().filter(|r| self.is_promoted(r)).all(|r| record.checkpoints.contains_key(r))
     }
 
-    /// Returns the replicas that count, as defined in the module documentation.
-    fn counted(&self, record: &Config) -> BTreeSet<ReplicaId> {
+    /// Returns the record with the checkpoints that expose the rolled-back replicas, if this attempt has found any.
+    ///
+    /// If the attempt fails, they belong in [`super::OpenerParams::previous`] of the next one. That attempt may not reach
+    /// the peer that listed them, and would then count a replica that has forgotten an ejection (rules 24 and 33).
+    #[must_use]
+    pub fn rollback_evidence(&self) -> Option<Config> {
+        let record = self.config.as_ref()?;
+        let confirmed = self.confirmed_checkpoints(record);
+        let mut checkpoints = confirmed.clone();
+        checkpoints.retain(|replica, _| self.is_rolled_back(replica, &confirmed));
+        (!checkpoints.is_empty()).then(|| Config { checkpoints, ..record.clone() })
+    }
+
+    /// Returns the checkpoints that `record` or any superblock lists as confirmed.
+    fn confirmed_checkpoints(&self, record: &Config) -> Checkpoints {
         let mut confirmed = record.checkpoints.clone();
         for superblock in self.superblocks.values().filter(|s| s.record.lineage == record.lineage) {
             merge_checkpoints(&mut confirmed, &superblock.record.checkpoints, |_| true);
         }
+        confirmed
+    }
+
+    /// Whether a replica's metadata area was read and is behind `confirmed`, and a lost cache does not explain that.
+    fn is_rolled_back(&self, replica: &ReplicaId, confirmed: &Checkpoints) -> bool {
+        let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else { return false };
+        let is_read = facts.meta && matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
+        let superblock = self.superblocks.get(replica);
+        // Such a replica gives no guarantee about power loss (rule 28). Excluding it would keep the volume closed
+        // whenever all nodes reboot.
+        let lost_flushed = superblock
+            .map_or(ignores_flushes(&facts.instance), |s| may_have_lost_flushed(&s.instance, &facts.instance));
+        is_read && !lost_flushed && Rollback::detect(replica, Checkpoint::of(superblock), confirmed).is_some()
+    }
+
+    /// Returns the replicas that count, as defined in the module documentation.
+    fn counted(&self, record: &Config) -> BTreeSet<ReplicaId> {
+        let confirmed = self.confirmed_checkpoints(record);
         let counts = |replica: &ReplicaId, bits: &MemberBits| {
             let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else { return false };
-            let superblock = self.superblocks.get(replica);
-            // Such a replica gives no guarantee about power loss (rule 28). Excluding it would keep the volume closed
-            // whenever all nodes reboot.
-            let lost_flushed = superblock
-                .map_or(ignores_flushes(&facts.instance), |s| may_have_lost_flushed(&s.instance, &facts.instance));
-            let is_behind = Rollback::detect(replica, Checkpoint::of(superblock), &confirmed).is_some();
-            let is_trusted = !is_behind || lost_flushed || injected!(self.params.options, Rule33RolledBackCounts);
+            let is_trusted =
+                !self.is_rolled_back(replica, &confirmed) || injected!(self.params.options, Rule33RolledBackCounts);
             !facts.meta || (matches!(bits, MemberBits::Known(_)) && is_trusted)
         };
         self.bits.iter().filter(|(replica, bits)| counts(replica, bits)).map(|(replica, _)| replica.clone()).collect()

@@ -69,8 +69,9 @@ pub struct OpenerParams {
     pub dead_engines: BTreeSet<EngineIncarnation>,
     /// Epoch that the driver's previous attempts raised without serving I/O; see [`UnservedEpoch`].
     pub unserved: Option<UnservedEpoch>,
-    /// The last record of the driver's previous mirror ([`crate::Mirror::record`]). It may list checkpoints that never
-    /// reached the membership store (rule 24).
+    /// The last record of the driver's previous mirror ([`crate::Mirror::record`]), merged with the evidence of failed
+    /// attempts since then ([`crate::Opener::rollback_evidence`]). It may list checkpoints that never reached the
+    /// membership store (rule 24).
     pub previous: Option<Config>,
     /// Limits and timeouts of the mirror.
     pub options: Options,

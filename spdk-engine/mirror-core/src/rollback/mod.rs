@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::format::Superblock;
-use crate::membership::record::{Epoch, ReplicaId};
+use crate::membership::record::{Config, Epoch, ReplicaId};
 
 /// A position in the history of a volume. The default precedes all others and stands for a blank metadata area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -50,6 +50,16 @@ pub fn merge_checkpoints(into: &mut Checkpoints, from: &Checkpoints, wanted: imp
         let entry = into.entry(replica.clone()).or_default();
         *entry = (*entry).max(*checkpoint);
     }
+}
+
+/// Combines two values for [`crate::OpenerParams::previous`]. If their lineages differ, only `newer` is kept.
+#[must_use]
+pub fn merge_evidence(newer: Option<Config>, older: Option<Config>) -> Option<Config> {
+    let Some(mut merged) = newer else { return older };
+    if let Some(older) = older.filter(|older| older.lineage == merged.lineage) {
+        merge_checkpoints(&mut merged.checkpoints, &older.checkpoints, |_| true);
+    }
+    Some(merged)
 }
 
 /// A replica whose superblock is behind a checkpoint that was confirmed on it.

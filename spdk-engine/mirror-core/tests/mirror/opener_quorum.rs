@@ -120,6 +120,25 @@ fn rule_33_a_rolled_back_replica_does_not_count() {
 }
 
 #[test]
+fn rule_33_a_rollback_that_a_failed_attempt_has_found_is_not_forgotten() {
+    let restored = stored("a", 0, ALL);
+    let mut witness = stored("b", 1, &["a", "b"]);
+    witness.record.checkpoints.insert(replica("a"), Checkpoint { epoch: Epoch(5), sequence: 15 });
+    assert_eq!(open(&after(0, ALL), std::slice::from_ref(&witness)).opener.rollback_evidence(), None);
+    let first = open(&after(0, ALL), &[restored.clone(), witness]);
+
+    // The decision of the first attempt never reaches the record. The second one finds the ejected replica instead of
+    // the witness.
+    let unserved = first.opener.unserved_epoch();
+    let previous = first.opener.rollback_evidence();
+    let mut second = Bench::started(OpenerParams { unserved, previous, ..Bench::params() });
+    second.record(Config { epoch: Epoch(6), ..after(0, ALL) });
+    second.cas(UpdateOutcome::Committed);
+    reach(&mut second, &[restored, stored("c", 0, ALL)]);
+    assert!(waits_for_quorum(&second) && second.asked().is_none());
+}
+
+#[test]
 fn rule_33_one_replica_suffices_after_a_clean_close_even_if_an_attempt_has_failed() {
     let first = open(&clean(ALL, &[], 1), &[stored("c", 0, ALL)]);
     assert_eq!(first.asked().unwrap().1.in_sync, set(&["c"]));

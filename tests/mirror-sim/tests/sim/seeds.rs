@@ -130,6 +130,14 @@ fn rule_27_a_late_rejection_does_not_prevent_a_clean_close() {
     assert_eq!(run(&Scenario::new(33_343)).violation, None);
 }
 
+/// An open found that a replica was restored to an image from before an ejection, but could not record that. The next
+/// open on the same node reached only that replica and the ejected one, and served their outdated data.
+#[test]
+fn rule_33_the_next_open_knows_the_rollback_that_a_failed_one_found() {
+    let outcome = run(&Scenario::new(36_578));
+    assert_eq!((outcome.violation, outcome.escapes), (None, 0));
+}
+
 /// A sole replica had no space for its bitmap, yet its resynchronized regions became writable. After a peer had joined,
 /// data was sent although the first replica lacked the write-intent bits.
 #[test]
