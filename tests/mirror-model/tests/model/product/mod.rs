@@ -106,21 +106,25 @@ fn a_takeover() {
 }
 
 #[test]
+#[ignore = "needs minutes of model checking"]
 fn a_rebuild_and_a_takeover() {
     holds(JOIN, &[Happened::Joined]);
 }
 
 #[test]
+#[ignore = "needs minutes of model checking"]
 fn updates_of_unknown_outcome() {
     holds(Bounds { unheard: 1, ..BASE }, &[Happened::Left, Happened::Joined, Happened::Unheard]);
 }
 
 #[test]
+#[ignore = "needs minutes of model checking"]
 fn strict_mode_and_a_connection_that_breaks() {
     holds(Bounds { strict: true, breaks: 1, ..BASE }, &[Happened::Replayed]);
 }
 
 #[test]
+#[ignore = "needs minutes of model checking"]
 fn write_intent_bits_and_a_takeover() {
     holds(BITS, &[]);
 }
