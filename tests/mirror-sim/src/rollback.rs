@@ -42,6 +42,8 @@ pub(crate) struct Image {
     capacity: u64,
     /// Number of times that the machine had booted.
     starts: u32,
+    /// Whether the disk lacked acknowledged writes after a power loss.
+    lost_power: bool,
     /// The epoch and the engine to which the replica was fenced.
     fence: (Epoch, Option<EngineIncarnation>),
 }
@@ -110,6 +112,7 @@ impl World {
                 meta,
                 capacity,
                 starts: r.starts,
+                lost_power: r.lost_power,
                 fence: (r.epoch, r.instance.clone()),
             }
         };
@@ -140,7 +143,7 @@ impl World {
     }
 
     fn restore(&mut self, images: Vec<Image>, reboots: bool) {
-        for Image { replica: r, media, snapshots, head, heads, meta, capacity, starts, fence } in images {
+        for Image { replica: r, media, snapshots, head, heads, meta, capacity, starts, lost_power, fence } in images {
             // Within the grace window, or after it.
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
@@ -150,7 +153,8 @@ impl World {
             if trusts_fence {
                 (replica.epoch, replica.instance) = fence;
             }
-            replica.lost_power |= starts != replica.starts; // The image brings back a power loss that was repaired since.
+            // The image brings back a power loss that was repaired since, whether it happened before or after the image.
+            replica.lost_power |= lost_power || starts != replica.starts;
             replica.media = media;
             replica.snapshots = snapshots;
             replica.head = head;

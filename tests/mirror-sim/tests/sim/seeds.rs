@@ -215,6 +215,12 @@ fn rule_33_an_open_uses_a_replica_that_has_restarted() {
     assert_eq!(run(&Scenario::new(39_164)).violation, None);
 }
 
+/// A replica is restored to an image that was taken between a power loss and the next open.
+#[test]
+fn rule_01_an_image_keeps_the_power_loss_that_preceded_it() {
+    assert_eq!(run(&Scenario::new(35_727)).violation, None);
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let a = run(&Scenario::new(77));
