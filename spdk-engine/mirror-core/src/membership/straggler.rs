@@ -24,6 +24,7 @@ use crate::LEGS_MAX;
 use crate::events::{Action, BlockRange, DropReason, Event, LegId, Nanos, Op, Payload};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
+use crate::slow::Departure;
 
 /// Timeout multiplier for flushes, which write out a disk's entire cache.
 const FLUSH_WINDOWS: u64 = 5;
@@ -158,7 +159,7 @@ impl Mirror {
         }
         // Eject before reporting the loss, so that the leg does not get another grace window.
         if is_leaving || self.eject_or_drop(id, DropReason::Lost) {
-            self.remember_as_slow(id); // A slow disk with a deep queue looks hung.
+            self.remember_departure(id, Departure::Hung); // A slow disk with a deep queue looks hung.
             out.push(Action::Event(Event::LegHung { leg: id }));
             out.push(Action::LegReset { leg: id });
             self.apply_leg_lost(now, id, false, out);

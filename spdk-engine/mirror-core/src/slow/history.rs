@@ -41,6 +41,15 @@ enum Phase {
     OnTrial { windows_left: u8 },
 }
 
+/// Why a replica left, which decides how fast it must be to return.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// It must be clearly faster than the limit that it exceeded.
+    Slow,
+    /// It may return at any speed at which it would have stayed, because that may be its normal speed.
+    Hung,
+}
+
 /// A change in what is known about a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conclusion {
@@ -69,9 +78,10 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The history of a rebuild target whose replica left as slow.
-    pub(crate) fn returning() -> Self {
-        Self { phase: Phase::Probed { windows_left: PROBED_WINDOWS }, is_returning: true, ..Self::default() }
+    /// The history of a rebuild target whose replica left as slow or hung.
+    pub(crate) fn returning(departure: Departure) -> Self {
+        let is_returning = departure == Departure::Slow;
+        Self { phase: Phase::Probed { windows_left: PROBED_WINDOWS }, is_returning, ..Self::default() }
     }
 
     pub(crate) fn is_probed(&self) -> bool {

@@ -31,6 +31,7 @@ use crate::membership::record::ReplicaId;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
 use crate::slow::compare::{Finding, Peer, Reference, SAMPLES_MIN, SLOW_FACTOR, Tally, compare};
+pub(crate) use crate::slow::history::Departure;
 use crate::slow::history::{Conclusion, History};
 
 /// Number of windows for which a few writes are collected before they are discarded.
@@ -80,7 +81,7 @@ pub(crate) struct Slowness {
     /// Legs that are on trial.
     pub(crate) on_trial: LegMask,
     /// Replicas that left as slow or hung and have not rejoined, oldest first.
-    left: Vec<ReplicaId>,
+    left: Vec<(ReplicaId, Departure)>,
     /// A block that a host has written. A probe of a block that is not allocated would not reach the disk.
     written_lba: u64,
 }
@@ -89,6 +90,10 @@ impl Slowness {
     /// Whether a leg is probed or on trial.
     pub(crate) fn is_testing(&self) -> bool {
         !self.probed.or(self.on_trial).is_empty()
+    }
+
+    fn departure_of(&self, replica: &ReplicaId) -> Option<Departure> {
+        self.left.iter().find(|(known, _)| known == replica).map(|(_, departure)| *departure)
     }
 }
 
@@ -121,16 +126,18 @@ impl Mirror {
 
     /// Starts probing a leg that was just added, if its replica left as slow and the volume does not need it.
     pub(crate) fn probe_if_returning(&mut self, id: LegId) {
-        let was_slow = self.legs.get(id).is_some_and(|leg| self.slowness.left.contains(&leg.replica));
+        let Some(departure) = self.legs.get(id).and_then(|leg| self.slowness.departure_of(&leg.replica)) else {
+            return;
+        };
         let is_enabled = self.options.slow_window_ns > 0;
-        if !was_slow || !is_enabled || !self.can_spare(id) || injected!(self.options, Rule34SlowRejoins) {
+        if !is_enabled || !self.can_spare(id) || injected!(self.options, Rule34SlowRejoins) {
             return;
         }
         for leg in self.legs.iter_mut() {
             leg.gauge.tallies[READS] = Tally::default();
             leg.gauge.probes = 0;
             if leg.id == id {
-                leg.gauge.history = History::returning();
+                leg.gauge.history = History::returning(departure);
             }
         }
         self.slowness.window_began = self.now;
@@ -155,7 +162,7 @@ impl Mirror {
             self.slowness.written_lba = write.lba;
         }
         let has_rejoined = |replica: &ReplicaId| self.legs.iter().any(|leg| leg.replica == *replica && leg.is_source());
-        self.slowness.left.retain(|replica| !has_rejoined(replica));
+        self.slowness.left.retain(|(replica, _)| !has_rejoined(replica));
         // Writes come first, so that a trial that follows the probes does not end in the window in which it begins.
         if self.are_writes_collected() {
             self.compare_writes(window, out);
@@ -278,7 +285,7 @@ impl Mirror {
             Some(Conclusion::Slow { mean, reference }) => {
                 out.push(Action::Event(Event::LegSlow { leg: id, latency_ns: mean, peers_ns: reference.mean }));
                 if !reference.is_local_only && self.may_eject_as_slow(id) {
-                    self.remember_as_slow(id);
+                    self.remember_departure(id, Departure::Slow);
                     self.eject_or_drop(id, DropReason::Slow);
                 }
             }
@@ -300,15 +307,17 @@ impl Mirror {
             && !injected!(self.options, Rule34SlowStays)
     }
 
-    /// Has the leg's replica tested when it is added again.
-    pub(crate) fn remember_as_slow(&mut self, id: LegId) {
-        let Some(replica) = self.legs.get(id).map(|leg| leg.replica.clone()) else { return };
+    /// Has the leg's replica tested when it is added again. A failed attempt to return does not change why it left.
+    pub(crate) fn remember_departure(&mut self, id: LegId, departure: Departure) {
+        let Some(leg) = self.legs.get(id) else { return };
+        let replica = leg.replica.clone();
+        let earlier = self.slowness.departure_of(&replica).filter(|_| leg.role != Role::Member);
         let left = &mut self.slowness.left;
-        left.retain(|known| *known != replica);
+        left.retain(|(known, _)| *known != replica);
         if left.len() == LEGS_MAX {
             left.remove(0);
         }
-        left.push(replica);
+        left.push((replica, earlier.unwrap_or(departure)));
     }
 
     fn list_tested_legs(&mut self) {

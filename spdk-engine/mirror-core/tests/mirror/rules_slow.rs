@@ -410,6 +410,24 @@ fn rule_34_a_slow_replica_that_was_ejected_as_hung_is_tested_too() {
 }
 
 #[test]
+fn rule_34_a_replica_that_hung_returns_at_the_speed_at_which_it_stayed() {
+    let distant = Device { delay: 5 * FAST.delay + FAST.service, ..FAST };
+    let mut load = Load::new(&[FAST, FAST, distant], 1, 100, 1);
+    assert_eq!(load.run_until_drop(30), []);
+    load.devices[2] = Device { service: 5 * SECOND, ..distant };
+    assert_eq!(load.run_until_drop(30), [(LegId(2), DropReason::Lost)]);
+    load.run(10);
+    load.devices[2] = SLOW_DISK;
+    load.add(2);
+    load.run(5);
+    assert_eq!(load.in_sync(), 2);
+    load.devices[2] = distant;
+    load.add(2);
+    load.run(10);
+    assert_eq!(load.in_sync(), 3);
+}
+
+#[test]
 fn rule_34_a_good_second_does_not_clear_a_replica_on_trial() {
     let mut load = Load::new(&[FAST, FAST, SLOW_DISK], 4, 100, 1);
     while load.writes[0] == load.writes[2] {

@@ -29,6 +29,8 @@ struct RemoteDisk {
 impl RemoteDisk {
     /// Creates the disk under a unique name and adds it to a node.
     fn give(cluster: &ClusterGuard, node: &'static str, disk: &str) -> Self {
+        // The additional process makes this disk slower than the others, by a factor that depends on the machine's load.
+        cluster.cli(&["setting", "set", "slow-replica-ejection", "false"]).unwrap();
         let net = cluster.net().unwrap();
         let engine = Engine::start_in(&net.file(SHELF), &["-s", "128"]).unwrap();
         let file = engine.directory().join("disk");
@@ -94,6 +96,7 @@ impl RemoteDisk {
             status["scheduledReplicas"].as_object().is_none_or(serde_json::Map::is_empty)
         });
         cluster.cli(&["disk", "remove", self.node, &self.disk]).unwrap();
+        cluster.cli(&["setting", "set", "slow-replica-ejection", "true"]).unwrap();
     }
 }
 
