@@ -20,7 +20,7 @@ use tonic::service::Routes;
 use crate::backup::Backups;
 use crate::diagnose::DataPlaneLocation;
 use crate::disk::{DiskContext, Disks, clean_stop};
-use crate::engine::{EngineContext, Engines, Peers};
+use crate::engine::{EngineContext, Engines, Evidence, Peers};
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::machine::Machine;
@@ -28,7 +28,7 @@ use crate::membership_store::{KubeStore, MembershipStore};
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::authorize::authorize;
 use crate::server::{Declarations, Services};
-use crate::state::{BootFiles, DiskStore, EngineStore, reserve};
+use crate::state::{BootFiles, DiskStore, EngineStore, EvidenceStore, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
@@ -195,8 +195,9 @@ impl Agent {
             clean_stop::resume(&made, &boot)
         };
         let machine = machine.with_kept_boot(&blocking(prepare).await?.map_err(unusable)?);
-        let open = move || (DiskStore::open(&runtime_dir), EngineStore::open(&runtime_dir));
-        let (disk_store, store) = blocking(open).await?;
+        let open =
+            move || (DiskStore::open(&runtime_dir), EngineStore::open(&runtime_dir), EvidenceStore::open(&runtime_dir));
+        let (disk_store, store, evidence_store) = blocking(open).await?;
         let listen = |source| RunError::Listen { address: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
 
@@ -236,6 +237,7 @@ impl Agent {
         };
         let context = EngineContext {
             paths: Default::default(),
+            evidence: Evidence::new(evidence_store),
             isolator: data.program.is_some().then_some(isolator),
             boot_files: BootFiles::new(&config.runtime_dir, &machine),
             plane: plane.clone(),

@@ -58,7 +58,7 @@ pub(super) async fn record(
     let record = mirror.and_then(|mirror| mirror_to_config(&mirror.config).ok());
     match record.filter(|record| !record.clean && record.checkpoints.values().any(|at| at.epoch == record.epoch)) {
         Some(record) => {
-            log.change(record.engine_incarnation.as_str(), |logged| logged.checkpoints = Some(record.clone()));
+            log.add_checkpoints(&record);
             membership_store.record_checkpoints(volume, &record).await
         }
         None => WriteOutcome::Done,

@@ -141,6 +141,15 @@ impl EngineLog {
         self.save().await
     }
 
+    /// Merges the checkpoints of the engine's record `of` into the log in memory.
+    pub(super) fn add_checkpoints(&self, of: &Config) {
+        self.change(of.engine_incarnation.as_str(), |logged| {
+            let mut merged = of.clone();
+            merged.keep_checkpoints(logged.checkpoints.as_ref().unwrap_or(of));
+            logged.checkpoints = Some(merged);
+        });
+    }
+
     /// Changes the log in memory if it belongs to the engine `instance`. The next [`Self::save`] writes the change.
     pub(super) fn change(&self, instance: &str, change: impl FnOnce(&mut Logged)) {
         let mut state = self.lock();

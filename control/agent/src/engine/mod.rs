@@ -18,6 +18,7 @@ mod build;
 mod checkpoints;
 mod device;
 mod events;
+mod evidence;
 mod facts;
 mod frontend;
 mod log;
@@ -30,6 +31,7 @@ mod recover;
 mod stats;
 mod trim;
 
+pub use evidence::Evidence;
 pub use paths::Paths;
 pub use peers::Peers;
 
@@ -126,6 +128,8 @@ pub struct EngineContext {
     pub membership_store: Arc<dyn MembershipStore>,
     /// Holds the engines' update logs.
     pub boot_files: BootFiles,
+    /// The evidence of rollbacks that the membership store may lack.
+    pub evidence: Evidence,
     /// The agents of replicas.
     pub peers: Peers,
     /// The standby paths, which engines take over.
@@ -254,6 +258,8 @@ impl Engines {
         }
         let status = engines.context.plane.clone();
         let shutdown = engines.context.shutdown.clone();
+        let record = engines.context.evidence.clone().keep_recorded(engines.context.membership_store.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(record));
         tokio::spawn(events::run(engines.clone(), status, shutdown));
         engines
     }

@@ -17,6 +17,7 @@
 //!   that served. This report is cleared as soon as a mirror may be created.
 //! - A reopen from the engine's log (rule 33) continues its epoch, and never calls the membership store. The log counts
 //!   the reopen and names the new process before the mirror exists.
+//! - The evidence of a rollback is stored before the attempt takes its next step (rule 24; see [`super::evidence`]).
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
 //!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no in-sync
@@ -41,14 +42,16 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{
-    Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch, VolumeId,
+    Checkpoint, Checkpoints, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
+    OpenInput, OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch,
+    VolumeId,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::build::{self, Identity};
 use super::device::Device;
+use super::evidence::Evidence;
 use super::log::{EngineLog, Logged};
 use super::peers::Peers;
 use crate::error::AgentError;
@@ -77,6 +80,7 @@ pub(super) struct Attempt {
     /// The incarnation ID of the engine that last served the volume on this node. It is set only if that engine is
     /// known to have ended, or if it runs in `plane` and will be removed first.
     pub(super) ended: Option<String>,
+    pub(super) evidence: Evidence,
     pub(super) log: EngineLog,
     /// The log as it must be once the mirror runs, if the volume is reopened from it.
     pub(super) reopen: Option<Logged>,
@@ -91,8 +95,6 @@ struct FailedAttemptsState {
     raised: Option<UnservedEpoch>,
     /// Incarnation IDs of engines that never served the volume and whose predecessors have all ended.
     dead: BTreeSet<EngineIncarnation>,
-    /// Evidence of the rollbacks that the attempts have found, which the membership record may lack (rule 24).
-    evidence: Option<Config>,
 }
 
 impl FailedAttempts {
@@ -108,8 +110,6 @@ impl FailedAttempts {
             Some(opener) if opener.unserved_epoch().is_none() => {}
             Some(opener) => {
                 state.raised = opener.unserved_epoch();
-                let older = state.evidence.take();
-                state.evidence = merge_evidence(opener.rollback_evidence(), older);
                 if opener.follows_dead() {
                     state.dead.insert(instance.clone());
                 } else {
@@ -192,8 +192,10 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
     build::sweep(&attempt.plane, &volume).await.map_err(AgentError::from)?;
     let steps = async {
         let (params, known) = run(attempt, progress).await?;
-        if attempt.reopen.is_some() {
-            attempt.log.replace(attempt.reopen.clone()).await?;
+        if let Some(logged) = &attempt.reopen {
+            // This attempt may have added the evidence of a rollback.
+            let checkpoints = attempt.log.get().and_then(|current| current.checkpoints);
+            attempt.log.replace(Some(Logged { checkpoints, ..logged.clone() })).await?;
         }
         create(attempt, &params, &known).await.map_err(OpenFailure::from)
     };
@@ -238,6 +240,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
     };
     let began = Instant::now();
     let mut input = OpenInput::Start;
+    let mut kept = None;
     loop {
         let mut actions = Vec::new();
         let now = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -245,6 +248,11 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         // Once the opener is ready, a mirror may write, so this epoch no longer counts as unused.
         let is_ready = actions.iter().any(|action| matches!(action, OpenAction::Ready(_)));
         attempt.unserved.note(&instance, Some(&opener).filter(|_| !is_ready));
+        let found = found_evidence(&opener, run.config.as_ref(), &actions);
+        if let Some(found) = found.filter(|found| kept.as_ref() != Some(found)) {
+            attempt.evidence.keep(&attempt.volume(), &found, &attempt.log).await;
+            kept = Some(found);
+        }
         for action in actions {
             run.act(action);
         }
@@ -260,15 +268,34 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
     }
 }
 
+/// Returns the evidence of the rollbacks that the opener knows after the step that produced `actions`.
+fn found_evidence(opener: &Opener, record: Option<&Config>, actions: &[OpenAction]) -> Option<Config> {
+    // A reopen can find a rollback and become ready in one step, after which only the events have the evidence.
+    let reported = actions.iter().filter_map(|action| match action {
+        OpenAction::Event(OpenEvent::RolledBack(rollback)) => Some((rollback.replica.clone(), rollback.confirmed)),
+        _ => None,
+    });
+    let checkpoints: Checkpoints = reported.collect();
+    let reported = record.filter(|_| !checkpoints.is_empty()).map(|record| Config { checkpoints, ..record.clone() });
+    merge_evidence(opener.rollback_evidence(), reported)
+}
+
 fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let desired = attempt.desired.borrow();
     let local = desired.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
-    let FailedAttemptsState { raised: unserved, dead, evidence } = attempt.unserved.get();
+    let FailedAttemptsState { raised: unserved, dead } = attempt.unserved.get();
     let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
     let served = served.map_err(OpenError::from)?;
     // Failed attempts count as dead only if the engine that served before them is dead too.
     let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
+    let evidence = attempt.evidence.get(&desired.volume);
+    // The first argument wins if the lineages differ. A log has the lineage that is reopened. Otherwise, the last mirror
+    // may predate a forced open, whereas outdated evidence is deleted as soon as the record can be read.
+    let previous = match attempt.reopen {
+        Some(_) => merge_evidence(attempt.previous.clone(), evidence),
+        None => merge_evidence(evidence, attempt.previous.clone()),
+    };
     let mut waits = mirror_core::OpenWaits::default();
     if attempt.reopen.is_some() {
         waits.give_up_ns = REOPEN_GIVE_UP_NS;
@@ -283,7 +310,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         local,
         dead_engines,
         unserved,
-        previous: merge_evidence(evidence, attempt.previous.clone()),
+        previous,
         options: Options::default(),
         waits,
     })

@@ -3,7 +3,8 @@
 //! The directory holds the records `disks`, `engines` and `replicas/<name>`, each stored in two files (see [`slots`]).
 //! `replicas/<name>` caches a replica's [`ReplicaRecord`], which is stored on the replica's disk as its label. The
 //! cached copy lets the agent report and delete a replica while its disk is unavailable, and stands in for the label
-//! where the data plane cannot write one. `boot/` holds the [`BootFiles`].
+//! where the data plane cannot write one. `boot/` holds the [`BootFiles`], and the record `rollbacks` holds the
+//! [`EvidenceStore`].
 //!
 //! *Invariants.* Data on intact disks remains usable if this directory is lost (rule 25). Managers declare disks and
 //! engines again, and replicas are found on their disks.
@@ -14,6 +15,7 @@ mod access_policy;
 mod boot_files;
 mod disks;
 mod engines;
+mod evidence;
 pub(crate) mod reserve;
 pub mod slots;
 mod table;
@@ -23,6 +25,7 @@ pub(crate) use boot_files::BootFile;
 pub use boot_files::BootFiles;
 pub use disks::{DesiredDisk, DiskIdentity, DiskRecord, DiskStore, PendingFormat, Place};
 pub use engines::{DesiredEngine, DesiredMember, EngineStore, Served};
+pub use evidence::{EvidenceStore, StoredEvidence};
 
 use std::collections::BTreeSet;
 use std::fs;

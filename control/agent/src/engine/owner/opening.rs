@@ -122,6 +122,7 @@ impl Owner {
         }
         let is_reopen = reopen.is_some();
         let attempt = Attempt {
+            evidence: self.context.evidence.clone(),
             log: self.log.clone(),
             reopen,
             plane,
@@ -178,7 +179,12 @@ impl Owner {
     /// Adopts a running mirror that this agent created before it restarted.
     async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
         let device = Device::of(plane, &self.desired.volume);
-        let found = device.get().await?.filter(|mirror| {
+        let found = device.get().await?;
+        if let Some(mirror) = &found {
+            // A mirror that has stopped at a rollback is about to be deleted.
+            self.keep_rollbacks(mirror).await;
+        }
+        let found = found.filter(|mirror| {
             matches!(mirror.state, MirrorState::Open | MirrorState::Closing)
                 && self.desired.instances.contains(&mirror.config.engine_incarnation)
         });

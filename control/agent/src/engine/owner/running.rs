@@ -28,7 +28,7 @@ use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
 use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
-use crate::rpc::{FailureCause, LegParams, LegState, MirrorState, MirrorStatus};
+use crate::rpc::{FailureCause, LegParams, LegState, MirrorConfig, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
 impl Owner {
@@ -55,7 +55,28 @@ impl Owner {
         }
     }
 
+    /// Notes the rollbacks that a mirror has found, and stores the evidence if one of them is new (rule 24).
+    pub(super) async fn keep_rollbacks(&mut self, mirror: &MirrorStatus) {
+        let mut evidence: Option<MirrorConfig> = None;
+        for (replica, found) in &mirror.rollbacks {
+            let rollback = Rollback {
+                found: checkpoint_to_api(found.found.into()),
+                confirmed: checkpoint_to_api(found.confirmed.into()),
+            };
+            if self.rollbacks.get(replica).is_none_or(|known| known.confirmed < rollback.confirmed) {
+                self.rollbacks.insert(replica.clone(), rollback);
+                // The mirror's record has no checkpoint for a replica that it has ejected.
+                let record = evidence.get_or_insert_with(|| mirror.config.clone());
+                record.checkpoints.entry(replica.clone()).or_insert(found.confirmed);
+            }
+        }
+        if let Some(evidence) = evidence.and_then(|record| mirror_to_config(&record).ok()) {
+            self.context.evidence.keep(&self.desired.volume, &evidence, &self.log).await;
+        }
+    }
+
     async fn apply_status(&mut self, mirror: MirrorStatus) {
+        self.keep_rollbacks(&mirror).await;
         let Phase::Open(open) = &mut self.phase else { return };
         open.config = mirror.config;
         open.legs = mirror.legs;
@@ -66,16 +87,6 @@ impl Owner {
         open.keep_slow = mirror.keep_slow;
         open.verdicts.observe(mirror.movable, mirror.verdict_wait);
         open.departures = mirror.departures;
-        for (replica, found) in mirror.rollbacks {
-            let rollback = Rollback {
-                found: checkpoint_to_api(found.found.into()),
-                confirmed: checkpoint_to_api(found.confirmed.into()),
-            };
-            let known = self.rollbacks.entry(replica).or_insert(rollback);
-            if known.confirmed < rollback.confirmed {
-                *known = rollback;
-            }
-        }
         match mirror.state {
             MirrorState::Stopped => {
                 return self.end("the mirror stopped: the membership store or a replica rejected this engine").await;

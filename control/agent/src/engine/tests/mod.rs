@@ -4,7 +4,7 @@ use crate::disk::{DiskContext, Disks};
 use crate::membership_store::record_to_config;
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::Services;
-use crate::state::DiskStore;
+use crate::state::{DiskStore, EvidenceStore};
 use crate::supervise;
 use crate::testing::data_plane::{Fabric, FakePlane, ready_disk};
 use crate::testing::membership_store::{Fault, MemoryStore};
@@ -19,6 +19,7 @@ mod expansion;
 mod facts;
 mod outage;
 mod recovery;
+mod rollback;
 
 const SIZE: u64 = 1 << 20;
 const UUID: &str = "6d1c0c5e-6b6a-4d57-8f0a-2f6f2cbb7a10";
@@ -207,6 +208,7 @@ async fn parts(
     let context = EngineContext {
         isolator: None,
         paths: Default::default(),
+        evidence: Evidence::new(EvidenceStore::open(dir)),
         boot_files: BootFiles::new(dir, machine),
         plane,
         hub: hub.clone(),

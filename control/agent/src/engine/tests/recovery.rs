@@ -11,7 +11,7 @@ fn ids(names: &[&str]) -> std::collections::BTreeSet<ReplicaId> {
 }
 
 /// Returns the superblock of a replica that was fenced at epoch 1 by an engine of lineage `l`.
-fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState) -> Superblock {
+pub(super) fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState) -> Superblock {
     Superblock {
         volume: VolumeId::new("v").unwrap(),
         replica: ReplicaId::new(replica).unwrap(),
