@@ -155,7 +155,7 @@ impl Watch {
                 () = sink.closed() => return,
                 batch = changes.next() => batch,
                 () = sleep_until(deadline) => break,
-                () = sleep_until(next_bookmark), if self.options.bookmarks => Ok(Vec::new()),
+                () = sleep_until(next_bookmark), if self.options.bookmarks => changes.take_ready(),
             };
             match batch {
                 Ok(batch) if batch.is_empty() => {
@@ -177,7 +177,10 @@ impl Watch {
                 }
             }
         }
-        if self.options.bookmarks {
+        if self.options.bookmarks
+            && let Ok(batch) = changes.take_ready()
+            && self.send_batch(&sink, &batch).await.is_ok()
+        {
             let _ = self.send_bookmark(&sink, changes.position()).await;
         }
     }

@@ -57,7 +57,7 @@ impl Default for Limits {
         Self {
             request_timeout: Duration::from_secs(60),
             watch_timeout: Duration::from_secs(45 * 60),
-            bookmark_interval: Duration::from_secs(30),
+            bookmark_interval: Duration::from_secs(60),
             requests_max: 400,
             watches_per_client_max: 1024,
             body_bytes_max: 3 << 20,

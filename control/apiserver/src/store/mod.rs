@@ -233,7 +233,7 @@ impl Default for StoreOptions {
 struct Shared {
     state: Mutex<State>,
     work: Condvar,
-    /// The newest published revision; watchers wait on it.
+    /// The newest published revision. Watchers of all resources wait on it.
     published: watch::Sender<u64>,
 }
 
@@ -341,8 +341,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::Expired`] when the revision is not in the history.
     pub fn watch(&self, scope: Scope, since: u64) -> Result<Watcher, StoreError> {
-        self.shared.lock().check_history(since)?;
-        Ok(Watcher { shared: self.shared.clone(), wake: self.shared.published.subscribe(), scope, position: since })
+        let mut state = self.shared.lock();
+        state.check_history(since)?;
+        let wake = match &scope.resource {
+            Some(resource) => state.subscribe(resource),
+            None => self.shared.published.subscribe(),
+        };
+        Ok(Watcher { shared: self.shared.clone(), wake, scope, position: since })
     }
 
     /// Discards the current history, like an etcd compaction. For tests and operators.
@@ -354,7 +359,7 @@ impl Store {
 
     /// Flushes what is staged and ends the flusher; later commits are refused.
     pub fn close(&self) {
-        self.shared.lock().closed = true;
+        self.shared.lock().close();
         self.shared.work.notify_all();
         self.shared.published.send_modify(|_| ());
         let flusher = self.flusher.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -404,7 +409,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// The revision up to which everything was returned.
+    /// The revision up to which everything was returned. Changes of other resources advance it only at the next
+    /// [`Watcher::take_ready`].
     pub fn position(&self) -> u64 {
         self.position
     }
@@ -433,7 +439,7 @@ impl Watcher {
     /// [`StoreError::Expired`] as for [`Watcher::next`].
     pub fn take_ready(&mut self) -> Result<Vec<Arc<Event>>, StoreError> {
         let state = self.shared.lock();
-        state.check_history(self.position)?;
+        state.check_position(&self.scope, self.position)?;
         let (batch, position) = state.events_after(&self.scope, self.position, WATCH_BATCH_MAX);
         self.position = position;
         Ok(batch)

@@ -12,7 +12,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::{Durable, Entry, Event, Expect, Key, Listing, STAGED_MAX, Scope, StoreError, StoreOptions};
 
@@ -32,6 +32,15 @@ impl Staged {
         let (answer, durable) = oneshot::channel();
         (Self { revision: 0, key, value: value.map(Arc::new), encoded, answer }, durable)
     }
+}
+
+/// The state of a resource that has been watched. Its watchers sleep while only other resources change.
+#[derive(Debug, Default)]
+struct Watched {
+    /// The revision of the resource's latest change.
+    changed: watch::Sender<u64>,
+    /// The revision of its latest change that has left the history.
+    forgotten: u64,
 }
 
 /// See the module documentation.
@@ -54,6 +63,7 @@ pub(super) struct State {
     history_bytes: usize,
     /// Changes up to this revision are no longer in the history.
     forgotten: u64,
+    watched: HashMap<String, Watched>,
     /// Bytes of JSON of all published objects.
     pub(super) live_bytes: u64,
 }
@@ -73,6 +83,7 @@ impl State {
             history: VecDeque::new(),
             history_bytes: 0,
             forgotten: 0,
+            watched: HashMap::new(),
             live_bytes: 0,
         }
     }
@@ -190,6 +201,9 @@ impl State {
     }
 
     fn remember(&mut self, event: Event) {
+        if let Some(watched) = self.watched.get(&event.key.resource) {
+            watched.changed.send_replace(event.revision);
+        }
         self.history_bytes += event.bytes;
         self.history.push_back(Arc::new(event));
         while self.history.len() > self.options.history_events_max
@@ -207,6 +221,9 @@ impl State {
         };
         self.history_bytes -= oldest.bytes;
         self.forgotten = oldest.revision;
+        if let Some(watched) = self.watched.get_mut(&oldest.key.resource) {
+            watched.forgotten = oldest.revision;
+        }
         true
     }
 
@@ -224,6 +241,25 @@ impl State {
             return Err(StoreError::Expired { asked: revision, oldest: self.forgotten, newest: self.published });
         }
         Ok(())
+    }
+
+    /// Returns a receiver that is notified when the resource changes or the store closes.
+    pub(super) fn subscribe(&mut self, resource: &str) -> watch::Receiver<u64> {
+        self.watched.entry(resource.to_owned()).or_default().changed.subscribe()
+    }
+
+    /// Refuses further changes, and wakes the watchers of all resources.
+    pub(super) fn close(&mut self) {
+        self.closed = true;
+        self.watched.values().for_each(|watched| watched.changed.send_modify(|_| ()));
+    }
+
+    /// Fails if a watcher at `position` may have missed a change in its scope.
+    pub(super) fn check_position(&self, scope: &Scope, position: u64) -> Result<(), StoreError> {
+        match scope.resource.as_ref().and_then(|resource| self.watched.get(resource)) {
+            Some(watched) if watched.forgotten <= position => Ok(()),
+            _ => self.check_history(position),
+        }
     }
 
     /// Events of a scope after a position, at most `max`, and the position they lead to.

@@ -90,6 +90,27 @@ fn a_watcher_that_falls_behind_expires() {
 }
 
 #[test]
+fn changes_of_other_resources_neither_wake_nor_expire_a_watcher() {
+    run(async {
+        let store = Store::in_memory(StoreOptions { history_events_max: 2, ..StoreOptions::default() });
+        let mut quiet = store.watch(Scope::resource("other.test", None), 0).unwrap();
+        let mut behind = store.watch(Scope::resource("things.test", None), 0).unwrap();
+        for n in 0..4 {
+            store.commit(key(&n.to_string()), Expect::Absent, Some(object(n))).await.unwrap();
+        }
+        assert!(matches!(behind.next().await, Err(StoreError::Expired { .. })));
+        assert!(!quiet.wake.has_changed().unwrap());
+        store.commit(Key::new("other.test", "", "a"), Expect::Absent, Some(object(0))).await.unwrap();
+        assert!(quiet.wake.has_changed().unwrap());
+        assert_eq!(quiet.next().await.unwrap()[0].revision, 5);
+        assert!(!quiet.wake.has_changed().unwrap());
+        store.close();
+        assert!(quiet.wake.has_changed().unwrap());
+        assert!(matches!(quiet.next().await, Err(StoreError::Closed)));
+    });
+}
+
+#[test]
 fn a_list_can_be_taken_in_the_past() {
     run(async {
         let store = Store::in_memory(StoreOptions::default());
