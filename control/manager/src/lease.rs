@@ -30,6 +30,8 @@ use crate::datastore::{Datastore, renew_interval};
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Delay after the first failure.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// Maximum number of nodes that renew their leases at the same moment. In a larger cluster, that would be a burst of requests.
+const ALIGNED_NODES_MAX: usize = 8;
 
 /// Acquires and renews the lease.
 #[derive(Debug)]
@@ -181,7 +183,7 @@ impl LeaseKeeper {
     /// Renews the lease until it is lost or the manager shuts down.
     async fn keep(&self, mut version: String, shutdown: &CancellationToken) -> End {
         let mut failures: u32 = 0;
-        let mut wait = self.interval();
+        let mut wait = self.renewal_delay();
         loop {
             if shutdown.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
                 return End::Shutdown { version };
@@ -195,7 +197,7 @@ impl LeaseKeeper {
                 Ok(Some(new)) => {
                     version = new;
                     failures = 0;
-                    wait = self.interval();
+                    wait = self.renewal_delay();
                 }
                 Ok(None) => return End::Lost,
                 Err(error) => {
@@ -257,6 +259,13 @@ impl LeaseKeeper {
         i32::try_from(settings.node_lease_duration_seconds).unwrap_or(i32::MAX)
     }
 
+    /// Delay between a renewal and the next one, which is at most [`Self::interval`]. The nodes of a small cluster renew
+    /// together, so that the API server and each manager wake up once for all renewals.
+    fn renewal_delay(&self) -> Duration {
+        let is_small = self.store.read(|observed| observed.leases.len() <= ALIGNED_NODES_MAX);
+        if is_small { aligned_delay(Timestamp::now(), self.interval()) } else { self.interval() }
+    }
+
     /// Interval between renewals: as configured, but short enough that one failure does not lose the lease.
     fn interval(&self) -> Duration {
         let settings = self.store.read(addax_plan::model::observed::Observed::settings_in_force);
@@ -293,4 +302,32 @@ fn retry_delay(failures: u32, longest: Duration) -> Duration {
 
 async fn ask<T>(answer: impl Future<Output = Result<T, kube::Error>>) -> Result<T, LeaseError> {
     Ok(tokio::time::timeout(DEADLINE, answer).await.map_err(|_| LeaseError::Deadline)??)
+}
+
+/// Returns the delay until the next multiple of `interval` on the wall clock, but at least three quarters of `interval`, so
+/// that the watch has time to show the previous renewal. Renewals reach those multiples in a few steps.
+fn aligned_delay(now: Timestamp, interval: Duration) -> Duration {
+    let elapsed = now.as_nanosecond().unsigned_abs().checked_rem(interval.as_nanos()).unwrap_or(0);
+    interval - Duration::from_nanos(elapsed as u64).min(interval / 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewals_become_aligned_and_are_never_late() -> Result<(), jiff::Error> {
+        let interval = Duration::from_secs(4);
+        let latency = Duration::from_millis(30);
+        for phase in (0..4000).step_by(7) {
+            let mut sent = Timestamp::from_millisecond(1_000_000 + phase)?;
+            for _ in 0..6 {
+                let delay = aligned_delay(sent + latency, interval);
+                assert!((interval * 3 / 4..=interval).contains(&delay), "{phase}: {delay:?}");
+                sent += latency + delay;
+            }
+            assert_eq!(sent.as_millisecond() % 4000, 0, "{phase}");
+        }
+        Ok(())
+    }
 }
