@@ -24,7 +24,9 @@ use crate::output;
 use crate::serve::on_signals;
 
 /// Interval between polls of the certificate files.
-const POLL_INTERVAL: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(6);
+/// Delay before the poll that confirms a change.
+const CONFIRM_DELAY: Duration = Duration::from_secs(3);
 /// Minimum interval between two starts of an agent.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(2);
 /// Time that an agent has to exit after SIGTERM.
@@ -77,7 +79,7 @@ impl Renewal {
         let mut is_replaced = false;
         let look = async {
             while !seen.is_replaced(read(&files).ok()) {
-                sleep(POLL_INTERVAL).await;
+                sleep(if seen.last.is_some() { CONFIRM_DELAY } else { POLL_INTERVAL }).await;
             }
             tracing::info!("the certificates were replaced; restarting");
             is_replaced = true;
