@@ -34,6 +34,13 @@ impl YieldTimer {
         now >= self.due
     }
 
+    /// Records a sleep from `before` to `after`. A long one has left the CPU to other threads, as a yield does.
+    pub fn record_sleep(&mut self, before: Nanos, after: Nanos) {
+        if after.saturating_sub(before) >= YIELD_INTERVAL_MAX_NS {
+            self.due = after + YIELD_INTERVAL_NS;
+        }
+    }
+
     /// Records a yield that began at `before` and returned at `after`.
     pub fn record_yield(&mut self, before: Nanos, after: Nanos) {
         self.due = after + after.saturating_sub(before).clamp(YIELD_INTERVAL_NS, YIELD_INTERVAL_MAX_NS);
@@ -71,6 +78,15 @@ mod tests {
             let share = share(away);
             assert!((0.49..0.6).contains(&share), "{away} ns away: {share}");
         }
+    }
+
+    #[test]
+    fn only_a_long_sleep_replaces_a_yield() {
+        let mut courtesy = YieldTimer::new(0);
+        courtesy.record_sleep(YIELD_INTERVAL_NS, YIELD_INTERVAL_NS + 1_000);
+        assert!(courtesy.is_due(YIELD_INTERVAL_NS + 1_000));
+        courtesy.record_sleep(1_000_000, 1_000_000_000);
+        assert!(!courtesy.is_due(1_000_100_000) && courtesy.is_due(1_000_000_000 + YIELD_INTERVAL_NS));
     }
 
     #[test]

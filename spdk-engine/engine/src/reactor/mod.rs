@@ -539,6 +539,7 @@ impl Reactor {
             } else if self.has_spun_enough(now) || contention.check(now, || wait_time.read()) {
                 self.park();
                 let after = self.core.now();
+                courtesy.record_sleep(now, after);
                 add(&self.stats.parked_ns, after.saturating_sub(mark));
                 mark = after;
             }
