@@ -7,12 +7,13 @@
 //! *Invariants.* A peer has at most nine probes in flight, and only a watched peer keeps a connection. This node publishes
 //! its own address only while its data plane is up and accepts probes, so a restart is not reported as a loss.
 
+mod alarm;
 mod schedule;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use addax_api::reach::Link;
 use addax_proto::engine_v1 as pb;
@@ -28,7 +29,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::schedule::{Outcome, Probe, Schedule, Target};
+use self::alarm::Alarm;
+use self::schedule::{Outcome, Probe, Schedule, Target, WATCH_INTERVAL};
 use crate::hub::{Hub, Key};
 use crate::supervise::PlaneStatus;
 
@@ -53,10 +55,11 @@ pub(crate) async fn start(
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(listen(plane, data_address, address)));
     let (started, result) = oneshot::channel();
     std::thread::Builder::new().name("prober".to_owned()).spawn(move || {
-        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        match runtime.and_then(|runtime| Ok((runtime.block_on(async { Alarm::new() })?, runtime))) {
+            Ok((alarm, runtime)) => {
                 let _ = started.send(Ok(()));
-                runtime.block_on(shutdown.run_until_cancelled(probe_peers(hub, requests, listening)));
+                runtime.block_on(shutdown.run_until_cancelled(probe_peers(hub, requests, listening, alarm)));
             }
             Err(error) => {
                 let _ = started.send(Err(error));
@@ -97,8 +100,9 @@ async fn probe_peers(
     hub: Hub,
     mut requests: watch::Receiver<pb::Probes>,
     mut listening: watch::Receiver<Option<SocketAddr>>,
+    mut alarm: Alarm,
 ) {
-    let origin = Instant::now();
+    let origin = aligned_origin();
     let mut schedule = Schedule::default();
     let mut connections: HashMap<SocketAddr, TcpStream> = HashMap::new();
     let mut in_flight = FuturesUnordered::<BoxFuture<'_, (Probe, Outcome, Option<TcpStream>)>>::new();
@@ -134,7 +138,7 @@ async fn probe_peers(
                 report.address = listening.borrow_and_update().map(|address| address.to_string()).unwrap_or_default();
                 is_changed = true;
             }
-            () = tokio::time::sleep_until(origin + due.unwrap_or_default()), if due.is_some() => {
+            () = alarm.sleep_until(origin + due.unwrap_or_default()), if due.is_some() => {
                 for probe in schedule.start_due(origin.elapsed()) {
                     let connection = connections.remove(&probe.target.address);
                     in_flight.push(Box::pin(send(probe, connection)));
@@ -142,6 +146,15 @@ async fn probe_peers(
             }
         }
     }
+}
+
+/// Returns the latest multiple of [`WATCH_INTERVAL`] on the wall clock. Nodes with synchronized clocks thus probe together, and
+/// both ends of a link notice its failure at the same time. The wall clock determines only this phase.
+fn aligned_origin() -> Instant {
+    let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let phase = Duration::from_nanos((wall.as_nanos() % WATCH_INTERVAL.as_nanos()) as u64);
+    let now = Instant::now();
+    now.checked_sub(phase).unwrap_or(now)
 }
 
 /// Returns the peers of a request that have a valid address.

@@ -16,12 +16,15 @@ use std::time::Duration;
 
 use addax_api::reach::Link;
 
-const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval for a watched peer that responds. These probes are the main cost of an idle node.
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of unanswered probes after which a peer is suspected.
 const MISSES_SUSPECT: u32 = 2;
 /// Number of unanswered probes after which a peer is lost.
 const MISSES_MAX: u32 = 6;
+/// Interval for a lost peer that is watched.
+const LOST_WATCHED_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for a lost peer that is not watched.
 const LOST_INTERVAL: Duration = Duration::from_secs(1);
 const SURVEY_INTERVAL: Duration = Duration::from_secs(30);
@@ -33,7 +36,7 @@ pub(super) struct Target {
     pub(super) is_watched: bool,
 }
 
-/// One probe. Times count from the start of the prober.
+/// One probe. Times count from the origin of the prober's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Probe {
     pub(super) peer: String,
@@ -140,7 +143,7 @@ impl Schedule {
                 };
                 peer.completed_round = peer.probed_round;
                 if peer.completed_round == self.round {
-                    interval = if peer.target.is_watched { WATCH_INTERVAL } else { LOST_INTERVAL };
+                    interval = if peer.target.is_watched { LOST_WATCHED_INTERVAL } else { LOST_INTERVAL };
                 }
             }
             peer.misses = peer.misses.saturating_add(1);
@@ -254,19 +257,19 @@ mod tests {
     }
 
     #[test]
-    fn a_watched_peer_is_lost_within_two_seconds_and_not_before_one_and_a_half() {
+    fn a_watched_peer_is_lost_within_two_and_a_half_seconds_and_not_before_one_and_a_half() {
         for (fault, link) in [
             (dead(), Some(Link::Unreachable)),
             ((Outcome::Refused, STEP), Some(Link::Refused)),
             ((Outcome::Inconclusive, STEP), None),
         ] {
-            for phase in 0..50 {
+            for phase in 0..100 {
                 let mut network = Network::new(3);
                 network.run(STEP * phase, |_| healthy());
                 let fate = |peer: &str| if peer == "0" { fault } else { healthy() };
                 network.run(ms(1500), fate);
                 assert_eq!(network.link("0"), Some(Link::Reached));
-                network.run(ms(500), fate);
+                network.run(ms(1000), fate);
                 assert_eq!([network.link("0"), network.link("1")], [link, Some(Link::Reached)]);
                 network.run(ms(520), |_| healthy());
                 assert_eq!(network.link("0"), Some(Link::Reached));
@@ -276,10 +279,10 @@ mod tests {
 
     #[test]
     fn an_isolated_node_loses_all_peers_at_once() {
-        for phase in 0..50 {
+        for phase in 0..100 {
             let mut network = Network::new(3);
             network.run(STEP * phase, |_| healthy());
-            for _ in 0..250 {
+            for _ in 0..300 {
                 network.run(STEP, |_| dead());
                 assert_eq!([network.link("1"), network.link("2")], [network.link("0"); 2]);
             }
@@ -333,8 +336,8 @@ mod tests {
         network.run(ms(130), |_| healthy());
         network.schedule.set([target(0), target(1)].into(), 0, network.now);
         network.run(ms(100), |_| healthy());
-        assert_eq!(network.schedule.next_due(), Some(ms(5500)));
-        assert_eq!(network.schedule.start_due(ms(5500)).len(), 2);
+        assert_eq!(network.schedule.next_due(), Some(ms(6000)));
+        assert_eq!(network.schedule.start_due(ms(6000)).len(), 2);
     }
 
     #[test]
@@ -342,6 +345,6 @@ mod tests {
         let mut network = Network::new(100);
         network.sent = 0;
         network.run(ms(60_000), |_| healthy());
-        assert!(network.sent <= 2 * 100 + 120, "{} probes in a minute", network.sent);
+        assert!(network.sent <= 2 * 100 + 60, "{} probes in a minute", network.sent);
     }
 }
