@@ -27,7 +27,7 @@ mod tests;
 pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree, UpdateLog};
 pub use event::{Event, EventBatch};
 pub use response::{
-    Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, MetadataBlocks,
+    Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, Liveness, MetadataBlocks,
     MirrorIntegrity, MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults, VerdictWait,
     spdk_socket,
 };

@@ -24,6 +24,14 @@ pub struct EngineInfo {
     pub data_plane: DataPlane,
 }
 
+/// The result of `addax_get_liveness`, which the agent uses as its ping.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Liveness {
+    /// The thread ID of a data reactor that has not responded to the control reactor in time.
+    #[serde(default)]
+    pub stalled_thread: Option<i32>,
+}
+
 /// A kind of data plane. The default describes `addax-engine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlane {

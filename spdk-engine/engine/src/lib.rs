@@ -25,6 +25,7 @@ pub mod events;
 pub mod frontend;
 pub mod keyring;
 pub mod listener;
+mod liveness;
 mod log_escape;
 pub mod nvme;
 pub mod nvmf;

@@ -15,7 +15,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::nvme::SubsystemName;
 use engine_rpc::request::{self, CreateMirror, LegParams, UpdateOutcome};
 use engine_rpc::{
-    Committed, EngineInfo, EventBatch, InSyncReplicas, MetadataBlocks, MirrorConfig, MirrorStatus, RequestConfig,
+    Committed, EngineInfo, EventBatch, InSyncReplicas, Liveness, MetadataBlocks, MirrorConfig, MirrorStatus,
+    RequestConfig,
 };
 use mirror_core::format::META_BLOCK_BYTES;
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,11 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_get_info(&self) -> Result<EngineInfo, RpcError> {
         self.call_as("addax_get_info", Value::Null, CALL_DEADLINE).await
+    }
+
+    /// Returns whether the data reactors respond.
+    pub(crate) async fn addax_get_liveness(&self, deadline: Duration) -> Result<Liveness, RpcError> {
+        self.call_as("addax_get_liveness", Value::Null, deadline).await
     }
 
     /// Returns a lower bound of the nanoseconds since a subsystem last completed an I/O command, or 0 while a host is

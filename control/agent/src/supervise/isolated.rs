@@ -87,7 +87,8 @@ impl Isolator {
         let config = DataPlaneConfig { rpc_socket: socket(&self.config.rpc_socket, port), ..self.config.clone() };
         let of_node =
             Supervision::new(config.program.clone(), config.args(), config.rpc_socket, self.runtime_dir.clone());
-        let plane = super::start(Supervision { runtime_dir: self.directory(port), image, ..of_node }, stop.clone());
+        let supervision = Supervision { runtime_dir: self.directory(port), image, ..of_node.for_one_volume() };
+        let plane = super::start(supervision, stop.clone());
         tokio::spawn(limit_rebuilds(plane.clone(), self.rebuild_limit.clone()));
         plane
     }

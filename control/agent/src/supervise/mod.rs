@@ -21,9 +21,9 @@
 //! - A process without the `addax_*` methods, such as `spdk_tgt`, is never initialized or published, so it gets no disk
 //!   (ADR 59). It is not stopped either, because it may still serve hosts.
 //!
-//! *Failures.* A process that misses [`Supervision::ping_misses`] pings, each with a timeout of
-//! [`Supervision::ping_deadline`], is killed with SIGKILL and restarted. A binary that cannot start is retried
-//! indefinitely with a backoff of up to [`Supervision::pause_max`], and the status gives the reason.
+//! *Failures.* A process in which any reactor hangs (see `ping`) is killed with SIGKILL and restarted. A binary that
+//! cannot start is retried indefinitely with a backoff of up to [`Supervision::pause_max`], and the status gives the
+//! reason.
 //!
 //! *Images.* When another [image](images) is selected, the process is killed and restarted from that image. An image
 //! that fails to start or stay up is rolled back (see `choice`).
@@ -31,6 +31,7 @@
 mod choice;
 pub mod images;
 pub mod isolated;
+mod ping;
 pub mod process;
 
 use std::net::SocketAddr;
@@ -55,6 +56,8 @@ use choice::ImageChoice;
 use process::ProcessId;
 
 const POLL: Duration = Duration::from_millis(20);
+/// How long the supervisor waits for a killed process to exit.
+const EXIT_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an image has to stay up until it counts as proven.
 const TRIAL: Duration = Duration::from_secs(10);
 
@@ -78,10 +81,12 @@ pub struct Supervision {
     pub start_deadline: Duration,
     /// Time between two pings.
     pub ping_interval: Duration,
-    /// How long one ping may take.
+    /// Time without a response that counts as one missed ping.
     pub ping_deadline: Duration,
     /// Pings missed in a row after which the process counts as hung.
     pub ping_misses: u32,
+    /// Whether two missed pings suffice if the kernel shows that the thread in question is stopped or blocked.
+    pub restarts_when_blocked: bool,
     /// Initial backoff before a restart. It doubles up to [`Self::pause_max`], and resets once a process has run longer
     /// than that.
     pub pause_min: Duration,
@@ -100,14 +105,20 @@ impl Supervision {
             socket,
             runtime_dir,
             start_deadline: Duration::from_secs(30),
-            // Each ping wakes both the agent and the data plane. Two pings per second would raise idle CPU usage
-            // measurably. One ping every two seconds does not.
-            ping_interval: Duration::from_secs(2),
-            ping_deadline: Duration::from_secs(5),
-            ping_misses: 3,
+            // Each ping wakes both the agent and the data plane. The probes of other nodes notice a frozen process
+            // sooner, so the interval only delays its restart.
+            ping_interval: Duration::from_secs(4),
+            ping_deadline: Duration::from_secs(1),
+            ping_misses: 19,
+            restarts_when_blocked: false,
             pause_min: Duration::from_millis(50),
             pause_max: Duration::from_secs(10),
         }
+    }
+
+    /// Adapts the pings to a dedicated process. No other node probes it, and its restart only pauses one volume.
+    fn for_one_volume(self) -> Self {
+        Self { ping_interval: Duration::from_secs(2), restarts_when_blocked: true, ..self }
     }
 }
 
@@ -540,45 +551,21 @@ impl Supervisor {
             return;
         }
         process.signal(Signal::SIGKILL);
-        if !process.wait_gone(self.config.ping_deadline).await {
+        if !process.wait_gone(EXIT_DEADLINE).await {
             tracing::error!(pid = process.pid, "the data plane has not exited after SIGKILL; check for a hung disk");
         }
     }
 
-    /// Returns when the data plane exits, or is killed for missing pings.
+    /// Returns when the data plane exits, or is killed because it hangs.
     async fn watch(&mut self, plane: &Plane) -> String {
-        let mut misses = 0;
-        // Ping on a dedicated connection, so that a long queue of calls is not mistaken for a hang.
-        let mut pings: Option<Client> = None;
-        loop {
-            tokio::select! {
-                () = plane.client.closed() => return self.ended(plane).await,
-                () = plane.host_target().client.closed() => return self.ended(plane).await,
-                () = sleep(self.config.ping_interval) => {}
-            }
-            match self.ping(&plane.socket, &mut pings).await {
-                Ok(()) => misses = 0,
-                Err(_) if plane.client.is_closed() => return self.ended(plane).await,
-                Err(error) => {
-                    misses += 1;
-                    tracing::warn!(%error, misses, "the data plane missed a ping");
-                }
-            }
-            if misses >= self.config.ping_misses {
-                self.kill(&plane.process).await;
-                return format!("pid {} missed {misses} pings", plane.process.pid);
-            }
-        }
-    }
-
-    async fn ping(&self, socket: &Path, pings: &mut Option<Client>) -> Result<(), RpcError> {
-        let client = match pings.take().filter(|client| !client.is_closed()) {
-            Some(client) => client,
-            None => Client::connect(socket).await?,
+        let hang = tokio::select! {
+            () = plane.client.closed() => None,
+            () = plane.host_target().client.closed() => None,
+            hang = ping::until_hung(&self.config, plane.process.pid) => Some(hang),
         };
-        client.spdk_get_version(self.config.ping_deadline).await?;
-        *pings = Some(client);
-        Ok(())
+        let Some(hang) = hang else { return self.ended(plane).await };
+        self.kill(&plane.process).await;
+        format!("pid {} {hang}", plane.process.pid)
     }
 
     async fn ended(&mut self, plane: &Plane) -> String {

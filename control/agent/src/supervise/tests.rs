@@ -138,6 +138,20 @@ async fn a_killed_or_hung_data_plane_is_restarted_and_a_living_one_adopted() {
 }
 
 #[tokio::test]
+async fn a_stopped_dedicated_process_is_restarted_without_the_full_number_of_missed_pings() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Supervision { ping_misses: 10_000, restarts_when_blocked: true, ..supervision(dir.path()) };
+    let shutdown = CancellationToken::new();
+    let mut status = start(config, shutdown.clone());
+    let first = up(&mut status, "").await;
+    first.process.signal(Signal::SIGSTOP);
+    up(&mut status, &first.instance).await;
+    assert!(!first.process.is_alive());
+    shutdown.cancel();
+    assert!(stop_data_plane(dir.path(), Duration::from_secs(10)).await);
+}
+
+#[tokio::test]
 async fn failing_binary_is_retried_and_the_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let missing = Supervision { program: Some("/no/such/engine".into()), ..supervision(dir.path()) };

@@ -2,7 +2,8 @@
 //!
 //! *Invariants.* A probe needs no authentication, because it reaches no subsystem and its response contains nothing but
 //! its length. The response is no longer than the request. Probing connections have a pool of their own, so that a flood
-//! of idle connections cannot make a node appear dead to the nodes that watch it.
+//! of idle connections cannot make a node appear dead to the nodes that watch it. No probe gets a response while a data
+//! core hangs (see `liveness`).
 
 use std::io;
 
@@ -24,7 +25,10 @@ pub async fn serve(socket: Socket, on_probe: impl Fn()) -> io::Result<()> {
     while let Some(bytes) = frame_bytes(&header) {
         socket.receive(&mut vec![0; bytes - HEADER_BYTES]).await?;
         on_probe();
-        socket.send(&frame(bytes), None).await?;
+        // To other nodes, a process with a hung data core must look like a frozen one.
+        if !crate::liveness::has_hung_core(socket.core()) {
+            socket.send(&frame(bytes), None).await?;
+        }
         // A peer that sends without waiting must not occupy the control core.
         count = (count + 1) % BURST;
         if count == 0 {

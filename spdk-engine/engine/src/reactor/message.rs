@@ -49,6 +49,11 @@ impl Mailbox {
             self.waker.wake();
         }
     }
+
+    /// Returns whether the core has announced its sleep, and no message has been sent to it since.
+    pub(crate) fn is_parked(&self) -> bool {
+        self.parked.load(Ordering::Relaxed)
+    }
 }
 
 impl MessageReceiver {

@@ -1,5 +1,5 @@
 //! Methods about the process: `rpc_get_methods`, `spdk_get_version`, `framework_*`, `thread_get_stats`, logging,
-//! signals, buffers, and Addax's own `addax_get_info` and `addax_wait_events`.
+//! signals, buffers, and Addax's own `addax_get_info`, `addax_get_liveness` and `addax_wait_events`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -129,6 +129,10 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
             pid: std::process::id(),
             data_plane: engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default)),
         }))
+    });
+    m.add("addax_get_liveness", When::Always, |app, params| async move {
+        params::none(params.as_ref(), "addax_get_liveness")?;
+        Ok(json!(crate::liveness::check(app.core()).await))
     });
     m.add("addax_wait_events", When::Runtime, |app, params| async move {
         let request: WaitEvents = params::decode(params, params::invalid_parameters)?;

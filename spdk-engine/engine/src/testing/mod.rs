@@ -61,6 +61,8 @@ pub struct World {
     clock: Rc<Cell<Nanos>>,
     reactors: Vec<Reactor>,
     pub app: App,
+    /// A core that is not polled.
+    pub hung_core: Option<u32>,
     methods: Rc<Methods>,
     rounds: u64,
 }
@@ -91,7 +93,7 @@ impl World {
         let mut methods = Methods::default();
         register(&mut methods);
         examine::start(&app, methods.examiners.clone());
-        Self { clock, reactors, app, methods: Rc::new(methods), rounds: 0 }
+        Self { clock, reactors, app, hung_core: None, methods: Rc::new(methods), rounds: 0 }
     }
 
     /// The handle of a core.
@@ -104,7 +106,7 @@ impl World {
         self.rounds += 1;
         assert!(self.rounds < ROUNDS_MAX, "the engine does not come to an end");
         let mut worked = false;
-        for reactor in &mut self.reactors {
+        for reactor in self.reactors.iter_mut().filter(|reactor| Some(reactor.core().id().0) != self.hung_core) {
             worked |= reactor.turn();
         }
         if !worked {

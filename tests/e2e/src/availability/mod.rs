@@ -9,6 +9,7 @@
 
 pub mod clients;
 pub mod goals;
+pub mod hang;
 pub mod history;
 
 use std::fmt::Debug;

@@ -8,7 +8,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use e2e::availability::clients::{Clients, LIGHT_LOAD};
+use e2e::availability::hang::HungReactor;
 use e2e::availability::{API_HOST, DISK_LATENCY, ENGINE_NODE, JUMBO_MTU, NODES, Options, Testbed, history, wait};
+use e2e::cluster::arguments;
 use serde_json::Value;
 
 /// The machines to which the volume can fail over from `node`.
@@ -183,6 +185,19 @@ fn steps_of_the_wall_clocks_neither_move_the_volume_nor_eject_a_replica() {
             assert_eq!(testbed.membership().unwrap(), first, "the clock of node-{node} was {minutes} minutes ahead");
         }
     }
+    finish(&testbed, clients);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn the_volume_leaves_a_data_plane_with_a_hung_data_reactor_and_the_agent_restarts_it() {
+    let (testbed, clients) = start(Options::default(), LIGHT_LOAD);
+    let processes = || testbed.processes(ENGINE_NODE).unwrap();
+    let has_socket = |pid| arguments(pid).iter().any(|argument| argument.ends_with(".sock"));
+    let data_plane = processes().into_iter().find(|pid| has_socket(*pid)).unwrap();
+    let _reactor = HungReactor::stop(data_plane).unwrap();
+    clients.wait_served(&other_nodes(ENGINE_NODE)).unwrap();
+    wait("the end of the data plane", processes, |left| !left.contains(&data_plane)).unwrap();
     finish(&testbed, clients);
 }
 

@@ -9,6 +9,7 @@ mod delta_blocks;
 mod devices;
 mod fencing;
 mod force_open;
+mod frozen;
 mod manager_faults;
 mod plain_hosts;
 mod postgres;
