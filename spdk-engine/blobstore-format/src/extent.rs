@@ -3,16 +3,23 @@
 //!
 //! Both are kept in their on-disk run-length form, so memory use is bounded by the metadata size, whatever length a
 //! blob declares. Cluster 0 and page 0 mean "not allocated", because both always belong to the store's own metadata.
+//!
+//! An extent page with an entry that SPDK's format cannot express has the descriptor [`SUBCLUSTER_PAGE`] instead: the first
+//! cluster, the number of entries in 16 bits, and then 63 bits for each entry, which are [`Entry::to_bits`] without bit 31.
 
 use thiserror::Error;
 
-use crate::BlobId;
-use crate::bytes::{put, u32_at, u64_at};
+use crate::bytes::{array, put, u16_at, u32_at, u64_at};
 use crate::descriptor::{self, DescriptorError, Raw, kind};
 use crate::page::{DESCRIPTORS, MdPage, NO_PAGE};
+use crate::{BlobId, Entry};
 
 /// Clusters that one extent page lists.
 pub const CLUSTERS_PER_PAGE: u32 = 512;
+/// Descriptor type of an extent page with subclusters. It occurs only in journaled stores.
+pub const SUBCLUSTER_PAGE: u8 = 0xa6;
+const ENTRY_BITS: usize = 63;
+const AT_PACKED_ENTRIES: usize = 6;
 /// The longest a blob can be, in clusters: an extent page names its first cluster in 32 bits.
 pub const MAX_CLUSTERS: u64 = 1 << 32;
 
@@ -159,6 +166,14 @@ pub enum ExtentPageError {
     /// It lists more than an extent page may.
     #[error("the extent page lists {0} clusters; 1 to {CLUSTERS_PER_PAGE} are allowed")]
     Count(usize),
+    /// The bits of an entry with subclusters contradict each other.
+    #[error("entry {index} of the extent page is {bits:#018x}; its cluster, mask and opaque bit contradict each other")]
+    Entry {
+        /// Position in the page.
+        index: usize,
+        /// The entry, as [`Entry::to_bits`] encodes it.
+        bits: u64,
+    },
 }
 
 /// The contents of an extent page.
@@ -166,8 +181,8 @@ pub enum ExtentPageError {
 pub struct ExtentPage {
     /// Index in the blob of the first listed cluster.
     pub start_cluster: u32,
-    /// Clusters on the device; 0 where none is allocated.
-    pub clusters: Vec<u32>,
+    /// One entry for each cluster.
+    pub entries: Vec<Entry>,
 }
 
 impl ExtentPage {
@@ -178,7 +193,7 @@ impl ExtentPage {
             return Err(ExtentPageError::Sequence(page.sequence));
         }
         let bytes = page.descriptors();
-        if bytes[0] != kind::EXTENT_PAGE {
+        if ![kind::EXTENT_PAGE, SUBCLUSTER_PAGE].contains(&bytes[0]) {
             return Err(ExtentPageError::Kind(bytes[0]));
         }
         let mut all = descriptor::iter(bytes);
@@ -192,16 +207,11 @@ impl ExtentPage {
         if page.next != NO_PAGE {
             return Err(ExtentPageError::Next(page.next));
         }
-        let length = raw.payload.len();
-        if length <= 4 || !length.is_multiple_of(4) {
-            let allowed = "a multiple of 4, at least 8";
-            return Err(DescriptorError::Length { at: raw.at, kind: raw.kind, length, allowed }.into());
+        let entries = if raw.kind == SUBCLUSTER_PAGE { unpack(&raw)? } else { parse_clusters(&raw)? };
+        if entries.len() > CLUSTERS_PER_PAGE as usize {
+            return Err(ExtentPageError::Count(entries.len()));
         }
-        let clusters: Vec<u32> = raw.payload[4..].chunks_exact(4).map(|c| u32_at(c, 0)).collect();
-        if clusters.len() > CLUSTERS_PER_PAGE as usize {
-            return Err(ExtentPageError::Count(clusters.len()));
-        }
-        Ok(Self { start_cluster: u32_at(raw.payload, 0), clusters })
+        Ok(Self { start_cluster: u32_at(raw.payload, 0), entries })
     }
 
     /// Like [`ExtentPage::parse`], but also checks that the page's first cluster matches `position` in the blob's
@@ -218,18 +228,63 @@ impl ExtentPage {
     /// The page on disk, written by blob `id`. There must be 1 to [`CLUSTERS_PER_PAGE`] entries; excess entries are
     /// dropped.
     pub fn emit(&self, id: BlobId) -> MdPage {
-        let clusters = &self.clusters[..self.clusters.len().min(CLUSTERS_PER_PAGE as usize)];
-        let mut payload = vec![0; 4 + 4 * clusters.len()];
-        put(&mut payload, 0, &self.start_cluster.to_le_bytes());
-        for (i, cluster) in clusters.iter().enumerate() {
-            put(&mut payload, 4 + 4 * i, &cluster.to_le_bytes());
-        }
+        let entries = &self.entries[..self.entries.len().min(CLUSTERS_PER_PAGE as usize)];
+        let mut payload = self.start_cluster.to_le_bytes().to_vec();
+        let bytes = if entries.iter().all(|entry| entry.fits_spdk()) {
+            payload.extend(entries.iter().flat_map(|entry| entry.cluster().to_le_bytes()));
+            descriptor::emit(kind::EXTENT_PAGE, &payload)
+        } else {
+            pack(entries, &mut payload);
+            descriptor::emit(SUBCLUSTER_PAGE, &payload)
+        };
         let mut page = MdPage::new(id, 0);
-        let bytes = descriptor::emit(kind::EXTENT_PAGE, &payload);
         debug_assert!(bytes.len() <= DESCRIPTORS);
         put(page.descriptors_mut(), 0, &bytes);
         page
     }
+}
+
+fn parse_clusters(raw: &Raw) -> Result<Vec<Entry>, ExtentPageError> {
+    let length = raw.payload.len();
+    if length <= 4 || !length.is_multiple_of(4) {
+        let allowed = "a multiple of 4, at least 8";
+        return Err(DescriptorError::Length { at: raw.at, kind: raw.kind, length, allowed }.into());
+    }
+    Ok(raw.payload[4..].chunks_exact(4).map(|bytes| u32_at(bytes, 0).into()).collect())
+}
+
+/// Appends the count and the packed entries.
+fn pack(entries: &[Entry], payload: &mut Vec<u8>) {
+    payload.extend((entries.len() as u16).to_le_bytes());
+    let mut pending = 0_u128;
+    let mut pending_bits = 0;
+    for bits in entries.iter().map(|entry| entry.to_bits()) {
+        pending |= u128::from((bits & 0x7fff_ffff) | (bits >> 32 << 31)) << pending_bits;
+        pending_bits += ENTRY_BITS;
+        if pending_bits >= 64 {
+            payload.extend_from_slice(&(pending as u64).to_le_bytes());
+            pending >>= 64;
+            pending_bits -= 64;
+        }
+    }
+    payload.extend_from_slice(&pending.to_le_bytes()[..pending_bits.div_ceil(8)]);
+}
+
+fn unpack(raw: &Raw) -> Result<Vec<Entry>, ExtentPageError> {
+    let length = raw.payload.len();
+    let count = usize::from(u16_at(raw.payload, 4));
+    if count == 0 || length != AT_PACKED_ENTRIES + (count * ENTRY_BITS).div_ceil(8) {
+        let allowed = "6, and 63 bits for each of its entries";
+        return Err(DescriptorError::Length { at: raw.at, kind: raw.kind, length, allowed }.into());
+    }
+    let padded = [&raw.payload[AT_PACKED_ENTRIES..], &[0; 16]].concat();
+    let entry = |index: usize| {
+        let at = index * ENTRY_BITS;
+        let packed = (u128::from_le_bytes(array(&padded, at / 8)) >> (at % 8)) as u64;
+        let bits = (packed & 0x7fff_ffff) | (packed >> 31 << 32);
+        Entry::parse(bits).ok_or(ExtentPageError::Entry { index, bits })
+    };
+    (0..count).map(entry).collect()
 }
 
 /// Rejects a payload that does not consist of pairs of 32-bit numbers.

@@ -3,6 +3,7 @@
 //! ```text
 //! page 0      super block
 //! page 1      used-page mask, used-cluster mask (with space to grow), used-blobid mask
+//! journal     only in a store with subclusters
 //! md_start    md_len metadata pages
 //! rest        clusters for data, counted from the start of the device
 //! ```
@@ -11,8 +12,10 @@
 
 use thiserror::Error;
 
+use crate::entry::{CLUSTER_LIMIT, SUBCLUSTERS};
+use crate::journal;
 use crate::mask::{MaskKind, bytes_for};
-use crate::superblock::{BsType, Region, SuperBlock};
+use crate::superblock::{BsType, JOURNALED_VERSION, Region, SuperBlock};
 
 /// The smallest metadata page size, and the default when an old store records 0.
 pub const MIN_MD_PAGE: u32 = 4096;
@@ -112,6 +115,8 @@ pub struct Geometry {
     pub cluster_mask_room: u32,
     /// The used-blobid mask; length 0 when there is none.
     pub used_blobid_mask: Region,
+    /// The journal; length 0 in SPDK's format.
+    pub journal: Region,
     /// First page of the metadata region.
     pub md_start: u32,
     /// Pages of the metadata region.
@@ -145,6 +150,7 @@ impl Geometry {
             used_cluster_mask,
             cluster_mask_room,
             used_blobid_mask,
+            journal: Region::default(),
             md_start: used_blobid_mask.start + page_len,
             md_len: plan.md_pages,
             total_clusters,
@@ -168,6 +174,25 @@ impl Geometry {
         };
         geometry.check_metadata_fits()?;
         Ok(geometry)
+    }
+
+    /// The same new store, with subclusters and a journal of `pages` pages. Call this after [`Self::growable_to`].
+    pub fn with_journal(self, pages: u32) -> Result<Self, GeometryError> {
+        let journal = Region { start: self.md_start, len: pages };
+        let geometry = Self { journal, md_start: self.md_start.saturating_add(pages), ..self };
+        geometry.check_journal()?;
+        geometry.check_metadata_fits()?;
+        Ok(geometry)
+    }
+
+    /// Whether the store has subclusters and a journal.
+    pub fn is_journaled(&self) -> bool {
+        self.journal.len != 0
+    }
+
+    /// Size of a subcluster in bytes. Only in a journaled store is it a multiple of the I/O unit.
+    pub fn subcluster_size(&self) -> u32 {
+        self.cluster_size / SUBCLUSTERS
     }
 
     /// The geometry of a store found on a device of `device_size` bytes.
@@ -198,10 +223,14 @@ impl Geometry {
             used_cluster_mask: sb.used_cluster_mask,
             cluster_mask_room: room,
             used_blobid_mask: sb.used_blobid_mask,
+            journal: sb.journal,
             md_start: sb.md_start,
             md_len: sb.md_len,
             total_clusters: clusters(size, sb.cluster_size)?,
         };
+        if sb.version == JOURNALED_VERSION {
+            geometry.check_journal()?;
+        }
         geometry.check_regions()?;
         geometry.check_masks()?;
         geometry.check_metadata_fits()?;
@@ -221,7 +250,11 @@ impl Geometry {
             return Err(GeometryError::MaskRoom { kind: MaskKind::Clusters, room, needed: bytes_for(total_clusters) });
         };
         let used_cluster_mask = Region { len, ..self.used_cluster_mask };
-        Ok(Self { size: device_size, total_clusters, used_cluster_mask, ..*self })
+        let geometry = Self { size: device_size, total_clusters, used_cluster_mask, ..*self };
+        if geometry.is_journaled() {
+            geometry.check_journal()?;
+        }
+        Ok(geometry)
     }
 
     /// The super block of a new store, not clean and without super blob.
@@ -236,6 +269,10 @@ impl Geometry {
         sb.size = self.size;
         sb.io_unit_size = self.io_unit_size;
         sb.md_page_size = self.md_page_size;
+        if self.is_journaled() {
+            sb.version = JOURNALED_VERSION;
+            sb.journal = self.journal;
+        }
         sb
     }
 
@@ -300,7 +337,8 @@ impl Geometry {
     /// The largest size in bytes that [`Self::grown`] accepts, in whole clusters.
     pub fn size_limit(&self) -> u64 {
         let bytes = u64::from(self.cluster_mask_room) * u64::from(self.md_page_size) - crate::mask::HEADER as u64;
-        (bytes * 8).min(u64::from(u32::MAX)) * u64::from(self.cluster_size)
+        let most = if self.is_journaled() { CLUSTER_LIMIT - 1 } else { u32::MAX };
+        (bytes * 8).min(u64::from(most)) * u64::from(self.cluster_size)
     }
 
     fn check_metadata_fits(&self) -> Result<(), GeometryError> {
@@ -309,6 +347,24 @@ impl Geometry {
         let clusters = u64::from(self.total_clusters);
         if metadata > clusters {
             return Err(GeometryError::Metadata { metadata, clusters });
+        }
+        Ok(())
+    }
+
+    fn check_journal(&self) -> Result<(), GeometryError> {
+        if !journal::PAGES.contains(&self.journal.len) {
+            let allowed = format!("{} to {}", journal::PAGES.start(), journal::PAGES.end());
+            return Err(field("the journal's length", self.journal.len, allowed));
+        }
+        if self.journal.end() > u64::from(self.md_start) {
+            return Err(field("the journal's end", self.journal.end(), format!("at most md_start, {}", self.md_start)));
+        }
+        if !self.subcluster_size().is_multiple_of(self.io_unit_size) {
+            let allowed = format!("a multiple of {SUBCLUSTERS} I/O units of {} bytes", self.io_unit_size);
+            return Err(field("cluster_size", self.cluster_size, allowed));
+        }
+        if self.total_clusters >= CLUSTER_LIMIT {
+            return Err(field("the number of clusters", self.total_clusters, format!("less than {CLUSTER_LIMIT}")));
         }
         Ok(())
     }
@@ -323,6 +379,9 @@ impl Geometry {
         ];
         if self.used_blobid_mask.len > 0 {
             parts.push(("the used-blobid mask", self.used_blobid_mask));
+        }
+        if self.is_journaled() {
+            parts.push(("the journal", self.journal));
         }
         parts.sort_by_key(|(_, region)| region.start);
         for pair in parts.windows(2) {

@@ -10,6 +10,7 @@
 //! | [`bits`], [`mask`] | bit arrays, and the masks of used pages, clusters and blob IDs |
 //! | [`page`], [`descriptor`] | metadata pages and their descriptors |
 //! | [`extent`] | extent tables, extent pages, run-length lists of clusters |
+//! | [`entry`], [`journal`] | Addax's extension: map entries with subclusters, and the journal of their changes |
 //! | [`metadata`] | a blob's complete metadata, stored as a chain of pages |
 //! | [`lvs`] | the lvstore layer: names, UUIDs, parents |
 //! | [`repair`] | recovery rules for unfinished snapshots |
@@ -33,10 +34,12 @@ pub mod check;
 pub mod crc;
 pub mod descriptor;
 pub mod dump;
+pub mod entry;
 pub mod extent;
 pub mod geometry;
 pub mod id;
 pub mod image;
+pub mod journal;
 pub mod lvs;
 pub mod mask;
 pub mod metadata;
@@ -47,6 +50,7 @@ pub mod repair;
 pub mod superblock;
 
 pub use bits::Bits;
+pub use entry::Entry;
 pub use geometry::Geometry;
 pub use id::BlobId;
 pub use mask::MaskKind;

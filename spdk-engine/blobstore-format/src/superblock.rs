@@ -16,9 +16,13 @@ pub const SIZE: usize = 4096;
 pub const SIGNATURE: [u8; 8] = *b"SPDKBLOB";
 /// The version that is written.
 pub const VERSION: u32 = 3;
+/// The version of a store with subclusters and a journal. It is far above SPDK's versions, so that SPDK rejects it.
+pub const JOURNALED_VERSION: u32 = 0x4144_0001;
 /// The oldest version that is read.
 pub const OLDEST_VERSION: u32 = 1;
 const RESERVED: usize = 96;
+/// Offset of the journal's region, at the end of the bytes that SPDK reserves.
+const JOURNAL: usize = 4084;
 const CRC: usize = 4092;
 
 /// Why bytes are not a super block.
@@ -31,7 +35,7 @@ pub enum SuperError {
     #[error("the signature is {:?}; a blobstore has \"SPDKBLOB\"", String::from_utf8_lossy(.0))]
     Signature([u8; 8]),
     /// The format version is unsupported.
-    #[error("the super block's version is {0}; {OLDEST_VERSION} to {VERSION} are known")]
+    #[error("the super block's version is {0}; {OLDEST_VERSION} to {VERSION} and {JOURNALED_VERSION} are known")]
     Version(u32),
     /// Damaged.
     #[error("the super block's CRC is {stored:#010x}; its contents have {computed:#010x}")]
@@ -84,7 +88,7 @@ impl fmt::Debug for BsType {
 /// meaning).
 #[derive(Clone, PartialEq, Eq)]
 pub struct SuperBlock {
-    /// Format version, [`OLDEST_VERSION`] to [`VERSION`].
+    /// Format version, [`OLDEST_VERSION`] to [`VERSION`], or [`JOURNALED_VERSION`].
     pub version: u32,
     /// Bytes of the super block; 4096. Not checked by readers.
     pub length: u32,
@@ -112,6 +116,8 @@ pub struct SuperBlock {
     pub io_unit_size: u32,
     /// Metadata page size in bytes. Old stores record 0, which means 4096.
     pub md_page_size: u32,
+    /// Location of the journal. It is stored only with [`JOURNALED_VERSION`].
+    pub journal: Region,
     reserved: Box<[u8; CRC - RESERVED]>,
 }
 
@@ -134,6 +140,7 @@ impl SuperBlock {
             size: 0,
             io_unit_size: 0,
             md_page_size: 0,
+            journal: Region::default(),
             reserved: Box::new([0; CRC - RESERVED]),
         }
     }
@@ -145,7 +152,7 @@ impl SuperBlock {
             return Err(SuperError::Signature(array(bytes, 0)));
         }
         let version = u32_at(bytes, 8);
-        if !(OLDEST_VERSION..=VERSION).contains(&version) {
+        if !(OLDEST_VERSION..=VERSION).contains(&version) && version != JOURNALED_VERSION {
             return Err(SuperError::Version(version));
         }
         let stored = u32_at(bytes, CRC);
@@ -154,6 +161,12 @@ impl SuperBlock {
             return Err(SuperError::Crc { stored, computed });
         }
         let region = |at| Region { start: u32_at(bytes, at), len: u32_at(bytes, at + 4) };
+        let mut reserved: Box<[u8; CRC - RESERVED]> = Box::new(array(bytes, RESERVED));
+        let mut journal = Region::default();
+        if version == JOURNALED_VERSION {
+            journal = region(JOURNAL);
+            reserved[JOURNAL - RESERVED..].fill(0);
+        }
         Ok(Self {
             version,
             length: u32_at(bytes, 12),
@@ -169,7 +182,8 @@ impl SuperBlock {
             size: u64_at(bytes, 80),
             io_unit_size: u32_at(bytes, 88),
             md_page_size: u32_at(bytes, 92),
-            reserved: Box::new(array(bytes, RESERVED)),
+            journal,
+            reserved,
         })
     }
 
@@ -193,6 +207,10 @@ impl SuperBlock {
         put(&mut out, 88, &self.io_unit_size.to_le_bytes());
         put(&mut out, 92, &self.md_page_size.to_le_bytes());
         put(&mut out, RESERVED, &self.reserved[..]);
+        if self.version == JOURNALED_VERSION {
+            put(&mut out, JOURNAL, &self.journal.start.to_le_bytes());
+            put(&mut out, JOURNAL + 4, &self.journal.len.to_le_bytes());
+        }
         let crc = crc::blobstore(&out[..CRC]);
         put(&mut out, CRC, &crc.to_le_bytes());
         out
@@ -226,6 +244,7 @@ impl fmt::Debug for SuperBlock {
             .field("size", &self.size)
             .field("io_unit_size", &self.io_unit_size)
             .field("md_page_size", &self.md_page_size)
+            .field("journal", &self.journal)
             .finish_non_exhaustive()
     }
 }

@@ -66,6 +66,23 @@
 //! flushes, both may be lost, and the hole then reads as before. The user's flush covers the extent page, which
 //! completed before the data was submitted. Likewise, the zeroes of a released cluster are durable only after a flush.
 //!
+//! # Journaled stores
+//! A store with subclusters appends every change of an entry to its journal, and rewrites extent pages only in a
+//! checkpoint. "Extent page" in the table then means a record, and these sequences are added:
+//!
+//! | Operation | Sequence | After a crash |
+//! |---|---|---|
+//! | first write to whole subclusters | data; record with the data's checksum | recovery verifies the data, so the subclusters have the old or the new content |
+//! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
+//! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
+//! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
+//! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |
+//! | conversion to SPDK's format | like an inflate of every partial entry; checkpoint; super block, F | either format, with the same content |
+//!
+//! The first write is the only exception to rule 2, and the checksum replaces its flush. The user's flush covers both the
+//! data and the record. A crash of the process loses nothing that was acknowledged. Journal pages are rewritten in place
+//! and must be atomic, like metadata pages.
+//!
 //! # When a write fails
 //! If a metadata write or the following flush fails, the on-disk state is unknown, so the previous version of the page
 //! is rewritten. If that succeeds, the operation has no effect and its allocations are freed. If it also fails,

@@ -29,10 +29,22 @@ pub enum Bug {
     StaysClean,
     /// A flush of a volume does not reach the disk.
     NoFlush,
+    /// The record of a first write has no checksum.
+    NoChecksum,
+    /// Recovery does not verify the data of unsettled records.
+    NoVerification,
+    /// A subcluster is overwritten before its record is settled.
+    OverwriteTentative,
+    /// A checkpoint writes extent pages before their data is durable.
+    CheckpointBeforeData,
 }
 
 impl Bug {
-    /// All injectable bugs.
+    /// The bugs that affect only journaled stores.
+    pub const OF_JOURNAL: [Self; 4] =
+        [Self::NoChecksum, Self::NoVerification, Self::OverwriteTentative, Self::CheckpointBeforeData];
+
+    /// All other bugs.
     pub const ALL: [Self; 12] = [
         Self::ExtentBeforeData,
         Self::RootBeforeChain,

@@ -1,7 +1,8 @@
 //! Logical volumes on SPDK's blobstore format.
 //!
 //! A [`Store`] is an lvstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. The
-//! on-disk format is identical to SPDK's, so disks are interchangeable. This crate does not depend on the engine: the
+//! on-disk format is SPDK's, so disks are interchangeable. A *journaled* store extends it with subclusters, which make
+//! copy-on-write 32 times finer, and must be [converted](Store::convert_to_spdk) before SPDK opens it. This crate does not depend on the engine: the
 //! device is a trait, [`Hooks`] pause I/O where necessary, and [`Map`] shares a volume's cluster map with the reactors.
 //!
 //! | Module | Contents |
@@ -26,6 +27,7 @@
 
 mod alloc;
 mod blob;
+mod journal;
 mod load;
 mod ops;
 mod sync;
@@ -45,6 +47,7 @@ pub mod store;
 pub mod testing;
 pub mod types;
 
+pub use blobstore_format::entry::{self, Entry};
 pub use device::{Device, DeviceError, LocalFuture};
 pub use error::Error;
 pub use hooks::{Hooks, NoHooks};

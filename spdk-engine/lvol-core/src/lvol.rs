@@ -123,7 +123,9 @@ impl Lvol {
         self.inner.read(&self.blob, offset, len).await
     }
 
-    /// Writes `data`. Unallocated clusters are first allocated and filled with the parent's data.
+    /// Writes `data`. Unallocated clusters are first allocated and filled with the parent's data. A journaled store fills
+    /// nothing if the write is aligned to subclusters. As with [`Self::ensure_allocated`], the call proceeds while
+    /// [`crate::Hooks::quiesce`] is waiting.
     ///
     /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] when read-only; [`Error::Invalid`] beyond the end.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
@@ -131,14 +133,14 @@ impl Lvol {
         self.inner.write(&self.blob, offset, data).await
     }
 
-    /// Zeroes a range. A thin volume without a parent frees whole clusters; a thick volume keeps them.
+    /// Zeroes a range. A thin volume frees whole clusters as [`Self::unmap`] does; a thick volume keeps them.
     pub async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
         self.inner.zero(&self.blob, offset, len, false).await
     }
 
-    /// Deallocates a range. It then reads as zeroes, even on a clone whose parent has data there. A thin volume without
-    /// a parent frees whole clusters.
+    /// Deallocates a range. It then reads as zeroes, even on a clone whose parent has data there. A thin volume frees
+    /// whole clusters, and allocates none for whole subclusters. In SPDK's format, that holds only without a parent.
     pub async fn unmap(&self, offset: u64, len: u64) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
         self.inner.zero(&self.blob, offset, len, true).await
@@ -155,7 +157,7 @@ impl Lvol {
 
     /// Allocates a range of clusters, preserving their visible content. Concurrent calls share metadata writes.
     ///
-    /// Intended for the fast path: on return, the clusters are in the map and writes may go directly to the disk. A
+    /// Intended for the fast path of a store without a journal: on return, the clusters are in the map and writes may go directly to the disk. A
     /// concurrent unmap may have released one again, so repeat the map lookup. A write that must be durable needs a
     /// subsequent flush.
     ///
@@ -221,6 +223,16 @@ impl Lvol {
     pub async fn delete(&self) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.delete(blob).await
+    }
+
+    /// Copies one batch of the data that [`Self::delete`] would have to copy before the volume's clone can inherit its
+    /// clusters. Returns the cluster at which to continue, or `None` when done. Only a journaled store copies anything.
+    /// Until its parent changes, the clone then fills whole clusters at their first write.
+    ///
+    /// Errors: as for [`Self::delete`].
+    pub async fn prepare_delete(&self, part: CopyPart) -> Result<Option<u64>, Error> {
+        let (inner, blob) = self.parts()?;
+        inner.prepare_delete(blob, part).await
     }
 
     /// Allocates all clusters, copying data from the ancestors, and removes the parent. The volume becomes thick.

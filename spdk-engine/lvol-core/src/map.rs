@@ -1,6 +1,6 @@
 //! Cluster maps, shared between the store's thread and the reactors.
 //!
-//! A [`Map`] maps each cluster of a volume to a disk cluster or a hole. Holes read from the [`Backing`]. Only the
+//! A [`Map`] has an [`Entry`] for each cluster of a volume. Inherited subclusters read from the [`Backing`]. Only the
 //! store's thread modifies a map. Each reactor reads it through its own [`MapView`], which is lock-free unless the
 //! table was replaced: a lookup loads one generation and one entry.
 //!
@@ -8,27 +8,97 @@
 //! * A map keeps its identity for the lifetime of the volume. Single entries change in place. Changing the size or
 //!   backing, or exchanging whole maps (snapshot, deletion), replaces the table and increments the generation, which
 //!   views detect.
-//! * An entry of 0 is a hole, because disk cluster 0 is always metadata.
-//! * A chunk of 512 entries (one extent page) is allocated when its first entry is set, so a hole costs one pointer per
-//!   512 clusters. Successive tables share chunks.
+//! * A reactor may write only to the valid subclusters of an entry that is not *guarded*. See [`MapView::writable`].
+//! * A chunk of 512 entries (one extent page) takes 4 KiB from the time that one of its entries changes. A snapshot and a
+//!   load store a sparse chunk in 8 bytes for each entry that is not a hole. A chunk of holes takes no memory except for
+//!   its slot. Successive tables share chunks.
 //! * The backing chain is acyclic; the store checks this before it links two maps.
 
+use blobstore_format::{
+    Entry,
+    entry::{ALL, CLUSTER_LIMIT, SUBCLUSTERS, mask_of},
+};
 use std::{
     collections::HashSet,
     ops::Range,
     sync::{
         Arc, OnceLock, RwLock,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
 /// Number of clusters per chunk. One chunk corresponds to one extent page.
 pub const CHUNK: u64 = 512;
 
-/// Entries of one chunk.
-type Chunk = Arc<[AtomicU32]>;
+/// The bit that [`Entry::to_bits`] leaves free. It marks a guarded entry.
+const GUARDED: u64 = 1 << 31;
+/// Number of entries up to which a chunk is packed.
+const PACKED_MAX: usize = 384;
+/// Number of clusters that a search for data examines at a time.
+const WINDOW: u64 = 64 * CHUNK;
 
-/// Where the data of a cluster is.
+/// The entries of a chunk that are not holes.
+#[derive(Debug)]
+struct Packed {
+    present: [u64; CHUNK as usize / 64],
+    entries: Box<[u64]>,
+}
+
+impl Packed {
+    fn get(&self, index: usize) -> u64 {
+        let word = self.present[index / 64];
+        let bit = 1 << (index % 64);
+        if word & bit == 0 {
+            return 0;
+        }
+        let earlier: u32 = self.present[..index / 64].iter().map(|word| word.count_ones()).sum();
+        self.entries[(earlier + (word & (bit - 1)).count_ones()) as usize]
+    }
+}
+
+/// The entries of one chunk, as bits. `packed` is outdated once `dense` is set.
+#[derive(Clone, Debug, Default)]
+struct Slot {
+    dense: OnceLock<Arc<[AtomicU64]>>,
+    packed: Option<Arc<Packed>>,
+}
+
+impl Slot {
+    /// Stores entries in the form that takes the least memory.
+    fn of(bits: &[u64]) -> Self {
+        let entries: Box<[u64]> = bits.iter().copied().filter(|bits| *bits != 0).collect();
+        if entries.len() > PACKED_MAX.min(bits.len() * 3 / 4) {
+            let dense: Arc<[AtomicU64]> = bits.iter().copied().map(AtomicU64::new).collect();
+            return Self { dense: dense.into(), packed: None };
+        }
+        let mut present = [0; CHUNK as usize / 64];
+        (0..bits.len()).filter(|index| bits[*index] != 0).for_each(|index| present[index / 64] |= 1 << (index % 64));
+        Self { dense: OnceLock::new(), packed: (!entries.is_empty()).then(|| Arc::new(Packed { present, entries })) }
+    }
+
+    fn exists(&self) -> bool {
+        self.dense.get().is_some() || self.packed.is_some()
+    }
+
+    #[inline]
+    fn get(&self, index: usize) -> u64 {
+        match self.dense.get() {
+            Some(dense) => dense.get(index).map_or(0, |entry| entry.load(Ordering::Acquire)),
+            None => self.packed.as_ref().map_or(0, |packed| packed.get(index)),
+        }
+    }
+
+    /// Returns a slot of `len` entries that does not change with this one.
+    fn copy(&self, len: usize) -> Self {
+        if self.exists() {
+            Self::of(&(0..len).map(|index| self.get(index)).collect::<Vec<_>>())
+        } else {
+            Self::default()
+        }
+    }
+}
+
+/// Where the data of a subcluster is. Its offset in a disk cluster is the same as in the volume's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// In this cluster of the disk, which belongs to the volume.
@@ -94,13 +164,13 @@ pub enum Backing {
 #[derive(Debug)]
 pub(crate) struct Table {
     clusters: u64,
-    chunks: Box<[OnceLock<Chunk>]>,
+    chunks: Box<[Slot]>,
     backing: Backing,
 }
 
 impl Table {
     pub(crate) fn new(clusters: u64, backing: Backing) -> Self {
-        Self { clusters, chunks: (0..clusters.div_ceil(CHUNK)).map(|_| OnceLock::new()).collect(), backing }
+        Self { clusters, chunks: (0..clusters.div_ceil(CHUNK)).map(|_| Slot::default()).collect(), backing }
     }
 
     /// Returns a table with the same entries and a different backing.
@@ -108,35 +178,48 @@ impl Table {
         Self { clusters: self.clusters, chunks: self.chunks.clone(), backing }
     }
 
+    /// Returns a table with the same entries and backing, in which sparse chunks are packed.
+    pub(crate) fn packed(&self) -> Self {
+        let pack = |(n, slot): (usize, &Slot)| match slot.dense.get() {
+            Some(dense) if dense.iter().filter(|entry| entry.load(Ordering::Relaxed) != 0).count() <= PACKED_MAX => {
+                slot.copy(self.chunk_len(n))
+            }
+            _ => slot.clone(),
+        };
+        let chunks = self.chunks.iter().enumerate().map(pack).collect();
+        Self { clusters: self.clusters, chunks, backing: self.backing.clone() }
+    }
+
     /// Returns a table that is truncated, or extended with holes, to `clusters` clusters.
     pub(crate) fn resized(&self, clusters: u64) -> Self {
-        let new = Self::new(clusters, self.backing.clone());
-        for (n, (from, to)) in self.chunks.iter().zip(&new.chunks).enumerate() {
-            let Some(from) = from.get() else { continue };
+        let mut new = Self::new(clusters, self.backing.clone());
+        for (n, from) in self.chunks.iter().enumerate().take(new.chunks.len()) {
             let len = new.chunk_len(n);
-            let chunk = if from.len() == len {
-                from.clone()
-            } else {
-                (0..len).map(|i| AtomicU32::new(from.get(i).map_or(0, |e| e.load(Ordering::Relaxed)))).collect()
-            };
-            let _ = to.set(chunk);
+            new.chunks[n] = if self.chunk_len(n) == len { from.clone() } else { from.copy(len) };
         }
         new
     }
 
     /// Returns a new table with `entries` applied. This table is unchanged.
-    pub(crate) fn patched(&self, entries: &[(u64, u32)]) -> Self {
-        let mut new = Self::new(self.clusters, self.backing.clone());
-        let touched: HashSet<u64> = entries.iter().map(|(n, _)| n / CHUNK).collect();
-        for (n, (from, to)) in self.chunks.iter().zip(&mut new.chunks).enumerate() {
-            let Some(from) = from.get() else { continue };
-            let copy = || from.iter().map(|e| AtomicU32::new(e.load(Ordering::Acquire))).collect();
-            let _ = to.set(if touched.contains(&(n as u64)) { copy() } else { from.clone() });
+    pub(crate) fn patched(&self, entries: &[(u64, Entry)]) -> Self {
+        let mut new = self.with_backing(self.backing.clone());
+        let touched: HashSet<usize> = entries.iter().map(|(n, _)| (n / CHUNK) as usize).collect();
+        for chunk in touched.into_iter().filter(|chunk| *chunk < self.chunks.len()) {
+            new.chunks[chunk] = self.chunks[chunk].copy(self.chunk_len(chunk));
         }
-        entries.iter().for_each(|(n, at)| {
-            new.set(*n, *at);
+        entries.iter().for_each(|(n, entry)| {
+            new.set(*n, *entry);
         });
         new
+    }
+
+    /// Replaces the entries of one chunk. Excess entries are ignored, and missing ones are holes.
+    pub(crate) fn load_chunk(&mut self, chunk: usize, entries: &[Entry]) {
+        let bits = |index| entries.get(index).copied().map_or(0, Entry::to_bits);
+        let slot = Slot::of(&(0..self.chunk_len(chunk)).map(bits).collect::<Vec<_>>());
+        if let Some(place) = self.chunks.get_mut(chunk) {
+            *place = slot;
+        }
     }
 
     pub(crate) fn clusters(&self) -> u64 {
@@ -157,65 +240,82 @@ impl Table {
         CHUNK.min(self.clusters.saturating_sub(chunk as u64 * CHUNK)) as usize
     }
 
-    /// The entry; 0 for a hole and beyond the end.
+    #[inline]
+    fn bits(&self, cluster: u64) -> u64 {
+        self.chunks.get((cluster / CHUNK) as usize).map_or(0, |slot| slot.get((cluster % CHUNK) as usize))
+    }
+
+    /// The entry of a cluster. It is a hole beyond the end.
+    pub(crate) fn entry(&self, cluster: u64) -> Entry {
+        Entry::from_bits(self.bits(cluster))
+    }
+
+    /// The disk cluster of an entry, or 0 if it has none.
     pub(crate) fn get(&self, cluster: u64) -> u32 {
-        match self.chunks.get((cluster / CHUNK) as usize).and_then(OnceLock::get) {
-            Some(chunk) => chunk.get((cluster % CHUNK) as usize).map_or(0, |e| e.load(Ordering::Acquire)),
-            None => 0,
+        self.entry(cluster).cluster()
+    }
+
+    /// Sets an entry without a guard, and returns its previous value. Does nothing beyond the end of the table.
+    pub(crate) fn set(&self, cluster: u64, to: impl Into<Entry>) -> Entry {
+        self.swap(cluster, to.into().to_bits())
+    }
+
+    /// Like [`Self::set`], but the entry is guarded.
+    pub(crate) fn set_guarded(&self, cluster: u64, to: Entry) -> Entry {
+        self.swap(cluster, to.to_bits() | GUARDED)
+    }
+
+    pub(crate) fn unguard(&self, cluster: u64) {
+        self.swap(cluster, self.bits(cluster) & !GUARDED);
+    }
+
+    fn swap(&self, cluster: u64, bits: u64) -> Entry {
+        let old = self.bits(cluster);
+        let chunk = (cluster / CHUNK) as usize;
+        if old != bits
+            && let Some(slot) = self.chunks.get(chunk)
+        {
+            let packed = |index| AtomicU64::new(slot.packed.as_ref().map_or(0, |packed| packed.get(index)));
+            let dense = slot.dense.get_or_init(|| (0..self.chunk_len(chunk)).map(packed).collect());
+            if let Some(entry) = dense.get((cluster % CHUNK) as usize) {
+                entry.store(bits, Ordering::Release);
+            }
         }
+        Entry::from_bits(old)
     }
 
-    /// Sets an entry and returns its previous value. Does nothing beyond the end of the table.
-    pub(crate) fn set(&self, cluster: u64, to: u32) -> u32 {
-        let n = cluster / CHUNK;
-        let Some(cell) = self.chunks.get(n as usize) else { return 0 };
-        let chunk = match cell.get() {
-            Some(chunk) => chunk,
-            None if to == 0 => return 0,
-            None => cell.get_or_init(|| (0..self.chunk_len(n as usize)).map(|_| AtomicU32::new(0)).collect()),
-        };
-        chunk.get((cluster % CHUNK) as usize).map_or(0, |e| e.swap(to, Ordering::AcqRel))
+    /// The entries of one chunk, in order.
+    pub(crate) fn chunk(&self, chunk: usize) -> Vec<Entry> {
+        let Some(slot) = self.chunks.get(chunk) else { return Vec::new() };
+        (0..self.chunk_len(chunk)).map(|index| Entry::from_bits(slot.get(index))).collect()
     }
 
-    /// The entries of one chunk, in order; all holes when it has none.
-    pub(crate) fn chunk(&self, chunk: usize) -> Vec<u32> {
-        match self.chunks.get(chunk) {
-            Some(cell) => match cell.get() {
-                Some(entries) => entries.iter().map(|e| e.load(Ordering::Acquire)).collect(),
-                None => vec![0; self.chunk_len(chunk)],
-            },
-            None => Vec::new(),
-        }
-    }
-
-    /// Whether the chunk holds no cluster.
+    /// Whether the chunk has only holes.
     pub(crate) fn chunk_is_empty(&self, chunk: usize) -> bool {
-        match self.chunks.get(chunk).and_then(OnceLock::get) {
-            Some(entries) => entries.iter().all(|e| e.load(Ordering::Acquire) == 0),
-            None => true,
-        }
+        self.entries_in(chunk as u64 * CHUNK..(chunk as u64 + 1) * CHUNK).next().is_none()
     }
 
-    /// The first allocated cluster of a range. A chunk that does not exist is skipped as a whole.
-    fn first_allocated(&self, range: Range<u64>) -> Option<u64> {
-        (range.start / CHUNK..range.end.div_ceil(CHUNK)).find_map(|n| {
-            let chunk = self.chunks.get(n as usize)?.get()?;
-            let is_set =
-                |cluster: &u64| chunk.get((cluster % CHUNK) as usize).is_some_and(|e| e.load(Ordering::Acquire) != 0);
-            (range.start.max(n * CHUNK)..range.end.min((n + 1) * CHUNK)).find(is_set)
+    /// The entries of a range that are not holes, ascending. A chunk that does not exist is skipped as a whole.
+    fn entries_in(&self, range: Range<u64>) -> impl Iterator<Item = (u64, Entry)> + '_ {
+        let start = range.start;
+        let end = range.end.min(self.clusters);
+        let chunks = (start / CHUNK..end.div_ceil(CHUNK)).map(|n| (n, &self.chunks[n as usize]));
+        chunks.filter(|(_, slot)| slot.exists()).flat_map(move |(n, slot)| {
+            (start.max(n * CHUNK)..end.min((n + 1) * CHUNK)).filter_map(|cluster| {
+                let bits = slot.get((cluster % CHUNK) as usize);
+                (bits != 0).then(|| (cluster, Entry::from_bits(bits)))
+            })
         })
+    }
+
+    /// The entries from cluster `first` on that are not holes, ascending.
+    pub(crate) fn entries(&self, first: u64) -> impl Iterator<Item = (u64, Entry)> + '_ {
+        self.entries_in(first..self.clusters)
     }
 
     /// Every allocated cluster: (cluster of the volume, cluster of the disk), ascending.
     pub(crate) fn allocated(&self) -> impl Iterator<Item = (u64, u32)> + '_ {
-        self.chunks.iter().enumerate().filter_map(|(n, cell)| cell.get().map(|chunk| (n as u64, chunk))).flat_map(
-            |(n, chunk)| {
-                chunk.iter().enumerate().filter_map(move |(i, entry)| {
-                    let at = entry.load(Ordering::Acquire);
-                    (at != 0).then_some((n * CHUNK + i as u64, at))
-                })
-            },
-        )
+        self.entries(0).map(|(n, entry)| (n, entry.cluster())).filter(|(_, at)| *at != 0)
     }
 }
 
@@ -284,62 +384,164 @@ impl MapView {
         self.table.clusters
     }
 
-    /// The volume's own cluster on the disk; `None` for a hole and beyond the end.
-    #[inline]
-    pub fn own(&mut self, cluster: u64) -> Option<u32> {
+    /// Returns the volume's own entry. It is a hole beyond the end.
+    pub fn entry(&mut self, cluster: u64) -> Entry {
         self.refresh();
-        match self.table.get(cluster) {
-            0 => None,
-            at => Some(at),
-        }
+        self.table.entry(cluster)
     }
 
-    /// Returns the location from which a cluster's data is read.
-    pub fn place(&mut self, cluster: u64) -> Place {
-        if let Some(at) = self.own(cluster) {
-            return Place::Own(at);
-        }
-        if cluster >= self.table.clusters {
-            return Place::Zeroes;
-        }
-        let mut view = match self.behind() {
-            Ok(view) => view,
-            Err(place) => return place,
-        };
+    /// Returns the volume's own disk cluster if all of it may be read and written directly.
+    #[inline]
+    pub fn plain(&mut self, cluster: u64) -> Option<u32> {
+        self.refresh();
+        let bits = self.table.bits(cluster);
+        (1..u64::from(CLUSTER_LIMIT)).contains(&bits).then_some(bits as u32)
+    }
+
+    /// Returns the volume's own disk cluster if these subclusters of it may be written directly. All other writes must go
+    /// through [`crate::Lvol::write`].
+    pub fn writable(&mut self, cluster: u64, subclusters: u32) -> Option<u32> {
+        self.refresh();
+        let bits = self.table.bits(cluster);
+        let entry = Entry::from_bits(bits);
+        (bits & GUARDED == 0 && entry.cluster() != 0 && subclusters & !entry.valid() == 0).then_some(entry.cluster())
+    }
+
+    /// Returns the location from which a subcluster is read, and how many subclusters from it on are known to share that
+    /// location. In a store without a journal, that is always the rest of the cluster.
+    pub fn locate(&mut self, cluster: u64, subcluster: u32) -> (Place, u32) {
+        debug_assert!(subcluster < SUBCLUSTERS);
+        let mut count = SUBCLUSTERS - subcluster;
+        let mut stored: fn(u32) -> Place = Place::Own;
+        let mut view = self;
         loop {
-            if let Some(at) = view.own(cluster) {
-                return Place::Ancestor(at);
+            view.refresh();
+            let bits = view.table.bits(cluster);
+            if bits != 0 {
+                let entry = Entry::from_bits(bits);
+                let valid = entry.valid() >> subcluster;
+                let zeroes = entry.zeroes() >> subcluster;
+                if valid & 1 != 0 {
+                    return (stored(entry.cluster()), count.min(valid.trailing_ones()));
+                }
+                if zeroes & 1 != 0 {
+                    return (Place::Zeroes, count.min(zeroes.trailing_ones()));
+                }
+                count = count.min((valid | zeroes).trailing_zeros());
+            } else if cluster >= view.table.clusters {
+                return (Place::Zeroes, count);
             }
-            if cluster >= view.table.clusters {
-                return Place::Zeroes;
-            }
+            stored = Place::Ancestor;
             view = match view.behind() {
                 Ok(view) => view,
-                Err(place) => return place,
+                Err(place) => return (place, count),
             };
         }
     }
 
-    /// The first cluster of a range that is not a hole in the whole chain; the clusters before it read as zeroes. An external
-    /// device counts as data up to its end, and everywhere while it is absent. `cluster_size` is in bytes.
+    /// Returns the subclusters whose location satisfies `is_wanted`.
+    pub(crate) fn subclusters_in(&mut self, cluster: u64, mut is_wanted: impl FnMut(Place) -> bool) -> u32 {
+        let mut found = 0;
+        let mut first = 0;
+        while first < SUBCLUSTERS {
+            let (place, count) = self.locate(cluster, first);
+            if is_wanted(place) {
+                found |= mask_of(first..first + count);
+            }
+            first += count;
+        }
+        found
+    }
+
+    /// Returns the subclusters that this view and `other` read from different places of the disk.
+    pub(crate) fn differences(&mut self, other: &mut Self, cluster: u64) -> u32 {
+        let mut found = 0;
+        let mut first = 0;
+        while first < SUBCLUSTERS {
+            let (mine, my_count) = self.locate(cluster, first);
+            let (theirs, their_count) = other.locate(cluster, first);
+            let end = first + my_count.min(their_count);
+            if mine.cluster() != theirs.cluster() {
+                found |= mask_of(first..end);
+            }
+            first = end;
+        }
+        found
+    }
+
+    /// Returns the subclusters that may hold data; the others read as zeroes. An external device counts as data up to its
+    /// end, and everywhere while it is absent. `cluster_size` is in bytes.
+    pub fn data(&mut self, cluster: u64, cluster_size: u64) -> u32 {
+        let mut is_external = false;
+        let data = self.subclusters_in(cluster, |place| {
+            is_external |= place == Place::External;
+            place != Place::Zeroes
+        });
+        if is_external && !self.external_reaches(cluster, cluster_size) {
+            return self.subclusters_in(cluster, |place| place.cluster().is_some());
+        }
+        data
+    }
+
+    /// Returns what [`Self::data`] would return if the volume's own entry were a hole.
+    pub(crate) fn data_below(&mut self, cluster: u64, cluster_size: u64) -> u32 {
+        self.refresh();
+        if let Ok(parent) = self.behind() {
+            return parent.data(cluster, cluster_size);
+        }
+        if self.external_reaches(cluster, cluster_size) { ALL } else { 0 }
+    }
+
+    /// Whether the chain ends in an external device that is absent or includes the start of the cluster.
+    fn external_reaches(&mut self, cluster: u64, cluster_size: u64) -> bool {
+        let mut view = self;
+        loop {
+            view.refresh();
+            if let Backing::External(external) = view.table.backing() {
+                let size = external.size();
+                return size == 0 || cluster < size.div_ceil(cluster_size);
+            }
+            let Ok(parent) = view.behind() else { return false };
+            view = parent;
+        }
+    }
+
+    /// The first cluster of a range that has [data](Self::data); the clusters before it read as zeroes.
     ///
     /// Scanning a range that was never allocated costs one check per [`CHUNK`] clusters for each map in the chain.
     pub fn first_data(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
+        let end = range.end.min(self.clusters());
+        let mut start = range.start;
+        while start < end {
+            let mut until = end.min(start + WINDOW);
+            if let Some(first) = self.first_entry(start..until, cluster_size) {
+                until = until.min((first + 1).next_multiple_of(CHUNK));
+                if let Some(found) = (first..until).find(|cluster| self.data(*cluster, cluster_size) != 0) {
+                    return Some(found);
+                }
+            }
+            start = until;
+        }
+        None
+    }
+
+    /// The first cluster of a range that is not a hole in the whole chain.
+    fn first_entry(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
         let mut view = self;
         let mut end = range.end;
         let mut found = None;
         loop {
             view.refresh();
             end = end.min(view.table.clusters);
-            if let Some(cluster) = view.table.first_allocated(range.start..end) {
+            if let Some((cluster, _)) = view.table.entries_in(range.start..end).next() {
                 found = Some(cluster);
                 end = cluster;
             }
-            if let Backing::External(external) = view.table.backing() {
-                let size = external.size();
-                if range.start < end && (size == 0 || range.start < size.div_ceil(cluster_size)) {
-                    return Some(range.start);
-                }
+            if matches!(view.table.backing(), Backing::External(_))
+                && range.start < end
+                && view.external_reaches(range.start, cluster_size)
+            {
+                return Some(range.start);
             }
             let Ok(parent) = view.behind() else { return found };
             view = parent;
@@ -376,13 +578,13 @@ mod tests {
         let child = Arc::new(Map::new(Table::new(2000, Backing::Parent(parent.clone()))));
         child.table().set(1999, 70);
         let mut view = child.view();
-        assert_eq!(view.place(5), Place::Ancestor(50));
-        assert_eq!(view.place(599), Place::Ancestor(60));
-        assert_eq!(view.place(600), Place::Zeroes);
-        assert_eq!(view.place(1999), Place::Own(70));
-        assert_eq!(view.place(2000), Place::Zeroes);
-        assert_eq!(child.table().set(5, 51), 0);
-        assert_eq!(view.place(5), Place::Own(51));
+        assert_eq!(view.locate(5, 0).0, Place::Ancestor(50));
+        assert_eq!(view.locate(599, 0).0, Place::Ancestor(60));
+        assert_eq!(view.locate(600, 0).0, Place::Zeroes);
+        assert_eq!(view.locate(1999, 0).0, Place::Own(70));
+        assert_eq!(view.locate(2000, 0).0, Place::Zeroes);
+        assert_eq!(child.table().set(5, 51), Entry::HOLE);
+        assert_eq!(view.locate(5, 0).0, Place::Own(51));
     }
 
     #[test]
@@ -392,7 +594,7 @@ mod tests {
         // The middle map is the shortest, so it hides cluster 1500 of its parent.
         for (clusters, allocated) in [(2000, [511, 1500]), (1100, [512, 1099]), (5000, [700, 4999])] {
             let table = Table::new(clusters, backing);
-            allocated.into_iter().for_each(|cluster| assert_eq!(table.set(cluster, 9), 0));
+            allocated.into_iter().for_each(|cluster| assert_eq!(table.set(cluster, 9), Entry::HOLE));
             backing = Backing::Parent(Arc::new(Map::new(table)));
         }
         let mut view = Arc::new(Map::new(Table::new(6000, backing))).view();
@@ -400,7 +602,7 @@ mod tests {
         for (size, shown) in [(0, u64::MAX), (2 * 4096 + 1, 3)] {
             external.set_size(size);
             for range in borders.into_iter().flat_map(|start| borders.map(|end| start..end)) {
-                let expected = range.clone().find(|cluster| match view.place(*cluster) {
+                let expected = range.clone().find(|cluster| match view.locate(*cluster, 0).0 {
                     Place::External => *cluster < shown,
                     place => place != Place::Zeroes,
                 });
@@ -415,10 +617,10 @@ mod tests {
         let parent = Arc::new(Map::new(Table::new(10, Backing::External(external))));
         let child = Arc::new(Map::new(Table::new(10, Backing::Parent(parent.clone()))));
         let mut view = child.view();
-        assert_eq!(view.place(3), Place::External);
+        assert_eq!(view.locate(3, 0).0, Place::External);
         assert_eq!(child.external().unwrap().id(), "e");
         parent.replace(Table::new(10, Backing::Zeroes));
-        assert_eq!(view.place(3), Place::Zeroes);
+        assert_eq!(view.locate(3, 0).0, Place::Zeroes);
         child.replace(child.table().with_backing(Backing::Zeroes));
         assert!(child.external().is_none());
     }
@@ -439,11 +641,30 @@ mod tests {
     }
 
     #[test]
+    fn subclusters_come_from_the_nearest_map_that_defines_them() {
+        let parent = Table::new(1000, Backing::Zeroes);
+        parent.set(700, Entry::stored(5, 0x00ff_ffff, false));
+        parent.set(701, 6);
+        let child = Arc::new(Map::new(Table::new(1000, Backing::Parent(Arc::new(Map::new(parent.packed()))))));
+        child.table().set_guarded(700, Entry::stored(7, 0x0f0, false));
+        child.table().set(701, Entry::zeroed(0xf));
+        let mut view = child.view();
+        let expected = [(Place::Ancestor(5), 4), (Place::Own(7), 4), (Place::Ancestor(5), 16), (Place::Zeroes, 8)];
+        assert_eq!([0, 4, 8, 24].map(|subcluster| view.locate(700, subcluster)), expected);
+        assert_eq!((view.data(701, 4096), view.data_below(701, 4096)), (!0xf, ALL));
+        assert_eq!(view.writable(700, 0x010), None);
+        child.table().unguard(700);
+        assert_eq!((view.writable(700, 0x010), view.writable(700, 0x018), view.plain(700)), (Some(7), None, None));
+        child.table().set(700, Entry::ZEROES);
+        assert_eq!(view.first_data(0..1000, 4096), Some(701));
+    }
+
+    #[test]
     fn a_patched_table_leaves_the_old_one_alone() {
         let table = Table::new(2000, Backing::Zeroes);
         table.set(3, 7);
         table.set(600, 8);
-        let new = table.patched(&[(3, 0), (4, 9), (1999, 10)]);
+        let new = table.patched(&[(3, Entry::HOLE), (4, 9.into()), (1999, 10.into())]);
         assert_eq!(new.allocated().collect::<Vec<_>>(), [(4, 9), (600, 8), (1999, 10)]);
         assert_eq!(table.allocated().collect::<Vec<_>>(), [(3, 7), (600, 8)]);
     }

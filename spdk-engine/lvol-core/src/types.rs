@@ -28,6 +28,9 @@ pub struct FormatOptions {
     pub md_page_size: u32,
     /// Size in bytes to which the store must be expandable; 0 for the layout that SPDK writes.
     pub max_size: u64,
+    /// Length of the journal in metadata pages, 4 to 4096, or 0 for SPDK's format. A store with a journal has subclusters,
+    /// and its cluster size must be a multiple of 32 blocks.
+    pub journal_pages: u32,
 }
 
 impl FormatOptions {
@@ -41,6 +44,7 @@ impl FormatOptions {
             md_pages_per_cluster_ratio: 100,
             md_page_size: 0,
             max_size: 0,
+            journal_pages: 0,
         }
     }
 }
@@ -123,6 +127,8 @@ pub struct StoreInfo {
     pub free_md_pages: u32,
     /// Maximum device size in bytes that the store can use in full.
     pub max_growable_size: u64,
+    /// Whether the store has subclusters and a journal, instead of SPDK's format.
+    pub journaled: bool,
 }
 
 /// Options for creating a volume.

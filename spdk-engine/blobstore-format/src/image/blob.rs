@@ -130,7 +130,7 @@ impl Blob {
         for (position, page) in entries {
             let Some(extents) = self.extent_page(scan, position, page) else { continue };
             let start = position.saturating_mul(CLUSTERS_PER_PAGE.into());
-            let found = extents.clusters.len();
+            let found = extents.entries.len();
             let rest = table.num_clusters.saturating_sub(start);
             let expected = rest.min(u64::from(CLUSTERS_PER_PAGE));
             if found as u64 != expected {
@@ -145,11 +145,11 @@ impl Blob {
                 }
             }
             let thin = self.metadata.as_ref().is_some_and(|m| m.flags.thin());
-            if !thin && let Some(hole) = extents.clusters.iter().position(|cluster| *cluster == 0) {
+            if !thin && let Some(hole) = extents.entries.iter().position(|entry| !entry.is_plain()) {
                 self.problem(MetadataError::ThickHole(start + hole as u64).into());
             }
             self.extent_pages.push(page);
-            self.map.insert_page(start, extents.clusters);
+            self.map.insert_page(start, extents.entries.iter().map(|entry| entry.cluster()).collect());
         }
         self.map.set_len(len);
     }

@@ -125,6 +125,10 @@ impl Inner {
             return Err(Error::Damaged(format!("{} is not a valid blob ID", md.id)).into());
         };
         let mut pages = md.emit().map_err(|e| Error::Invalid(e.to_string()))?;
+        if pages.len() > 1 && !old.is_some_and(|blob| blob.in_checkpoint.get()) {
+            // The next checkpoint needs as many pages again, to replace this chain.
+            self.check_spare_pages(2 * pages.len())?;
+        }
         let mut places = vec![root];
         let mut fresh = Fresh::default();
         for _ in 1..pages.len() {

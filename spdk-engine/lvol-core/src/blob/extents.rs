@@ -13,17 +13,19 @@
 //! cluster. After a crash, the cluster reads as zeroes if the entry was durable, and as the old data otherwise.
 //!
 //! A cluster is in `busy` while it is being allocated or released, and other requests for it wait.
+//!
+//! In a journaled store, allocation also fills the rest of a cluster that is stored in part, and the entry goes to the
+//! journal instead of the extent page. Most writes and all releases take the paths of [`super::first_write`] there.
 
-use super::{Blob, Failed, Fill, Fresh, Inner, Next};
+use super::{Blob, Failed, Fill, Fresh, Inner, Next, fill::Filling};
 use crate::{
-    alloc::Taken,
     error::Error,
     injected::{self, Bug},
     map::{CHUNK, Table},
     sync::WaitList,
     types::BlobId,
 };
-use blobstore_format::{MdPage, extent::ExtentPage};
+use blobstore_format::{Entry, MdPage, extent::ExtentPage};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -33,12 +35,12 @@ use std::{
 /// Maximum number of clusters allocated in one batch.
 const BATCH: usize = 64;
 
-/// A map entry: the cluster index in the blob, and the disk cluster or 0 for a hole.
-pub(crate) type Entry = (u64, u32);
+/// The index of a cluster in the blob, and its new entry.
+type Change = (u64, Entry);
 
 /// Entries waiting to be written, with their waiters.
 #[derive(Default)]
-pub(super) struct Queue(RefCell<Vec<(Entry, Rc<Ticket>)>>);
+pub(super) struct Queue(RefCell<Vec<(Change, Rc<Ticket>)>>);
 
 /// The result slot of one waiter.
 #[derive(Default)]
@@ -64,14 +66,18 @@ impl Drop for Busy<'_> {
 
 /// The extent page for one chunk of a table.
 pub(crate) fn extent_page(blob: BlobId, table: &Table, chunk: usize) -> MdPage {
-    let clusters = table.chunk(chunk);
-    ExtentPage { start_cluster: (chunk as u64 * CHUNK) as u32, clusters }.emit(blob)
+    ExtentPage { start_cluster: (chunk as u64 * CHUNK) as u32, entries: table.chunk(chunk) }.emit(blob)
 }
 
 impl Blob {
+    /// Whether a cluster is being allocated or released, or has a first write in flight.
+    pub(super) fn is_busy(&self, cluster: u64) -> bool {
+        self.busy.borrow().contains(&cluster) || self.writing.borrow().contains_key(&cluster)
+    }
+
     /// Waits until a cluster is not busy.
-    async fn not_busy(&self, cluster: u64) {
-        self.busy_ended.until(|| (!self.busy.borrow().contains(&cluster)).then_some(())).await;
+    pub(super) async fn not_busy(&self, cluster: u64) {
+        self.busy_ended.until(|| (!self.is_busy(cluster)).then_some(())).await;
     }
 
     fn make_busy(&self, clusters: Vec<u64>) -> Busy<'_> {
@@ -81,7 +87,8 @@ impl Blob {
 }
 
 impl Inner {
-    /// Allocates the clusters in `wanted` that are holes. On error, clusters allocated so far are kept.
+    /// Makes the clusters in `wanted` store what `fill` asks for, and allocates them where necessary. On error, clusters
+    /// filled so far are kept.
     pub(crate) async fn allocate(
         &self,
         blob: &Blob,
@@ -89,28 +96,23 @@ impl Inner {
         fill: Fill,
     ) -> Result<(), Error> {
         let mut wanted = wanted.into_iter().peekable();
+        let mut view = blob.map.view();
         while wanted.peek().is_some() {
-            let mut holes = Vec::new();
+            let mut batch = Vec::new();
             let mut blocked = None;
-            {
-                let table = blob.map.table();
-                let busy = blob.busy.borrow();
-                while let Some(n) = wanted.peek().copied().filter(|_| holes.len() < BATCH) {
-                    if n >= table.clusters() {
-                        return Err(Error::Invalid(format!("the volume has {} clusters", table.clusters())));
-                    }
-                    if busy.contains(&n) {
-                        blocked = Some(n);
-                        break;
-                    }
-                    if table.get(n) == 0 {
-                        holes.push(n);
-                    }
-                    wanted.next();
+            while let Some(n) = wanted.peek().copied().filter(|_| batch.len() < BATCH) {
+                if n >= view.clusters() {
+                    return Err(Error::Invalid(format!("the volume has {} clusters", view.clusters())));
                 }
+                if blob.is_busy(n) {
+                    blocked = Some(n);
+                    break;
+                }
+                batch.extend(self.plan_fill(blob, &mut view, n, fill));
+                wanted.next();
             }
-            if !holes.is_empty() {
-                self.allocate_batch(blob, holes, fill).await?;
+            if !batch.is_empty() {
+                self.allocate_batch(blob, batch, fill).await?;
             } else if let Some(cluster) = blocked {
                 blob.not_busy(cluster).await;
             }
@@ -118,31 +120,29 @@ impl Inner {
         Ok(())
     }
 
-    async fn allocate_batch(&self, blob: &Blob, holes: Vec<u64>, fill: Fill) -> Result<(), Error> {
-        let busy = blob.make_busy(holes);
-        let taken: Vec<(u64, Taken)> = {
-            let mut state = self.state.borrow_mut();
-            busy.clusters.iter().map_while(|n| state.clusters.take().map(|taken| (*n, taken))).collect()
-        };
-        if !taken.is_empty() {
+    async fn allocate_batch(&self, blob: &Blob, mut batch: Vec<Filling>, fill: Fill) -> Result<(), Error> {
+        let busy = blob.make_busy(batch.iter().map(|filling| filling.cluster).collect());
+        batch.retain_mut(|filling| filling.reserve(&mut self.state.borrow_mut().clusters));
+        if !batch.is_empty() {
             let filled = async {
-                let wrote = self.fill(blob, &taken, fill).await?;
-                if wrote && !injected::is(Bug::ExtentBeforeData) { self.flush().await } else { Ok(()) }
-            }
-            .await;
-            if let Err(error) = filled {
-                let clusters = taken.iter().map(|(_, taken)| taken.cluster).collect();
-                return Err(self.undo(Fresh { clusters, pages: Vec::new() }, error.into()));
-            }
-            let entries: Vec<Entry> = taken.iter().map(|(n, taken)| (*n, taken.cluster)).collect();
-            if let Err(failed) = self.write_entries(blob, &entries).await {
+                let must_flush = self.fill(blob, &batch, fill).await?;
+                if must_flush && !injected::is(Bug::ExtentBeforeData) { self.flush().await } else { Ok(()) }
+            };
+            let entries: Vec<Change> = batch.iter().map(|filling| (filling.cluster, filling.entry())).collect();
+            let result = match (filled.await, &self.journal) {
+                (Err(error), _) => Err(error.into()),
+                (Ok(()), Some(journal)) => self.log_entries(journal, blob, &entries).await.map_err(Failed::from),
+                (Ok(()), None) => self.write_entries(blob, &entries).await,
+            };
+            if let Err(failed) = result {
                 // Some entries may have been written despite the error. Free only the clusters that are not in the map.
                 let table = blob.map.table();
-                let clusters = entries.iter().filter(|(n, at)| table.get(*n) != *at).map(|(_, at)| *at).collect();
+                let unused = entries.iter().filter(|(n, entry)| table.get(*n) != entry.cluster());
+                let clusters = unused.map(|(_, entry)| entry.cluster()).collect();
                 return Err(self.undo(Fresh { clusters, pages: Vec::new() }, failed));
             }
         }
-        if taken.len() < busy.clusters.len() { Err(Error::NoSpace("no cluster is free")) } else { Ok(()) }
+        if batch.len() < busy.clusters.len() { Err(Error::NoSpace("no cluster is free")) } else { Ok(()) }
     }
 
     /// Frees whole clusters of a thin blob without a parent. Does nothing for other blobs and for holes.
@@ -166,8 +166,8 @@ impl Inner {
             return Ok(());
         }
         let table = blob.map.table();
-        let entries: Vec<Entry> =
-            clusters.into_iter().map(|n| (n, table.set(n, 0))).filter(|(_, at)| *at != 0).collect();
+        let entries: Vec<Change> =
+            clusters.into_iter().map(|n| (n, table.set(n, Entry::HOLE))).filter(|(_, old)| !old.is_hole()).collect();
         if entries.is_empty() {
             return Ok(());
         }
@@ -175,7 +175,7 @@ impl Inner {
         blob.state.borrow_mut().allocated -= entries.len() as u64;
         // I/O that looked the clusters up before the holes were punched may still be using them.
         self.grace().await;
-        let holes: Vec<Entry> = entries.iter().map(|(n, _)| (*n, 0)).collect();
+        let holes: Vec<Change> = entries.iter().map(|(n, _)| (*n, Entry::HOLE)).collect();
         let mut written = self.write_entries(blob, &holes).await;
         if written.is_ok() && !injected::is(Bug::ReuseBeforeUnreferenced) {
             written = self.flush().await.map_err(|error| Failed { error, certain: false });
@@ -195,12 +195,12 @@ impl Inner {
             return Err(failed.error);
         }
         drop(busy);
-        self.retire_clusters(entries.into_iter().map(|(_, at)| at).collect(), blob.clear_method()).await;
+        self.retire_clusters(entries.into_iter().map(|(_, old)| old.cluster()).collect(), blob.clear_method()).await;
         Ok(())
     }
 
     /// Writes entries to disk and then into the map, batched with the entries of concurrent callers.
-    async fn write_entries(&self, blob: &Blob, entries: &[Entry]) -> Result<(), Failed> {
+    async fn write_entries(&self, blob: &Blob, entries: &[Change]) -> Result<(), Failed> {
         let ticket = Rc::new(Ticket::default());
         blob.queue.0.borrow_mut().extend(entries.iter().map(|entry| (*entry, ticket.clone())));
         let _md = blob.md.lock().await;
@@ -208,7 +208,7 @@ impl Inner {
             return result;
         }
         let batch = std::mem::take(&mut *blob.queue.0.borrow_mut());
-        let all: Vec<Entry> = batch.iter().map(|(entry, _)| *entry).collect();
+        let all: Vec<Change> = batch.iter().map(|(entry, _)| *entry).collect();
         let result = self.commit_entries(blob, &all).await;
         for (_, ticket) in batch {
             ticket.0.borrow_mut().get_or_insert_with(|| result.clone());
@@ -217,7 +217,7 @@ impl Inner {
     }
 
     /// Writes entries to disk and then into the map. The caller holds the blob's `md` mutex.
-    async fn commit_entries(&self, blob: &Blob, entries: &[Entry]) -> Result<(), Failed> {
+    async fn commit_entries(&self, blob: &Blob, entries: &[Change]) -> Result<(), Failed> {
         if !blob.state.borrow().table_mode {
             let table = blob.map.table().patched(entries);
             let (md, extent_pages) = {
@@ -228,12 +228,12 @@ impl Inner {
             show(blob, entries);
             return Ok(());
         }
-        let mut chunks: BTreeMap<usize, Vec<Entry>> = BTreeMap::new();
+        let mut chunks: BTreeMap<usize, Vec<Change>> = BTreeMap::new();
         for entry in entries {
             chunks.entry((entry.0 / CHUNK) as usize).or_default().push(*entry);
         }
-        let page_of = |chunk: usize| blob.state.borrow().extent_pages.get(chunk).copied().unwrap_or(0);
-        let (known, new): (BTreeMap<_, _>, BTreeMap<_, _>) = chunks.into_iter().partition(|(n, _)| page_of(*n) != 0);
+        let has_page = |(chunk, _): &(usize, _)| blob.extent_page_of(*chunk) != 0;
+        let (known, new): (BTreeMap<_, _>, BTreeMap<_, _>) = chunks.into_iter().partition(has_page);
         let known = self.rewrite_pages(blob, known).await;
         let new = self.add_pages(blob, new).await;
         match (known, new) {
@@ -244,16 +244,19 @@ impl Inner {
     }
 
     /// Rewrites extent pages in place.
-    async fn rewrite_pages(&self, blob: &Blob, chunks: BTreeMap<usize, Vec<Entry>>) -> Result<(), Failed> {
+    async fn rewrite_pages(&self, blob: &Blob, chunks: BTreeMap<usize, Vec<Change>>) -> Result<(), Failed> {
         if chunks.is_empty() {
             return Ok(());
         }
         self.mark_dirty().await?;
-        let pages = emit_pages(blob, &chunks, |chunk| blob.state.borrow().extent_pages[chunk]);
+        let in_place = |chunks: &BTreeMap<usize, Vec<Change>>| -> Vec<_> {
+            emit_pages(blob, chunks).into_iter().map(|(chunk, page)| (blob.extent_page_of(chunk), page)).collect()
+        };
+        let pages = in_place(&chunks);
         if let Err(error) = self.write_pages(&pages).await {
             // Any of the pages may have reached the disk, so restore all of them.
             let old: BTreeMap<_, _> = chunks.keys().map(|chunk| (*chunk, Vec::new())).collect();
-            let pages = emit_pages(blob, &old, |chunk| blob.state.borrow().extent_pages[chunk]);
+            let pages = in_place(&old);
             let restored = async { self.write_pages(&pages).await.and(self.flush().await) }.await;
             return Err(Failed { error, certain: restored.is_ok() });
         }
@@ -262,9 +265,16 @@ impl Inner {
     }
 
     /// Writes extent pages for chunks that had none, and commits a chain that references them.
-    async fn add_pages(&self, blob: &Blob, chunks: BTreeMap<usize, Vec<Entry>>) -> Result<(), Failed> {
+    async fn add_pages(&self, blob: &Blob, chunks: BTreeMap<usize, Vec<Change>>) -> Result<(), Failed> {
         let chunks: BTreeMap<_, _> =
-            chunks.into_iter().filter(|(_, entries)| entries.iter().any(|e| e.1 != 0)).collect();
+            chunks.into_iter().filter(|(_, entries)| entries.iter().any(|e| !e.1.is_hole())).collect();
+        self.place_pages(blob, emit_pages(blob, &chunks)).await?;
+        chunks.values().for_each(|entries| show(blob, entries));
+        Ok(())
+    }
+
+    /// Stores the encoded extent pages of chunks that had none. The caller holds the blob's `md` mutex.
+    pub(crate) async fn place_pages(&self, blob: &Blob, chunks: Vec<(usize, MdPage)>) -> Result<(), Failed> {
         if chunks.is_empty() {
             return Ok(());
         }
@@ -273,7 +283,7 @@ impl Inner {
             let state = blob.state.borrow();
             (state.md.clone(), state.extent_pages.clone())
         };
-        for chunk in chunks.keys() {
+        for (chunk, _) in &chunks {
             let page = self.state.borrow_mut().pages.take_for_extents();
             let Some(page) = page else {
                 return Err(self.undo(fresh, Error::NoSpace("no metadata page is free").into()).into());
@@ -281,7 +291,7 @@ impl Inner {
             fresh.pages.push(page);
             extent_pages[*chunk] = page;
         }
-        let pages = emit_pages(blob, &chunks, |chunk| extent_pages[chunk]);
+        let pages = chunks.into_iter().map(|(chunk, page)| (extent_pages[chunk], page)).collect::<Vec<_>>();
         let written = async {
             self.mark_dirty().await?;
             self.write_pages(&pages).await
@@ -295,13 +305,12 @@ impl Inner {
             let certain = failed.certain;
             return Err(Failed { error: self.undo(fresh, failed), certain });
         }
-        chunks.values().for_each(|entries| show(blob, entries));
         Ok(())
     }
 }
 
 /// Encodes the extent pages of the given chunks with the new entries applied.
-fn emit_pages(blob: &Blob, chunks: &BTreeMap<usize, Vec<Entry>>, place: impl Fn(usize) -> u32) -> Vec<(u32, MdPage)> {
+fn emit_pages(blob: &Blob, chunks: &BTreeMap<usize, Vec<Change>>) -> Vec<(usize, MdPage)> {
     let table = blob.map.table();
     let pages = chunks.iter().map(|(chunk, entries)| {
         let mut clusters = table.chunk(*chunk);
@@ -309,17 +318,17 @@ fn emit_pages(blob: &Blob, chunks: &BTreeMap<usize, Vec<Entry>>, place: impl Fn(
         for (n, at) in entries {
             clusters[(n - start) as usize] = *at;
         }
-        (place(*chunk), ExtentPage { start_cluster: start as u32, clusters }.emit(blob.id))
+        (*chunk, ExtentPage { start_cluster: start as u32, entries: clusters }.emit(blob.id))
     });
     pages.collect()
 }
 
 /// Puts entries that are on disk into the map.
-fn show(blob: &Blob, entries: &[Entry]) {
+fn show(blob: &Blob, entries: &[Change]) {
     let table = blob.map.table();
     let mut state = blob.state.borrow_mut();
     for (n, at) in entries {
-        if table.set(*n, *at) == 0 && *at != 0 {
+        if table.set(*n, *at).is_hole() && !at.is_hole() {
             state.allocated += 1;
         }
     }

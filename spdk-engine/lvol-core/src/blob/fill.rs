@@ -1,65 +1,137 @@
-//! Initializes newly allocated clusters, with backing data or zeroes, before they are referenced.
+//! Initializes subclusters, with backing data or zeroes, before an entry references them.
 //!
 //! Zeroing is skipped for a cluster that was durably cleared after its last use. This is true of all clusters of a new
 //! store on a device whose unmap yields zeroes.
 
 use super::{Blob, Inner};
 use crate::{
-    alloc::Taken,
+    alloc::Clusters,
     device::Device,
     error::Error,
     injected::{self, Bug},
-    map::Place,
+    map::{Backing, MapView, Place},
     store::IN_FLIGHT,
     sync::all,
 };
+use blobstore_format::{
+    Entry,
+    entry::{ALL, runs_of},
+};
 use std::{cell::Cell, rc::Rc};
 
-/// Initial content of a new cluster.
+/// What an entry must store. Without a journal, the result is always a plain entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fill {
-    /// The data of the backing chain.
+    /// All subclusters, with the content that they have now.
     Shown,
-    /// Zeroes.
+    /// All subclusters. Those that are not stored yet become zeroes.
     Zeroes,
+    /// All data, so that the entry inherits nothing.
+    Detached,
+    /// Enough to be [merged](Entry::over) with the parent's entry. An entry without a cluster is left alone.
+    Mergeable,
+}
+
+/// The plan for one cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Filling {
+    pub(super) cluster: u64,
+    old: Entry,
+    /// The subclusters to initialize.
+    subclusters: u32,
+    /// Whether the subclusters that remain unstored become zero.
+    opaque: bool,
+    /// The disk cluster, and whether it is new and durably zeroed.
+    at: u32,
+    is_zeroed: bool,
+}
+
+impl Filling {
+    /// Takes a disk cluster if one is needed. Returns `false` if none is free.
+    pub(super) fn reserve(&mut self, clusters: &mut Clusters) -> bool {
+        if self.at == 0 && self.subclusters != 0 {
+            let Some(taken) = clusters.take() else { return false };
+            self.at = taken.cluster;
+            self.is_zeroed = taken.zeroed;
+        }
+        true
+    }
+
+    /// The entry afterwards.
+    pub(super) fn entry(&self) -> Entry {
+        Entry::stored(self.at, self.old.valid() | self.subclusters, self.opaque)
+    }
 }
 
 impl Inner {
-    /// Initializes clusters allocated for a blob's holes. Returns whether a flush is needed before they are referenced.
-    pub(crate) async fn fill(&self, blob: &Blob, clusters: &[(u64, Taken)], fill: Fill) -> Result<bool, Error> {
-        let wrote = Cell::new(false);
-        let jobs: Vec<_> = clusters.iter().map(|(n, taken)| self.fill_one(blob, *n, *taken, fill, &wrote)).collect();
+    /// Returns what `fill` requires of a cluster, or `None` if its entry is sufficient. `view` is of the blob's map.
+    pub(super) fn plan_fill(&self, blob: &Blob, view: &mut MapView, cluster: u64, fill: Fill) -> Option<Filling> {
+        let old = view.entry(cluster);
+        let subclusters = match fill {
+            Fill::Detached if old.inherited() == 0 => return None,
+            Fill::Detached if self.journal.is_some() => view.data(cluster, self.cluster_size()),
+            Fill::Mergeable => {
+                let Backing::Parent(parent) = blob.map.table().backing().clone() else { return None };
+                let below = parent.table().entry(cluster);
+                if old.cluster() == 0 || old.over(below).is_some() {
+                    return None;
+                }
+                if below.inherited() == 0 { below.valid() } else { !below.inherited() }
+            }
+            _ if old.is_plain() => return None,
+            _ => ALL,
+        };
+        let subclusters = subclusters & !old.valid();
+        Some(Filling { cluster, old, subclusters, opaque: fill == Fill::Detached, at: old.cluster(), is_zeroed: false })
+    }
+
+    /// Initializes subclusters of a blob. Returns whether a flush is needed before the new entries are written.
+    pub(super) async fn fill(&self, blob: &Blob, batch: &[Filling], fill: Fill) -> Result<bool, Error> {
+        // A new entry also vouches for the subclusters that first writes have stored without a flush.
+        let wrote = Cell::new(batch.iter().any(|filling| filling.old.cluster() != 0));
+        let jobs: Vec<_> = batch.iter().map(|filling| self.fill_one(blob, filling, fill, &wrote)).collect();
         all(IN_FLIGHT, jobs).await?;
         Ok(wrote.get())
     }
 
-    async fn fill_one(&self, blob: &Blob, n: u64, taken: Taken, fill: Fill, wrote: &Cell<bool>) -> Result<(), Error> {
-        let size = self.cluster_size();
-        let to = self.geometry().cluster_offset(taken.cluster);
-        // The lookup must not precede the start of this job: in between, an ancestor could be flattened and the cluster
-        // of its former parent freed.
-        let place = if fill == Fill::Shown { blob.map.view().place(n) } else { Place::Zeroes };
-        match place {
-            Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => {}
-            Place::Own(from) | Place::Ancestor(from) => {
-                let _access = self.accesses.enter();
-                wrote.set(true);
-                self.device.copy(self.geometry().cluster_offset(from), to, size).await?;
-            }
-            Place::External => {
-                let (device, shown) = self.external_of(blob, n * size, size)?;
-                wrote.set(true);
-                if shown > 0 {
-                    self.device.copy_from(&*device, n * size, to, shown).await?;
+    async fn fill_one(&self, blob: &Blob, filling: &Filling, fill: Fill, wrote: &Cell<bool>) -> Result<(), Error> {
+        let geometry = self.geometry();
+        let size = u64::from(geometry.subcluster_size());
+        let mut view = blob.map.view();
+        for mut run in runs_of(filling.subclusters) {
+            while !run.is_empty() {
+                // The lookup must not precede the start of its copy: in between, an ancestor could be flattened and the
+                // cluster of its former parent freed.
+                let (place, count) = match fill {
+                    Fill::Zeroes => (Place::Zeroes, u32::MAX),
+                    _ => view.locate(filling.cluster, run.start),
+                };
+                let count = count.min(run.end - run.start);
+                let within = u64::from(run.start) * size;
+                let len = u64::from(count) * size;
+                let to = geometry.cluster_offset(filling.at) + within;
+                run.start += count;
+                match place {
+                    Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => continue,
+                    Place::Own(from) | Place::Ancestor(from) => {
+                        let _access = self.accesses.enter();
+                        self.device.copy(geometry.cluster_offset(from) + within, to, len).await?;
+                    }
+                    Place::External => {
+                        let from = filling.cluster * self.cluster_size() + within;
+                        let (device, shown) = self.external_of(blob, from, len)?;
+                        if shown > 0 {
+                            self.device.copy_from(&*device, from, to, shown).await?;
+                        }
+                        if shown < len {
+                            self.device.write_zeroes(to + shown, len - shown).await?;
+                        }
+                    }
+                    Place::Zeroes if filling.is_zeroed || injected::is(Bug::NoZeroing) => continue,
+                    Place::Zeroes if len == self.cluster_size() => self.make_zero(filling.at, 1).await?,
+                    Place::Zeroes => self.zero_bytes(to, len).await?,
                 }
-                if shown < size {
-                    self.device.write_zeroes(to + shown, size - shown).await?;
-                }
-            }
-            Place::Zeroes if taken.zeroed || injected::is(Bug::NoZeroing) => {}
-            Place::Zeroes => {
                 wrote.set(true);
-                self.make_zero(taken.cluster, 1).await?;
             }
         }
         Ok(())

@@ -11,19 +11,45 @@ use crate::{
     store::IN_FLIGHT,
     sync::all,
 };
+use blobstore_format::entry::{mask_of, runs_of};
 use futures::StreamExt;
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 /// Part of a request within one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Piece {
-    cluster: u64,
+pub(super) struct Piece {
+    pub(super) cluster: u64,
     /// Bytes from the start of the cluster.
-    at: u64,
+    pub(super) at: u64,
     len: u64,
     /// Bytes from the start of the request.
     from: u64,
 }
+
+impl Piece {
+    /// The subclusters of `size` bytes that the piece overlaps.
+    fn touched(self, size: u64) -> u32 {
+        mask_of((self.at / size) as u32..(self.at + self.len).div_ceil(size) as u32)
+    }
+
+    /// The subclusters of `size` bytes that the piece covers completely.
+    fn covered(self, size: u64) -> u32 {
+        mask_of(self.at.div_ceil(size) as u32..((self.at + self.len) / size) as u32)
+    }
+}
+
+/// The new content of a piece.
+#[derive(Clone, Copy)]
+enum Payload<'a> {
+    Data(&'a [u8]),
+    /// With `unmap`, the device may deallocate the range.
+    Zeroes {
+        unmap: bool,
+    },
+}
+
+/// Number of clusters that a trim of a journaled store releases with one flush.
+const TRIM_CLUSTERS: u64 = 8 * CHUNK;
 
 #[cfg(test)]
 thread_local! {
@@ -96,93 +122,144 @@ impl Inner {
 
     async fn read_piece(&self, blob: &Blob, piece: Piece) -> Result<Vec<u8>, Error> {
         let _access = self.accesses.enter();
-        match blob.map.view().place(piece.cluster) {
-            Place::Own(at) | Place::Ancestor(at) => {
-                Ok(self.device.read(self.geometry().cluster_offset(at) + piece.at, piece.len as usize).await?)
+        let size = self.subcluster_size();
+        let mut view = blob.map.view();
+        let mut bytes = Vec::with_capacity(piece.len as usize);
+        while (bytes.len() as u64) < piece.len {
+            let at = piece.at + bytes.len() as u64;
+            let (place, count) = view.locate(piece.cluster, (at / size) as u32);
+            let end = (piece.at + piece.len).min((at / size + u64::from(count)) * size);
+            match place {
+                Place::Own(from) | Place::Ancestor(from) => {
+                    bytes.extend(
+                        self.device.read(self.geometry().cluster_offset(from) + at, (end - at) as usize).await?,
+                    );
+                }
+                Place::Zeroes => {}
+                Place::External => {
+                    let offset = piece.cluster * self.cluster_size() + at;
+                    let (device, shown) = self.external_of(blob, offset, end - at)?;
+                    if shown > 0 {
+                        bytes.extend(read_bytes(&*device, offset, shown).await?);
+                    }
+                }
             }
-            Place::Zeroes => Ok(vec![0; piece.len as usize]),
-            Place::External => {
-                let offset = piece.cluster * self.cluster_size() + piece.at;
-                let (device, shown) = self.external_of(blob, offset, piece.len)?;
-                let mut bytes = if shown > 0 { read_bytes(&*device, offset, shown).await? } else { Vec::new() };
-                bytes.resize(piece.len as usize, 0);
-                Ok(bytes)
-            }
+            bytes.resize((end - piece.at) as usize, 0);
         }
+        Ok(bytes)
     }
 
     pub(crate) async fn write(&self, blob: &Blob, offset: u64, data: &[u8]) -> Result<(), Error> {
         self.check_range(blob, offset, data.len() as u64)?;
-        self.allocate(blob, self.clusters_of(offset, data.len() as u64), Fill::Shown).await?;
-        let jobs = pieces(offset, data.len() as u64, self.cluster_size()).map(|piece| {
+        let clusters = self.clusters_of(offset, data.len() as u64);
+        let is_single = clusters.end - clusters.start == 1;
+        if self.journal.is_none() {
+            self.allocate(blob, clusters, Fill::Shown).await?;
+        }
+        let mut jobs = pieces(offset, data.len() as u64, self.cluster_size()).map(|piece| {
             let data = &data[piece.from as usize..(piece.from + piece.len) as usize];
-            self.write_piece(blob, piece, data)
+            self.write_piece(blob, piece, Payload::Data(data))
         });
+        if is_single && let Some(job) = jobs.next() {
+            return job.await;
+        }
         all(IN_FLIGHT, jobs).await
     }
 
-    async fn write_piece(&self, blob: &Blob, piece: Piece, data: &[u8]) -> Result<(), Error> {
+    async fn write_piece(&self, blob: &Blob, piece: Piece, payload: Payload<'_>) -> Result<(), Error> {
+        let cluster = piece.cluster;
+        let size = self.subcluster_size();
+        let touched = piece.touched(size);
+        let is_zeroing = matches!(payload, Payload::Zeroes { .. });
+        let must_wait = || {
+            blob.busy.borrow().contains(&cluster)
+                || blob.writing.borrow().get(&cluster).is_some_and(|others| others.subclusters & touched != 0)
+        };
+        // The slow steps are boxed, because every first write would otherwise allocate room for them.
         loop {
-            let access = self.accesses.enter();
-            match blob.map.table().get(piece.cluster) {
-                0 => {
-                    // A concurrent unmap released the cluster again.
-                    drop(access);
-                    self.allocate(blob, piece.cluster..piece.cluster + 1, Fill::Shown).await?;
-                }
-                at => return Ok(self.device.write(self.geometry().cluster_offset(at) + piece.at, data).await?),
+            if self.journal.is_some() {
+                blob.busy_ended.until(|| (!must_wait()).then_some(())).await;
+            }
+            let entry = blob.map.table().entry(cluster);
+            let missing = touched & !entry.valid();
+            let guard = self.journal.as_ref().and_then(|journal| Some((journal, journal.guard(blob, cluster)?)));
+            if let Some((journal, guard)) = guard.filter(|(_, guard)| guard.tentative & touched != 0) {
+                // A log that is appended to in small steps would otherwise wait for two flushes in every subcluster.
+                Box::pin(self.allocate(blob, [cluster], Fill::Shown)).await?;
+                Box::pin(self.settle(journal, guard.settled_at)).await?;
+            } else if missing == 0 {
+                self.overwrite(entry.cluster(), piece, payload).await?;
+                let Some((journal, _)) = guard else { return Ok(()) };
+                journal.note_detour();
+                self.sync_journal(journal).await?;
+                self.release_guard(journal, blob, cluster);
+                return Ok(());
+            } else if is_zeroing && blob.map.view().data(cluster, self.cluster_size()) & touched == 0 {
+                // A concurrent unmap has released the cluster. Its record must be written too.
+                return match &self.journal {
+                    Some(journal) => self.sync_journal(journal).await,
+                    None => Ok(()),
+                };
+            } else if let Some(journal) = &self.journal
+                && blob.takes_first_write(entry, missing, piece.covered(size))
+            {
+                let data = match payload {
+                    Payload::Data(data) => Cow::Borrowed(data),
+                    Payload::Zeroes { .. } => Cow::Owned(vec![0; piece.len as usize]),
+                };
+                return self.first_write(journal, blob, piece, missing, &data).await;
+            } else {
+                let fill = if is_zeroing && piece.len == self.cluster_size() { Fill::Zeroes } else { Fill::Shown };
+                Box::pin(self.allocate(blob, [cluster], fill)).await?;
             }
         }
     }
 
-    /// Zeroes a range, and also deallocates it if `unmap` is set. Processes one extent page at a time and skips pages
+    /// Writes to a disk cluster that the caller has just looked up.
+    async fn overwrite(&self, at: u32, piece: Piece, payload: Payload<'_>) -> Result<(), Error> {
+        let _access = self.accesses.enter();
+        let offset = self.geometry().cluster_offset(at) + piece.at;
+        match payload {
+            Payload::Data(data) => Ok(self.device.write(offset, data).await?),
+            Payload::Zeroes { unmap: true } => self.zero_bytes(offset, piece.len).await,
+            Payload::Zeroes { unmap: false } => Ok(self.device.write_zeroes(offset, piece.len).await?),
+        }
+    }
+
+    /// Zeroes a range, and also deallocates it if `unmap` is set. Processes a few extent pages at a time and skips pages
     /// without data.
     pub(crate) async fn zero(&self, blob: &Blob, offset: u64, len: u64, unmap: bool) -> Result<(), Error> {
         self.check_range(blob, offset, len)?;
         let size = self.cluster_size();
+        let subcluster = self.subcluster_size();
+        let step = if self.journal.is_some() { TRIM_CLUSTERS } else { CHUNK };
         let mut left = self.clusters_of(offset, len);
         let mut view = blob.map.view();
         loop {
             // A cluster that is being released is a hole in the map before it is one on the disk, so it has to be waited for.
             let busy = blob.busy.borrow().range(left.clone()).next().copied();
-            let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end), size).or(busy) else {
-                return Ok(());
-            };
-            left.start = (first + 1).next_multiple_of(CHUNK).min(left.end);
+            let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end), size).or(busy) else { break };
+            left.start = (first + 1).next_multiple_of(step).min(left.end);
             let from = offset.max(first * size);
             let to = (offset + len).min(left.start * size);
             let pieces = || pieces(from, to - from, size);
-            self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?;
-            let with_data = pieces().filter(|piece| view.place(piece.cluster) != Place::Zeroes);
-            all(IN_FLIGHT, with_data.map(|piece| self.zero_piece(blob, piece, unmap))).await?;
-        }
-    }
-
-    async fn zero_piece(&self, blob: &Blob, piece: Piece, unmap: bool) -> Result<(), Error> {
-        let fill = if piece.len == self.cluster_size() { Fill::Zeroes } else { Fill::Shown };
-        loop {
-            let access = self.accesses.enter();
-            match blob.map.view().place(piece.cluster) {
-                Place::Own(at) => {
-                    let offset = self.geometry().cluster_offset(at) + piece.at;
-                    return if unmap {
-                        self.zero_bytes(offset, piece.len).await
-                    } else {
-                        Ok(self.device.write_zeroes(offset, piece.len).await?)
-                    };
-                }
-                Place::Zeroes => return Ok(()),
-                Place::External => {
-                    let offset = piece.cluster * self.cluster_size();
-                    if self.external_of(blob, offset, self.cluster_size())?.1 == 0 {
-                        return Ok(());
-                    }
-                }
-                Place::Ancestor(_) => {}
+            match &self.journal {
+                Some(journal) => self.trim(journal, blob, pieces().map(|p| (p.cluster, p.covered(subcluster)))).await?,
+                None => self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?,
             }
-            // The parent has data here, which only an allocated cluster can hide.
-            drop(access);
-            self.allocate(blob, piece.cluster..piece.cluster + 1, fill).await?;
+            let with_data = pieces().flat_map(|piece| {
+                runs_of(view.data(piece.cluster, size) & piece.touched(subcluster)).map(move |run| {
+                    let at = piece.at.max(u64::from(run.start) * subcluster);
+                    let end = (piece.at + piece.len).min(u64::from(run.end) * subcluster);
+                    Piece { at, len: end - at, ..piece }
+                })
+            });
+            all(IN_FLIGHT, with_data.map(|piece| self.write_piece(blob, piece, Payload::Zeroes { unmap }))).await?;
+        }
+        match &self.journal {
+            // A concurrent trim may have published the zeroes that this one has found.
+            Some(journal) => self.sync_journal(journal).await,
+            None => Ok(()),
         }
     }
 }

@@ -4,6 +4,7 @@ mod clear;
 mod commit;
 mod extents;
 mod fill;
+mod first_write;
 mod io;
 
 pub(crate) use clear::runs;
@@ -27,9 +28,10 @@ use blobstore_format::{
     metadata::Parent,
 };
 use extents::Queue;
+use first_write::Writing;
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
     sync::Arc,
 };
@@ -52,7 +54,14 @@ pub(crate) struct Blob {
     pub(crate) keep_clusters: Cell<bool>,
     /// Clusters of this blob that are being allocated or released.
     pub(crate) busy: RefCell<BTreeSet<u64>>,
+    /// Clusters with first writes in flight.
+    writing: RefCell<BTreeMap<u64, Writing>>,
+    /// Woken when a cluster leaves `busy`, and when a first write ends.
     pub(crate) busy_ended: WaitList,
+    /// The parent is being deleted, so first writes fill whole clusters. They would otherwise add work for the merge.
+    pub(crate) absorbs_parent: Cell<bool>,
+    /// A checkpoint is committing the chain, and may use the pages that are set aside for it.
+    pub(crate) in_checkpoint: Cell<bool>,
     /// Extent entries that wait to be written.
     queue: Queue,
 }
@@ -112,13 +121,21 @@ impl Blob {
             removed: Cell::new(false),
             keep_clusters: Cell::new(false),
             busy: RefCell::default(),
+            writing: RefCell::default(),
             busy_ended: WaitList::default(),
+            absorbs_parent: Cell::new(false),
+            in_checkpoint: Cell::new(false),
             queue: Queue::default(),
         }
     }
 
     pub(crate) fn num_clusters(&self) -> u64 {
         self.map.table().clusters()
+    }
+
+    /// The extent page of a chunk, or 0 if it has none.
+    pub(crate) fn extent_page_of(&self, chunk: usize) -> u32 {
+        self.state.borrow().extent_pages.get(chunk).copied().unwrap_or(0)
     }
 
     pub(crate) fn flags(&self) -> Flags {
@@ -206,12 +223,15 @@ impl Inner {
     }
 
     /// Pauses the blob's I/O and waits for in-flight I/O. The engine is quiesced first, because its I/O may be waiting
-    /// for a request that this crate serves.
-    pub(crate) async fn quiet<'a>(&'a self, blob: &'a Blob) -> QuiesceGuard<'a> {
+    /// for a request that this crate serves. Afterwards, the blob's extent pages match its map.
+    pub(crate) async fn quiet<'a>(&'a self, blob: &'a Blob) -> Result<QuiesceGuard<'a>, Error> {
+        // This leaves little for the checkpoint that hosts wait for.
+        self.checkpoint_of(blob).await?;
         self.hooks.quiesce(blob.id).await;
         // From here on, I/O is resumed even if this future is dropped.
         let mut quiet = QuiesceGuard { inner: self, blob, closed: None };
         quiet.closed = Some(blob.io.close().await);
-        quiet
+        self.checkpoint_of(blob).await?;
+        Ok(quiet)
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     blob::{Blob, extent_page},
     error::Error,
     hooks::Hooks,
+    journal::Journal,
     store::{Inner, State},
     types::*,
 };
@@ -17,7 +18,12 @@ use std::{
 
 impl Loader<'_> {
     /// Builds the store and carries out the repairs.
-    pub(super) async fn finish(self, hooks: Rc<dyn Hooks>, repairs: Vec<Repair>) -> Result<(Inner, LoadReport), Error> {
+    pub(super) async fn finish(
+        self,
+        hooks: Rc<dyn Hooks>,
+        journal: Option<Journal>,
+        repairs: Vec<Repair>,
+    ) -> Result<(Inner, LoadReport), Error> {
         let report = LoadReport {
             recovered: self.forced || self.super_block.clean == 0,
             damaged: self.damaged.values().cloned().collect(),
@@ -25,7 +31,7 @@ impl Loader<'_> {
         };
         let progress = self.progress;
         let rebuilt = !self.clean;
-        let inner = self.build(hooks)?;
+        let inner = self.build(hooks, journal)?;
         if rebuilt {
             // The on-disk masks are stale, whatever triggered the recovery.
             inner.mark_dirty().await?;
@@ -35,12 +41,13 @@ impl Loader<'_> {
             progress(LoadProgress { stage: LoadStage::Repair, done: n as u64, total });
             inner.repair(repair).await?;
         }
+        inner.checkpoint().await?;
         progress(LoadProgress { stage: LoadStage::Repair, done: total, total });
         Ok((inner, report))
     }
 
-    fn build(self, hooks: Rc<dyn Hooks>) -> Result<Inner, Error> {
-        let Self { device, super_block, geometry, masks, blobs, damaged, .. } = self;
+    fn build(self, hooks: Rc<dyn Hooks>, journal: Option<Journal>) -> Result<Inner, Error> {
+        let Self { device, super_block, geometry, masks, blobs, damaged, replayed, .. } = self;
         let mut all = BTreeMap::new();
         let mut parents = Vec::new();
         for (id, loading) in blobs.into_iter().filter(|(id, _)| !damaged.contains_key(id)) {
@@ -76,7 +83,12 @@ impl Loader<'_> {
             }
         }
         state.blobs = all;
-        let inner = Inner::new(device, hooks, state);
+        let inner = Inner::new(device, hooks, state, journal);
+        for (id, chunk) in replayed {
+            if let (Some(journal), Some(blob)) = (&inner.journal, inner.blob(id)) {
+                journal.mark_replayed(&blob, chunk);
+            }
+        }
         for (id, parent) in parents {
             let Some(blob) = inner.blob(id) else { continue };
             let backing = inner.backing_of(&parent)?;

@@ -36,7 +36,7 @@ impl Loader<'_> {
                 return Some(format!("its cluster {n}, at {at}, is not marked used"));
             }
         }
-        let holes = blob.table.clusters() != blob.table.allocated().count() as u64;
+        let holes = blob.table.clusters() != blob.table.entries(0).filter(|(_, entry)| entry.is_plain()).count() as u64;
         (holes && !blob.md.flags.thin()).then(|| "it is thick, but does not have all its clusters".into())
     }
 

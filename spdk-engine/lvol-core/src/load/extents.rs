@@ -1,7 +1,7 @@
 //! Reading extent pages into the maps.
 
 use super::Loader;
-use crate::{error::Error, map::CHUNK, store::read_pages, types::*};
+use crate::{error::Error, store::read_pages, types::*};
 use blobstore_format::{MdPage, extent::ExtentPage};
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -59,15 +59,16 @@ impl Loader<'_> {
     /// Puts an extent page into a blob's map.
     fn take_extents(&mut self, id: BlobId, chunk: usize, page: &MdPage) -> Result<(), String> {
         let page = ExtentPage::parse_at(page, chunk as u64).map_err(|e| e.to_string())?;
+        if !self.geometry.is_journaled() && !page.entries.iter().all(|entry| entry.fits_spdk()) {
+            return Err("it has subclusters, but the store has SPDK's format".to_owned());
+        }
         let Some(blob) = self.blobs.get_mut(&id) else { return Ok(()) };
         let expected = blob.table.chunk_len(chunk);
-        if page.clusters.len() != expected {
+        if page.entries.len() != expected {
             // Possible if SPDK crashed during a resize, because it rewrites the page before changing the size.
             blob.mismatched_chunks.push(chunk);
         }
-        for (i, at) in page.clusters.iter().enumerate().take(expected).filter(|(_, at)| **at != 0) {
-            blob.table.set(chunk as u64 * CHUNK + i as u64, *at);
-        }
+        blob.table.load_chunk(chunk, &page.entries);
         Ok(())
     }
 }

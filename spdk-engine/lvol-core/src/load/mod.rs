@@ -1,9 +1,9 @@
 //! Loads a store: reads and checks its metadata, resolves interrupted operations, and computes the allocation masks.
 //!
 //! Steps: super block → masks (after a clean shutdown) or a scan for root pages (after a crash) → chains → extent pages
-//! → repair of interrupted snapshot creations and deletions → parents → page and cluster ownership.
+//! → journal → repair of interrupted snapshot creations and deletions → parents → page and cluster ownership.
 //!
-//! Nothing is written until the whole store has been read and validated, and then only the repairs are written. The
+//! Nothing is written until the whole store has been read and validated, and then only the repairs and a checkpoint. The
 //! masks are written at the next clean shutdown. An interrupted load can simply be repeated.
 //!
 //! Time and memory are proportional to the metadata in use. After a crash, the metadata region is read once in large
@@ -12,7 +12,7 @@
 //! # Corruption
 //! * After a clean shutdown, a blob with corrupt metadata is excluded with all its descendants, and reported. Its pages
 //!   and clusters stay reserved, so they are not overwritten.
-//! * After a crash, a corrupt root page is ignored. A corrupt extent page, an unknown descriptor or a cycle of chain
+//! * After a crash, a corrupt root page is ignored. A corrupt extent page or journal, an unknown descriptor or a cycle of chain
 //!   pages makes the whole store unusable, because the free clusters cannot be determined.
 //! * All blobs that claim the same cluster or page are excluded.
 //! * An lvol without a name, or a missing super blob, makes the store unusable.
@@ -21,6 +21,7 @@ mod build;
 mod check;
 mod extents;
 mod repair;
+mod replay;
 mod roots;
 
 use crate::{
@@ -32,7 +33,10 @@ use crate::{
     types::*,
 };
 use blobstore_format::{Bits, Geometry, MaskKind, Metadata, SuperBlock, mask, metadata::Parent};
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 /// A blob while its store is being loaded.
 pub(crate) struct Loading {
@@ -60,6 +64,8 @@ pub(crate) struct Loader<'a> {
     pub(crate) blobs: BTreeMap<BlobId, Loading>,
     pub(crate) damaged: BTreeMap<BlobId, DamagedBlob>,
     pub(crate) repaired: Vec<String>,
+    /// The chunks that the journal has changed.
+    pub(crate) replayed: BTreeSet<(BlobId, usize)>,
     pub(crate) progress: &'a dyn Fn(LoadProgress),
 }
 
@@ -93,15 +99,17 @@ pub(crate) async fn load(
         blobs: BTreeMap::new(),
         damaged: BTreeMap::new(),
         repaired: Vec::new(),
+        replayed: BTreeSet::new(),
         progress,
     };
     loader.read_blobs().await?;
     loader.read_extents().await?;
+    let journal = loader.replay_journal().await?;
     let repairs = loader.plan_repairs();
     loader.check_parents();
     loader.check_claims();
     loader.check_names()?;
-    loader.finish(hooks, repairs).await
+    loader.finish(hooks, journal, repairs).await
 }
 
 async fn read_masks(device: &dyn Device, geometry: &Geometry) -> Result<Masks, Error> {

@@ -223,6 +223,9 @@ impl Loader<'_> {
                 false
             }
         };
+        if !table_mode && self.geometry.is_journaled() && id != self.super_block.super_blob {
+            problem.get_or_insert_with(|| "it has no extent table, which a store with a journal requires".to_owned());
+        }
         pages.resize(table.chunk_count(), 0);
         debug_assert_eq!(crate::map::CHUNK, u64::from(CLUSTERS_PER_PAGE));
         let blob =

@@ -59,7 +59,7 @@ impl Inner {
             return Ok(());
         }
         // Drain in-flight writes first, so that the content cannot change afterwards.
-        let _quiet = self.quiet(blob).await;
+        let _quiet = self.quiet(blob).await?;
         self.commit_md(blob, |md| md.flags.data_ro |= Flags::READ_ONLY).await
     }
 

@@ -34,14 +34,18 @@ impl Inner {
         }
         let _operation = self.begin(&[blob])?;
         let table = blob.map.table();
-        let report = Cell::new(CopyProgress { copied_clusters: 0, total_clusters: table.allocated().count() as u64 });
+        let report = Cell::new(CopyProgress { copied_clusters: 0, total_clusters: table.entries(0).count() as u64 });
         progress(report.get());
-        let jobs = table.allocated().map(|(n, at)| {
+        let jobs = table.entries(0).map(|(n, entry)| {
             let report = &report;
-            let source = self.geometry().cluster_offset(at);
             async move {
-                let _access = self.accesses.enter();
-                target.copy_from(&*self.device, source, n * cluster, cluster).await?;
+                if entry.is_plain() {
+                    let _access = self.accesses.enter();
+                    let source = self.geometry().cluster_offset(entry.cluster());
+                    target.copy_from(&*self.device, source, n * cluster, cluster).await?;
+                } else {
+                    target.write(n * cluster, &self.read(blob, n * cluster, cluster as usize).await?).await?;
+                }
                 let mut now = report.get();
                 now.copied_clusters += 1;
                 report.set(now);

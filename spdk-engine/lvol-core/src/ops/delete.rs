@@ -1,17 +1,25 @@
 //! Deleting a volume anywhere in a chain.
+//!
+//! In a journaled store, a snapshot and its clone can each store a part of the same cluster. One of them must then copy
+//! the other's part before their entries can be merged. That changes no content and needs no free cluster, and most of it
+//! happens before the clone is paused.
 
 use super::{
     merge::{Merge, Side, merge},
     set_parent,
 };
 use crate::{
-    blob::{Blob, Fresh, Next},
+    blob::{Blob, Fill, Fresh, Next},
     error::Error,
     injected::{self, Bug},
     store::Inner,
+    types::CopyPart,
 };
 use blobstore_format::metadata::{Parent, internal};
 use std::rc::Rc;
+
+/// Number of clusters per step, when a deletion prepares its merge itself.
+const STEP: u64 = 4096;
 
 /// Clusters and pages to free once a deleted blob's root page is zeroed.
 struct Left {
@@ -20,24 +28,76 @@ struct Left {
 }
 
 impl Inner {
+    /// Returns the clone of a blob that is to be deleted.
+    fn heir(&self, blob: &Blob) -> Result<Option<Rc<Blob>>, Error> {
+        match blob.state.borrow().clones[..] {
+            [] => Ok(None),
+            [id] => self.blob(id).map(Some).ok_or_else(|| Error::NotFound(format!("the clone {id}"))),
+            ref clones => Err(Error::NotPermitted(format!(
+                "{:?} has {} clones; at most one is allowed",
+                blob.name(),
+                clones.len()
+            ))),
+        }
+    }
+
+    /// Copies one batch of what a deletion of the blob would have to copy. Returns the cluster at which to continue.
+    pub(crate) async fn prepare_delete(&self, blob: &Rc<Blob>, part: CopyPart) -> Result<Option<u64>, Error> {
+        let mut operation = self.begin(&[blob])?;
+        let Some(clone) = self.heir(blob)? else { return Ok(None) };
+        operation.add(&clone)?;
+        self.prepare_merge(blob, &clone, part).await
+    }
+
+    async fn prepare_merge(&self, snapshot: &Blob, clone: &Blob, part: CopyPart) -> Result<Option<u64>, Error> {
+        if self.journal.is_none() {
+            return Ok(None);
+        }
+        let mine = clone.map.table();
+        let theirs = snapshot.map.table();
+        let conflicts = theirs.entries(part.first).filter(|(n, below)| mine.entry(*n).over(*below).is_none());
+        let most = usize::try_from(part.most.max(1)).unwrap_or(usize::MAX);
+        let batch: Vec<u64> = conflicts.map(|(n, _)| n).take(most).collect();
+        let next = batch.last().filter(|_| batch.len() == most).map(|last| last + 1);
+        let (stored, trimmed): (Vec<u64>, Vec<u64>) = batch.into_iter().partition(|n| mine.get(*n) != 0);
+        clone.absorbs_parent.set(true);
+        let copied = async {
+            self.allocate(clone, stored, Fill::Mergeable).await?;
+            self.allocate(snapshot, trimmed, Fill::Detached).await
+        }
+        .await;
+        clone.absorbs_parent.set(copied.is_ok());
+        copied.map(|()| next)
+    }
+
+    /// Makes all entries of a snapshot and its clone mergeable, except for those that concurrent I/O changes.
+    async fn prepare_whole_merge(&self, snapshot: &Blob, clone: &Blob) -> Result<(), Error> {
+        let mut next = Some(0);
+        while let Some(first) = next {
+            next = self.prepare_merge(snapshot, clone, CopyPart { first, most: STEP }).await?;
+        }
+        Ok(())
+    }
+
     /// Deletes a blob. Its single clone inherits its clusters.
     pub(crate) async fn delete(&self, blob: &Rc<Blob>) -> Result<(), Error> {
         let mut operation = self.begin(&[blob])?;
-        let clones = blob.state.borrow().clones.clone();
-        let clone = match clones[..] {
-            [] => None,
-            [id] => Some(self.blob(id).ok_or_else(|| Error::NotFound(format!("the clone {id}")))?),
-            _ => {
-                let text = format!("{:?} has {} clones; at most one is allowed", blob.name(), clones.len());
-                return Err(Error::NotPermitted(text));
-            }
-        };
+        let clone = self.heir(blob)?;
         if let Some(clone) = &clone {
             operation.add(clone)?;
         }
+        let deleted = self.delete_locked(blob, clone.as_ref()).await;
+        clone.iter().for_each(|clone| clone.absorbs_parent.set(false));
+        deleted
+    }
+
+    async fn delete_locked(&self, blob: &Rc<Blob>, clone: Option<&Rc<Blob>>) -> Result<(), Error> {
         self.mark_dirty().await?;
-        let quiet = self.quiet(blob).await;
-        let left = match &clone {
+        if let Some(clone) = clone {
+            self.prepare_whole_merge(blob, clone).await?;
+        }
+        let quiet = self.quiet(blob).await?;
+        let left = match clone {
             None => everything(blob),
             Some(clone) => self.merge_into_clone(blob, clone).await?,
         };
@@ -71,9 +131,14 @@ impl Inner {
     async fn merge_into_clone(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
         let id = clone.id;
         self.commit_md(snapshot, |md| md.set_internal_id(internal::SNAPSHOT_PENDING_REMOVAL, id)).await?;
-        let quiet = self.quiet(clone).await;
-        let result = self.inherit(snapshot, clone).await;
-        drop(quiet);
+        let result = async {
+            let _quiet = self.quiet(clone).await?;
+            self.prepare_whole_merge(snapshot, clone).await?;
+            self.checkpoint_of(snapshot).await?;
+            self.checkpoint_of(clone).await?;
+            self.inherit(snapshot, clone).await
+        }
+        .await;
         if result.is_err() {
             let unmarked = self.commit_md(snapshot, |md| {
                 md.remove_internal_xattr(internal::SNAPSHOT_PENDING_REMOVAL);
@@ -99,7 +164,9 @@ impl Inner {
             let theirs = Side { table: &theirs, pages: &snapshot.extent_pages };
             (state.md.clone(), merge(mine, theirs, backing, state.table_mode))
         };
-        let Merge { table, mut pages, rewrite, left_clusters, left_pages } = merged;
+        let Some(Merge { table, mut pages, rewrite, left_clusters, left_pages }) = merged else {
+            return Err(Error::Busy(format!("{:?} changed while its parent was being deleted", clone.name())));
+        };
         set_parent(&mut md, &parent);
         let mut fresh = Fresh::default();
         let flush_first = !rewrite.is_empty();
@@ -110,7 +177,7 @@ impl Inner {
             return Err(self.undo(fresh, failed));
         }
         clone.state.borrow_mut().allocated = table.allocated().count() as u64;
-        clone.map.replace(table);
+        clone.map.replace(if clone.data_read_only() { table.packed() } else { table });
         self.link(clone, parent);
         let chain = snapshot.state.borrow().chain.clone();
         Ok(Left { clusters: left_clusters, pages: left_pages.into_iter().chain(chain).collect() })

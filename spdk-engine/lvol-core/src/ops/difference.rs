@@ -41,7 +41,11 @@ impl Inner {
         let mut under = base.map(|base| base.map.view());
         let mut differing = Vec::new();
         while next < end && (differing.len() as u64) < part.most.max(1) {
-            if view.place(next).cluster() != under.as_mut().and_then(|under| under.place(next).cluster()) {
+            let subclusters = match &mut under {
+                Some(under) => view.differences(under, next),
+                None => view.data(next, self.cluster_size()),
+            };
+            if subclusters != 0 {
                 differing.push(next);
             }
             next += 1;
@@ -97,14 +101,14 @@ impl Inner {
     /// Reads part of a cluster, or returns `None` for a hole. The write to the target is separate because it may be
     /// slow, and clusters cannot be freed while this read is in flight.
     async fn read_shown(&self, blob: &Blob, n: u64, from: u64, len: usize) -> Result<Option<Vec<u8>>, Error> {
-        let _access = self.accesses.enter();
-        let Some(at) = blob.map.view().place(n).cluster() else { return Ok(None) };
-        let data = self.device.read(self.geometry().cluster_offset(at) + from, len).await?;
+        let size = self.cluster_size();
+        let has_data = blob.map.view().data(n, size) != 0;
+        let data = if has_data { Some(self.read(blob, n * size + from, len).await?) } else { None };
         // A deletion may have passed the cluster to a writable volume.
         blob.check()?;
-        if blob.locked.get() {
+        if has_data && blob.locked.get() {
             return Err(Error::Busy(format!("another operation on {:?} is in progress", blob.name())));
         }
-        Ok(Some(data))
+        Ok(data)
     }
 }

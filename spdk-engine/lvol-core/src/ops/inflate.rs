@@ -4,7 +4,7 @@ use super::set_parent;
 use crate::{
     blob::{Blob, Fill, Next},
     error::Error,
-    map::{Backing, CHUNK, Place},
+    map::{Backing, CHUNK, MapView, Place},
     store::Inner,
     types::{CopyPart, CopyProgress},
 };
@@ -72,10 +72,8 @@ impl Inner {
         let end = blob.num_clusters();
         let remaining = || self.shared(blob, first..end).chain(self.shared(blob, 0..first));
         let batch: Vec<u64> = remaining().take(usize::try_from(part.most).unwrap_or(usize::MAX)).collect();
-        if batch.len() as u64 > u64::from(self.state.borrow().clusters.free()) {
-            return Err(Error::NoSpace("too few clusters are free"));
-        }
-        self.allocate(blob, batch, Fill::Shown).await?;
+        self.check_free(blob, &batch)?;
+        self.allocate(blob, batch, Fill::Detached).await?;
         let _relink = self.relink.lock().await;
         let next = remaining().next();
         if next.is_none() {
@@ -86,28 +84,41 @@ impl Inner {
 
     /// Returns the clusters of a range that a blob reads from its ancestors. Chunks without data are skipped as a whole.
     pub(crate) fn shared(&self, blob: &Blob, range: Range<u64>) -> impl Iterator<Item = u64> + use<> {
-        let mut chunks = blob.map.view();
-        let mut clusters = blob.map.view();
+        let mut view = blob.map.view();
+        let is_shared = move |n: &u64| view.subclusters_in(*n, |place| matches!(place, Place::Ancestor(_))) != 0;
+        self.near_data(vec![blob.map.view()], range).filter(is_shared)
+    }
+
+    /// Returns the clusters of a range, except for whole chunks in which none of the views has data.
+    pub(super) fn near_data(&self, mut views: Vec<MapView>, range: Range<u64>) -> impl Iterator<Item = u64> + use<> {
         let end = range.end;
         let cluster_size = self.cluster_size();
         range
             .step_by(CHUNK as usize)
             .map(move |start| start..end.min(start + CHUNK))
-            .filter(move |chunk| chunks.first_data(chunk.clone(), cluster_size).is_some())
+            .filter(move |chunk| views.iter_mut().any(|view| view.first_data(chunk.clone(), cluster_size).is_some()))
             .flatten()
-            .filter(move |n| matches!(clusters.place(*n), Place::Ancestor(_)))
+    }
+
+    /// Fails if filling these clusters of a blob may need more clusters than are free.
+    pub(super) fn check_free(&self, blob: &Blob, clusters: &[u64]) -> Result<(), Error> {
+        let table = blob.map.table();
+        let needed = clusters.iter().filter(|n| table.get(**n) == 0).count() as u64;
+        if needed > u64::from(self.state.borrow().clusters.free()) {
+            return Err(Error::NoSpace("too few clusters are free"));
+        }
+        Ok(())
     }
 
     async fn detach(&self, blob: &Rc<Blob>, all: bool, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let _keep = Keep::new(blob);
         let needed = needed(blob, all);
-        if needed.len() as u64 > u64::from(self.state.borrow().clusters.free()) {
-            return Err(Error::NoSpace("too few clusters are free"));
-        }
+        self.check_free(blob, &needed)?;
+        let fill = if all { Fill::Shown } else { Fill::Detached };
         let mut report = CopyProgress { copied_clusters: 0, total_clusters: needed.len() as u64 };
         progress(report);
         for step in needed.chunks(STEP) {
-            self.allocate(blob, step.iter().copied(), Fill::Shown).await?;
+            self.allocate(blob, step.iter().copied(), fill).await?;
             report.copied_clusters += step.len() as u64;
             progress(report);
         }
@@ -132,7 +143,8 @@ impl Inner {
         let table = blob.map.table();
         let next = Next { md, table: &table, extent_pages, flush_first: true };
         self.commit(blob, next).await.map_err(|failed| failed.error)?;
-        blob.map.replace(table.with_backing(backing));
+        let table = table.with_backing(backing);
+        blob.map.replace(if blob.data_read_only() { table.packed() } else { table });
         self.link(blob, parent);
         Ok(())
     }
@@ -143,14 +155,14 @@ impl Inner {
     }
 }
 
-/// Returns the holes of a blob to allocate: all of them, or those for which the direct parent owns a cluster.
+/// Returns the clusters of a blob to fill: all that are not plain, or those that inherit from an entry of the direct parent.
 fn needed(blob: &Blob, all: bool) -> Vec<u64> {
     let table = blob.map.table();
-    let holes = |n: &u64| table.get(*n) == 0;
     match table.backing() {
         Backing::Parent(parent) if !all => {
-            parent.table().allocated().map(|(n, _)| n).filter(|n| *n < table.clusters()).filter(holes).collect()
+            let inherits = |n: &u64| *n < table.clusters() && table.entry(*n).inherited() != 0;
+            parent.table().entries(0).map(|(n, _)| n).filter(inherits).collect()
         }
-        _ => (0..table.clusters()).filter(holes).collect(),
+        _ => (0..table.clusters()).filter(|n| !table.entry(*n).is_plain()).collect(),
     }
 }

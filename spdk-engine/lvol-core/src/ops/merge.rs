@@ -1,6 +1,7 @@
 //! Computes the state of a snapshot's only clone after it inherits the snapshot's clusters. No I/O.
 
 use crate::map::{Backing, CHUNK, Table};
+use blobstore_format::Entry;
 
 /// The clone's state after the merge.
 #[derive(Debug)]
@@ -25,12 +26,21 @@ pub(super) struct Side<'a> {
     pub(super) pages: &'a [u32],
 }
 
-/// Merges a snapshot into its clone. The clone keeps its own clusters, inherits those that only the snapshot has, and
-/// reads the rest from `backing`. It takes over a whole extent page if it has none for that chunk and the lengths
-/// match.
-pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table_mode: bool) -> Merge {
-    let inherited: Vec<(u64, u32)> =
-        snapshot.table.allocated().filter(|(n, _)| *n < clone.table.clusters() && clone.table.get(*n) == 0).collect();
+/// Merges a snapshot into its clone. The clone keeps its own clusters, inherits what only the snapshot has, and reads the
+/// rest from `backing`. It takes over a whole extent page if it has none for that chunk and the contents match.
+///
+/// Returns `None` if two entries cannot be merged without copying data.
+pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table_mode: bool) -> Option<Merge> {
+    let mut inherited: Vec<(u64, Entry)> = Vec::new();
+    for (n, below) in snapshot.table.entries(0).take_while(|(n, _)| *n < clone.table.clusters()) {
+        let old = clone.table.entry(n);
+        let new = old.over(below)?;
+        // Without a parent, zero subclusters have nothing left to hide.
+        let new = if new.cluster() == 0 && matches!(backing, Backing::Zeroes) { Entry::HOLE } else { new };
+        if new != old {
+            inherited.push((n, new));
+        }
+    }
     let table = clone.table.with_backing(backing).patched(&inherited);
     let mut pages = clone.pages.to_vec();
     let mut rewrite = Vec::new();
@@ -41,12 +51,14 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table
     for chunk in chunks.into_iter().filter(|_| table_mode) {
         let theirs = snapshot.pages.get(chunk).copied().unwrap_or(0);
         let mine = std::mem::replace(&mut pages[chunk], 0);
-        if mine == 0 && theirs != 0 && snapshot.table.chunk_len(chunk) == clone.table.chunk_len(chunk) {
+        if mine == 0 && theirs != 0 && snapshot.table.chunk(chunk) == table.chunk(chunk) {
             pages[chunk] = theirs;
             moved[chunk] = true;
             continue;
         }
-        rewrite.push(chunk);
+        if !table.chunk_is_empty(chunk) {
+            rewrite.push(chunk);
+        }
         if mine != 0 {
             left_pages.push(mine);
         }
@@ -54,7 +66,7 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table
     let unmoved = snapshot.pages.iter().zip(&moved).filter(|(page, moved)| **page != 0 && !**moved);
     left_pages.extend(unmoved.map(|(page, _)| *page));
     let left_clusters = snapshot.table.allocated().filter(|(n, at)| table.get(*n) != *at).map(|(_, at)| at).collect();
-    Merge { table, pages, rewrite, left_clusters, left_pages }
+    Some(Merge { table, pages, rewrite, left_clusters, left_pages })
 }
 
 #[cfg(test)]
@@ -62,7 +74,8 @@ mod tests {
     use super::*;
 
     fn table(clusters: u64, entries: &[(u64, u32)]) -> Table {
-        Table::new(clusters, Backing::Zeroes).patched(entries)
+        Table::new(clusters, Backing::Zeroes)
+            .patched(&entries.iter().map(|(n, at)| (*n, (*at).into())).collect::<Vec<_>>())
     }
 
     #[test]
@@ -75,7 +88,8 @@ mod tests {
             Side { table: &snapshot, pages: &[5, 6, 7, 0] },
             Backing::Zeroes,
             true,
-        );
+        )
+        .unwrap();
         let all: Vec<_> = merged.table.allocated().collect();
         assert_eq!(all, [(0, 10), (1, 21), (512, 11), (1024, 23), (1030, 24), (1599, 12)]);
         assert_eq!(merged.pages, [0, 2, 0, 4]);
@@ -90,15 +104,15 @@ mod tests {
         let clone = table(600, &[]);
         let sides = |clone, pages| (Side { table: clone, pages }, Side { table: &snapshot, pages: &[5, 6] });
         let (a, b) = sides(&clone, &[0, 0]);
-        let merged = merge(a, b, Backing::Zeroes, true);
+        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![5, 6], vec![], vec![]));
         let longer = table(700, &[]);
         let (a, b) = sides(&longer, &[0, 0]);
-        let merged = merge(a, b, Backing::Zeroes, true);
+        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![5, 0], vec![1], vec![6]));
         let shorter = table(4, &[]);
         let (a, b) = sides(&shorter, &[0]);
-        let merged = merge(a, b, Backing::Zeroes, true);
+        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![0], vec![0], vec![5, 6]));
         assert_eq!(merged.left_clusters, [21]);
     }

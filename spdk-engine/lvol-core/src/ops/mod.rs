@@ -88,6 +88,7 @@ impl Inner {
     /// Reserves the name, UUID and root page of a new volume.
     pub(crate) fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
         lvs::check_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
+        let spare = self.check_spare_pages(1);
         let mut state = self.state.borrow_mut();
         if state.names.contains_key(name) {
             return Err(Error::Exists(name.to_owned()));
@@ -98,6 +99,7 @@ impl Inner {
         if state.uuids.contains_key(&uuid) {
             return Err(Error::Exists(uuid.to_string()));
         }
+        spare?;
         let root = state.pages.take().ok_or(Error::NoSpace("no metadata page is free"))?;
         let id = BlobId::from_page(root);
         state.names.insert(name.to_owned(), BlobId::INVALID);
@@ -130,6 +132,7 @@ impl Inner {
 
     /// Updates a blob's parent in memory.
     pub(crate) fn link(&self, blob: &Blob, parent: Parent) {
+        blob.absorbs_parent.set(false);
         let old = std::mem::replace(&mut blob.state.borrow_mut().parent, parent.clone());
         if let Parent::Snapshot(id) = old
             && let Some(old) = self.blob(id)
@@ -176,6 +179,7 @@ impl Inner {
     ) -> Result<(), Error> {
         let mut writes = Vec::new();
         for chunk in chunks {
+            self.check_spare_pages(1)?;
             let page = self.state.borrow_mut().pages.take_for_extents();
             let page = page.ok_or(Error::NoSpace("no metadata page is free"))?;
             fresh.pages.push(page);

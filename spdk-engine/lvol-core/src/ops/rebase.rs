@@ -26,7 +26,7 @@ impl Inner {
                 // Check again: other blobs may have changed parents, and a cluster release may have been in flight at
                 // the start.
                 self.may_rebase(blob, snapshot)?;
-                let needed = differing(blob, snapshot);
+                let needed = self.differing(blob, snapshot);
                 if needed.is_empty() {
                     self.repoint(blob, Parent::Snapshot(snapshot.id), false).await?;
                     return Ok(0);
@@ -38,10 +38,8 @@ impl Inner {
             }
             needed.truncate(usize::try_from(most).unwrap_or(usize::MAX));
             most -= needed.len() as u64;
-            if needed.len() as u64 > u64::from(self.state.borrow().clusters.free()) {
-                return Err(Error::NoSpace("too few clusters are free"));
-            }
-            self.allocate(blob, needed, Fill::Shown).await?;
+            self.check_free(blob, &needed)?;
+            self.allocate(blob, needed, Fill::Detached).await?;
         }
     }
 
@@ -68,13 +66,15 @@ impl Inner {
         }
         Ok(())
     }
-}
 
-/// Returns the holes of a blob that would read differently with the snapshot as its parent.
-fn differing(blob: &Blob, snapshot: &Blob) -> Vec<u64> {
-    let table = blob.map.table();
-    let mut now = blob.map.view();
-    let mut then = snapshot.map.view();
-    let holes = (0..table.clusters()).filter(|n| table.get(*n) == 0);
-    holes.filter(|n| now.place(*n).cluster() != then.place(*n).cluster()).collect()
+    /// Returns the clusters of a blob that would read differently with the snapshot as its parent.
+    fn differing(&self, blob: &Blob, snapshot: &Blob) -> Vec<u64> {
+        let mut now = blob.map.view();
+        let mut then = snapshot.map.view();
+        let differs = |n: &u64| {
+            let inherited = now.entry(*n).inherited();
+            inherited != 0 && now.differences(&mut then, *n) & inherited != 0
+        };
+        self.near_data(vec![blob.map.view(), snapshot.map.view()], 0..blob.num_clusters()).filter(differs).collect()
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::{create::external_value, set_parent};
 use crate::{
-    blob::{Blob, Next},
+    blob::{Blob, Fill, Next},
     device::Device,
     error::Error,
     lvol::Lvol,
@@ -54,7 +54,11 @@ impl Inner {
     /// Commits a new parent for a locked blob.
     async fn change_parent(&self, blob: &Rc<Blob>, parent: Parent) -> Result<(), Error> {
         let backing = self.backing_of(&parent)?;
-        let _quiet = self.quiet(blob).await;
+        let _quiet = self.quiet(blob).await?;
+        // As in SPDK's format, only whole holes follow the new parent.
+        let partial: Vec<u64> =
+            blob.map.table().entries(0).filter(|(_, e)| e.inherited() != 0).map(|(n, _)| n).collect();
+        self.allocate(blob, partial, Fill::Detached).await?;
         let _md = blob.md.lock().await;
         let (mut md, extent_pages) = {
             let state = blob.state.borrow();
@@ -62,7 +66,7 @@ impl Inner {
         };
         set_parent(&mut md, &parent);
         let table = blob.map.table();
-        let next = Next { md, table: &table, extent_pages, flush_first: false };
+        let next = Next { md, table: &table, extent_pages, flush_first: self.journal.is_some() };
         self.commit(blob, next).await.map_err(|failed| failed.error)?;
         blob.map.replace(table.with_backing(backing));
         self.link(blob, parent);

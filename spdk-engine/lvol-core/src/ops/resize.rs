@@ -24,8 +24,11 @@ impl Inner {
         if clusters > blob.num_clusters() { self.extend(blob, clusters).await } else { self.cut(blob, clusters).await }
     }
 
-    /// Expands a blob. I/O continues, because existing clusters do not move.
+    /// Expands a blob. Existing clusters do not move, so I/O is paused only to keep the journal free of the blob's records.
     async fn extend(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
+        let _quiet = if self.journal.is_some() && blob.thin() { Some(self.quiet(blob).await?) } else { None };
+        // A thick blob gets no new records, but may have some from an inflate.
+        self.checkpoint_of(blob).await?;
         let _md = blob.md.lock().await;
         let old = blob.map.table();
         let table = old.resized(clusters);
@@ -43,7 +46,7 @@ impl Inner {
 
     /// Shrinks a blob. I/O is paused until the new size is durable.
     async fn cut(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
-        let quiet = self.quiet(blob).await;
+        let quiet = self.quiet(blob).await?;
         let md = blob.md.lock().await;
         let old = blob.map.table();
         let table = old.resized(clusters);

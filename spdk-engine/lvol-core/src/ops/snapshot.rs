@@ -26,7 +26,7 @@ impl Inner {
         }
         let mut operation = self.begin(&[blob])?;
         self.mark_dirty().await?;
-        let quiet = self.quiet(blob).await;
+        let quiet = self.quiet(blob).await?;
         let snapshot = self.split(draft, blob).await?;
         operation.add(&snapshot)?;
         drop(quiet);
@@ -52,14 +52,8 @@ impl Inner {
             md.set_internal_id(internal::SNAPSHOT_IN_PROGRESS, blob.id);
         }
         set_parent(&mut md, &parent);
-        let snapshot = Blob::new(
-            md.clone(),
-            table.with_backing(table.backing().clone()),
-            table_mode,
-            vec![0; extent_pages.len()],
-            Vec::new(),
-            Parent::None,
-        );
+        let snapshot =
+            Blob::new(md.clone(), table.packed(), table_mode, vec![0; extent_pages.len()], Vec::new(), Parent::None);
         let next = Next { md, table: &table, extent_pages: extent_pages.clone(), flush_first: false };
         if let Err(failed) = self.commit(&snapshot, next).await {
             return Err(draft.failed(failed));

@@ -3,7 +3,6 @@
 use crate::{
     blob::Blob,
     error::Error,
-    map::Place,
     store::Inner,
     types::{LvolInfo, SpaceUse},
 };
@@ -56,19 +55,18 @@ impl Inner {
 
     pub(crate) fn space(&self, blob: &Blob) -> SpaceUse {
         let table = blob.map.table();
-        let mut view = blob.map.view();
-        let shared = if blob.backed_by_zeroes() {
-            0
-        } else {
-            (0..table.clusters()).filter(|n| matches!(view.place(*n), Place::Ancestor(_))).count() as u64
-        };
+        let shared = if blob.backed_by_zeroes() { 0 } else { self.shared(blob, 0..table.clusters()).count() as u64 };
         let state = blob.state.borrow();
         let exclusive = match state.clones[..] {
             [] => state.allocated,
             [clone] => match self.blob(clone) {
                 Some(clone) => {
                     let clone = clone.map.table();
-                    let stays = |n: &u64| *n >= clone.clusters() || clone.get(*n) != 0;
+                    let stays = |n: &u64| {
+                        *n >= clone.clusters()
+                            || clone.get(*n) != 0
+                            || clone.entry(*n).inherited() & table.entry(*n).valid() == 0
+                    };
                     table.allocated().filter(|(n, _)| stays(n)).count() as u64
                 }
                 None => 0,

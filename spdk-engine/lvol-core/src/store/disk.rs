@@ -7,7 +7,7 @@ use crate::{
     store::Inner,
     sync::all,
 };
-use blobstore_format::{Geometry, MaskKind, MdPage, SuperBlock, mask, page::PAGE_SIZE};
+use blobstore_format::{Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask, page::PAGE_SIZE};
 use futures::StreamExt;
 use std::rc::Rc;
 
@@ -187,8 +187,14 @@ impl Inner {
     }
 }
 
-/// Checks that the device's block size is compatible with the store.
+/// Checks that the device's block size is compatible with the store, and that a map can address its clusters.
 pub(crate) fn check_blocks(device: &Rc<dyn Device>, geometry: &Geometry) -> Result<(), Error> {
+    if geometry.total_clusters >= CLUSTER_LIMIT {
+        let clusters = geometry.total_clusters;
+        return Err(Error::Invalid(format!(
+            "the store has {clusters} clusters; fewer than {CLUSTER_LIMIT} are allowed"
+        )));
+    }
     let block = device.block_size();
     if block == 0 || !geometry.md_page_size.is_multiple_of(block) || !geometry.io_unit_size.is_multiple_of(block) {
         return Err(Error::Invalid(format!(

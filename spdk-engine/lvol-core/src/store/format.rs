@@ -11,6 +11,7 @@ use crate::{
     device::Device,
     error::Error,
     hooks::Hooks,
+    journal::Journal,
     map::{Backing, Table},
     types::*,
 };
@@ -78,7 +79,7 @@ impl Store {
             name: options.name,
             uuid: options.uuid,
         };
-        Ok(Self { inner: Rc::new(Inner::new(device, hooks, state)) })
+        Ok(Self { inner: Rc::new(Inner::new(device, hooks, state, Journal::of(&geometry, 0, 0))) })
     }
 
     /// Zeroes the super block, then clears what the volumes used.
@@ -111,12 +112,16 @@ fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Er
         md_page_size: options.md_page_size,
         md_pages: lvs::md_pages(options.md_pages_per_cluster_ratio, total),
     };
-    let geometry = Geometry::plan(&plan).and_then(|geometry| geometry.growable_to(options.max_size)).map_err(
-        |error| match error {
-            GeometryError::Metadata { .. } => Error::NoSpace("metadata takes the whole device"),
-            error => Error::Invalid(error.to_string()),
-        },
-    )?;
+    let with_journal = |geometry: Geometry| match options.journal_pages {
+        0 => Ok(geometry),
+        pages => geometry.with_journal(pages),
+    };
+    let planned =
+        Geometry::plan(&plan).and_then(|geometry| geometry.growable_to(options.max_size)).and_then(with_journal);
+    let geometry = planned.map_err(|error| match error {
+        GeometryError::Metadata { .. } => Error::NoSpace("metadata takes the whole device"),
+        error => Error::Invalid(error.to_string()),
+    })?;
     check_blocks(device, &geometry)?;
     Ok(geometry)
 }
@@ -128,6 +133,11 @@ async fn clear(device: &dyn Device, geometry: &Geometry, method: ClearMethod) ->
     let end = device.size_bytes() / block * block;
     for (offset, len) in split(0, metadata) {
         device.write_zeroes(offset, len).await?;
+    }
+    if geometry.is_journaled() {
+        // A thin device allocates the journal now, so that writing it needs neither time nor space for that.
+        let (offset, len) = geometry.region_bytes(geometry.journal);
+        device.write(offset, &vec![0; len as usize]).await?;
     }
     match method {
         ClearMethod::None => Ok(false),

@@ -3,7 +3,7 @@
 //! The super block is written once, with the new size and cluster mask length and without the clean flag, and then
 //! flushed. The new clusters are free from then on. The mask need not be written, because the store is not clean.
 
-use super::{Store, write_super};
+use super::{Store, check_blocks, write_super};
 use crate::error::Error;
 use blobstore_format::geometry::GeometryError;
 
@@ -37,6 +37,7 @@ impl Store {
             GeometryError::Size { .. } => Error::NoSpace("the device has become smaller"),
             error => Error::Invalid(error.to_string()),
         })?;
+        check_blocks(&inner.device, &geometry)?;
         super_block.clean = 0;
         super_block.size = geometry.size;
         super_block.used_cluster_mask = geometry.used_cluster_mask;

@@ -4,7 +4,8 @@
 //! [`State`] is never borrowed across an await. Operations exclude each other by locking the blobs that they change
 //! ([`Inner::begin`]). A blob's metadata is written under its `md` mutex, and the super block under `super_lock`. An
 //! operation must quiesce a blob before taking its `md` mutex, because in-flight I/O may need the mutex. Only an
-//! operation that has locked two blobs may hold both of their mutexes.
+//! operation that has locked two blobs may hold both of their mutexes. A checkpoint takes `md` mutexes, so their holders
+//! must not change entries through the journal.
 
 use crate::{
     alloc::{Clusters, Pages},
@@ -12,6 +13,7 @@ use crate::{
     device::Device,
     error::Error,
     hooks::Hooks,
+    journal::Journal,
     map::External,
     sync::{Epochs, Gate, LocalMutex, WaitList},
     types::*,
@@ -86,11 +88,13 @@ pub(crate) struct Inner {
     pub(crate) super_lock: LocalMutex,
     /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
     pub(crate) relink: LocalMutex,
+    /// `None` in SPDK's format.
+    pub(crate) journal: Option<Journal>,
     flushes: Flushes,
 }
 
 impl Inner {
-    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State) -> Self {
+    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State, journal: Option<Journal>) -> Self {
         Self {
             device,
             hooks,
@@ -100,6 +104,7 @@ impl Inner {
             accesses: Epochs::default(),
             super_lock: LocalMutex::default(),
             relink: LocalMutex::default(),
+            journal,
             flushes: Flushes::default(),
         }
     }
@@ -116,6 +121,10 @@ impl Inner {
         self.state.borrow().geometry.cluster_size.into()
     }
 
+    pub(crate) fn subcluster_size(&self) -> u64 {
+        self.state.borrow().geometry.subcluster_size().into()
+    }
+
     /// The blob with this id.
     pub(crate) fn blob(&self, id: BlobId) -> Option<Rc<Blob>> {
         self.state.borrow().blobs.get(&id).cloned()
@@ -124,6 +133,7 @@ impl Inner {
     /// Makes all completed writes durable, if they are not already. Concurrent callers share flushes.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
         if !self.device.write_cache() {
+            self.journal_flush_succeeded(self.journal_flush_begins());
             return Ok(());
         }
         let flushes = &self.flushes;
@@ -147,10 +157,12 @@ impl Inner {
             flushes.started.set(number);
             flushes.running.set(true);
             self.state.borrow_mut().clusters.flush_begins();
+            let journal = self.journal_flush_begins();
             let result = self.device.flush().await;
             flushes.running.set(false);
             self.state.borrow_mut().clusters.flush_ends(result.is_ok());
             if result.is_ok() {
+                self.journal_flush_succeeded(journal);
                 flushes.completed.set(number);
             }
             flushes.waiting.wake_all();

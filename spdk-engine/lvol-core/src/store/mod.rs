@@ -4,6 +4,7 @@
 //! [`Store::format`], and closed by [`Store::unload`] or [`Store::destroy`], after which methods return
 //! [`Error::Unloaded`]. Dropping the last handle is equivalent to a crash: the next load runs recovery.
 
+mod convert;
 mod disk;
 mod format;
 mod grow;
@@ -94,17 +95,37 @@ impl Store {
     /// The store is unloaded even if this fails, and the next load recovers it.
     pub async fn unload(&self) -> Result<(), Error> {
         self.stop().await?;
-        let (dirty, uncertain) = {
-            let state = self.inner.state.borrow();
-            (state.dirty, state.uncertain)
-        };
-        let result = match (dirty, uncertain) {
-            (false, _) => Ok(()),
-            (true, true) => self.inner.flush().await,
-            (true, false) => self.inner.write_clean().await,
-        };
+        self.close().await
+    }
+
+    /// Unloads a store that has been stopped.
+    async fn close(&self) -> Result<(), Error> {
+        let result = async {
+            self.inner.checkpoint().await?;
+            let (dirty, uncertain) = {
+                let state = self.inner.state.borrow();
+                (state.dirty, state.uncertain)
+            };
+            match (dirty, uncertain) {
+                (false, _) => Ok(()),
+                (true, true) => self.inner.flush().await,
+                (true, false) => self.inner.write_clean().await,
+            }
+        }
+        .await;
         self.abandon();
         result
+    }
+
+    /// Whether [`Store::maintain`] has work to do. This is cheap enough to be asked after every write.
+    pub fn needs_maintenance(&self) -> bool {
+        self.inner.needs_maintenance()
+    }
+
+    /// Writes the journal's changes to the extent pages, or settles them, if that is due. I/O continues meanwhile. A store
+    /// that is never maintained stays correct, but a write then has to wait whenever the journal is full.
+    pub async fn maintain(&self) -> Result<(), Error> {
+        self.inner.maintain().await
     }
 
     /// Closes the store immediately without writing, for example after the device was removed.
@@ -152,6 +173,7 @@ impl Store {
             total_md_pages: geometry.md_len,
             free_md_pages: state.pages.free(),
             max_growable_size: geometry.max_growable_size(),
+            journaled: geometry.is_journaled(),
         }
     }
 

@@ -327,7 +327,7 @@ fn take_found(model: &mut Model, found: &BTreeMap<VolId, Vec<Tag>>, store: &Stor
         let vol = lvol.info().uuid.map_or(0, super::world::vol_of);
         let (Some(tags), Some(volume)) = (found.get(&vol), model.volumes.get_mut(&vol)) else { continue };
         let mut view = lvol.map().view();
-        for cluster in (0..volume.clusters).filter(|cluster| view.own(*cluster).is_some()) {
+        for cluster in (0..volume.clusters).filter(|cluster| view.plain(*cluster).is_some()) {
             let blocks = cluster * per_cluster..(cluster + 1) * per_cluster;
             let tag = |block: u64| usize::try_from(block).ok().and_then(|at| tags.get(at)).copied().unwrap_or(0);
             let cells = blocks.map(|block| (block, tag(block))).filter(|(_, tag)| *tag != 0);

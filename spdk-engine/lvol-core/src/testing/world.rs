@@ -428,7 +428,7 @@ impl World {
             let within = at % cluster_size;
             let len = (cluster_size - within).min(rest.len() as u64);
             let guard = self.gates.look_up();
-            let Some(own) = view.own(cluster) else {
+            let Some(own) = view.plain(cluster) else {
                 drop(guard);
                 let last = (at + rest.len() as u64).div_ceil(cluster_size);
                 lvol.ensure_allocated(cluster..last).await?;
@@ -480,7 +480,7 @@ impl World {
             let piece = (cluster_size - within).min(end - at);
             let take = usize::try_from(piece).unwrap_or(usize::MAX);
             let _guard = self.gates.look_up();
-            match view.place(cluster) {
+            match view.locate(cluster, 0).0 {
                 Place::Own(own) | Place::Ancestor(own) => {
                     bytes.extend(self.disk.read(u64::from(own) * cluster_size + within, take).await?);
                 }
@@ -547,7 +547,7 @@ impl World {
         let mut contents = Vec::new();
         let mut view = lvol.map().view();
         for cluster in 0..clusters {
-            if clusters > WIDE && view.place(cluster) == Place::Zeroes {
+            if clusters > WIDE && view.locate(cluster, 0).0 == Place::Zeroes {
                 contents.resize(contents.len() + usize::try_from(per_cluster).unwrap_or(0), Found::Tag(0));
                 continue;
             }
@@ -629,7 +629,7 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
         let mut view = lvol.map().view();
         let mut own = BTreeSet::new();
         for cluster in 0..view.clusters() {
-            if let Some(at) = view.own(cluster) {
+            if let Some(at) = view.plain(cluster) {
                 own.insert(cluster);
                 if !owned.insert(at) {
                     return Err(format!("cluster {at} of the disk is in lvol {vol} and in another"));

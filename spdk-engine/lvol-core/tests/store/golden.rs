@@ -76,7 +76,7 @@ async fn chunks(lvol: &Lvol, cluster_size: u64) -> Result<BTreeMap<u64, String>,
         let from = chunk * CHUNK;
         let to = ((chunk + 1) * CHUNK).min(size);
         let mut clusters = from / cluster_size..to.div_ceil(cluster_size);
-        if clusters.all(|cluster| view.place(cluster) == Place::Zeroes) {
+        if clusters.all(|cluster| view.locate(cluster, 0).0 == Place::Zeroes) {
             continue;
         }
         let bytes = lvol.read(from, usize::try_from(to - from).unwrap()).await;
@@ -211,7 +211,8 @@ fn without_their_external_device_only_its_clones_are_degraded() {
             for lvol in store.lvols().iter().filter(|lvol| lvol.info().is_degraded) {
                 let mut view = lvol.map().view();
                 let size = u64::from(store.info().cluster_size);
-                let behind = (0..view.clusters()).find(|cluster| view.place(*cluster) == Place::External).unwrap();
+                let behind =
+                    (0..view.clusters()).find(|cluster| view.locate(*cluster, 0).0 == Place::External).unwrap();
                 let block = case.block_size as usize;
                 lvol.read(behind * size, block).await.unwrap_err();
                 lvol.write(behind * size, &vec![1; block]).await.unwrap_err();

@@ -3,7 +3,7 @@
 //! *Flow.* [`Inner::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
 //! with a translated LBA, without an allocation or a message. Other I/O is split (`split.rs`). Writes to unallocated
 //! clusters and operations that release clusters need a request to the lvstore's owner core (`requests.rs`), after
-//! which a write restarts from the lookup.
+//! which a write restarts from the lookup. In a journaled lvstore, the owner core performs such a write itself.
 //!
 //! *Invariants.* All in-flight disk I/O is tracked in the lvstore's
 //! [`InFlightCounter`](super::inflight::InFlightCounter) and in this channel, so that the lvstore can wait for it. A
@@ -20,6 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures::channel::oneshot;
+use lvol_core::entry::{SUBCLUSTERS, mask_of};
 use lvol_core::{MapView, Place};
 use nvme_wire::Status;
 use slab::Slab;
@@ -50,7 +51,7 @@ impl LvolChannel {
         let inner = Rc::new(Inner {
             id: cores.next_channel(),
             volume: Arc::clone(volume),
-            clusters: Clusters::new(volume.store.cluster_blocks),
+            clusters: Clusters::new(volume.store.cluster_blocks, volume.store.journaled),
             view: RefCell::new(volume.map.view()),
             running: RefCell::default(),
             splits: RefCell::default(),
@@ -98,11 +99,26 @@ impl Drop for LvolChannel {
 pub struct Clusters {
     pub blocks: u64,
     shift: Option<u32>,
+    /// Blocks per subcluster. Without a journal, the first subcluster stands for the whole cluster.
+    subcluster_blocks: u64,
 }
 
 impl Clusters {
-    fn new(blocks: u64) -> Self {
-        Self { blocks, shift: blocks.is_power_of_two().then(|| blocks.trailing_zeros()) }
+    fn new(blocks: u64, journaled: bool) -> Self {
+        let subcluster_blocks = if journaled { blocks / u64::from(SUBCLUSTERS) } else { blocks };
+        Self { blocks, shift: blocks.is_power_of_two().then(|| blocks.trailing_zeros()), subcluster_blocks }
+    }
+
+    /// Returns the subclusters that `blocks` blocks at the offset `within` of a cluster overlap.
+    pub fn touched(self, within: u64, blocks: u64) -> u32 {
+        mask_of((within / self.subcluster_blocks) as u32..(within + blocks).div_ceil(self.subcluster_blocks) as u32)
+    }
+
+    /// Returns where a block of a cluster is read from, and how many blocks from it on share that location.
+    pub fn source(self, view: &mut MapView, cluster: u64, within: u64) -> (Place, u64) {
+        let subcluster = within / self.subcluster_blocks;
+        let (place, count) = view.locate(cluster, subcluster as u32);
+        (place, self.blocks.min((subcluster + u64::from(count)) * self.subcluster_blocks) - within)
     }
 
     /// Returns the cluster that contains a block, and the block's offset within it.
@@ -175,8 +191,13 @@ impl Inner {
         if within + io.blocks > self.clusters.blocks {
             return self.read_split(core, io);
         }
-        let place = self.view.borrow_mut().place(cluster);
+        let plain = self.view.borrow_mut().plain(cluster);
+        if let Some(at) = plain {
+            return self.pass(core, io, self.block_of(at) + within);
+        }
+        let (place, blocks) = self.clusters.source(&mut self.view.borrow_mut(), cluster, within);
         match place {
+            _ if blocks < io.blocks => self.read_split(core, io),
             Place::Own(at) | Place::Ancestor(at) => self.pass(core, io, self.block_of(at) + within),
             Place::Zeroes => {
                 io.bufs.iter().for_each(|b| b.fill(0));
@@ -189,7 +210,7 @@ impl Inner {
     fn write(self: &Rc<Self>, core: &Core, io: Io) {
         let (first, within) = self.clusters.locate(io.lba);
         if within + io.blocks <= self.clusters.blocks {
-            let own = self.view.borrow_mut().own(first);
+            let own = self.view.borrow_mut().plain(first);
             if let Some(at) = own {
                 return self.pass(core, io, self.block_of(at) + within);
             }
@@ -199,13 +220,17 @@ impl Inner {
         if last >= self.view.borrow_mut().clusters() {
             return core.complete(io, Status::LBA_OUT_OF_RANGE);
         }
-        self.request_clusters(core, first, last, io);
+        if self.volume.store.journaled {
+            self.request_write(core, io)
+        } else {
+            self.request_clusters(core, first, last, io)
+        }
     }
 
     /// Whether the volume owns all clusters from `first` to `last`.
     pub(super) fn owns(&self, first: u64, last: u64) -> bool {
         let mut view = self.view.borrow_mut();
-        (first..=last).all(|cluster| view.own(cluster).is_some())
+        (first..=last).all(|cluster| view.plain(cluster).is_some())
     }
 
     /// Handles unmap and write-zeroes. Part of a single owned cluster is zeroed directly on disk. Any other range may
@@ -213,7 +238,7 @@ impl Inner {
     fn clear(self: &Rc<Self>, core: &Core, mut io: Io) {
         let (cluster, within) = self.clusters.locate(io.lba);
         let is_part = io.blocks < self.clusters.blocks && within + io.blocks <= self.clusters.blocks;
-        let own = if is_part { self.view.borrow_mut().own(cluster) } else { None };
+        let own = if is_part { self.view.borrow_mut().plain(cluster) } else { None };
         match own {
             Some(at) => {
                 io.op = IoOp::WriteZeroes;

@@ -134,10 +134,7 @@ async fn open_on(
             Store::load(as_device, as_hooks, LoadOptions::default(), &find, &progress).await?
         }
     };
-    let info = store.info();
-    let block_size = info.io_unit_size;
-    let cluster_blocks = u64::from(info.cluster_size / block_size);
-    let shared = Arc::new(StoreShared::new(id, core.id(), info.uuid, base, block_size, cluster_blocks));
+    let shared = Arc::new(StoreShared::new(id, core.id(), base, &store.info()));
     *lock(&shared.externals) = externals.into_inner();
     Ok((Owned { shared, store, device, hooks, serving }, report))
 }
@@ -262,18 +259,30 @@ impl Owned {
 
     async fn run(&self, lvol: &Lvol, want: OwnerOp) -> IoStatus {
         let writes = self.shared.durability.change();
-        let done = match want {
-            OwnerOp::Clusters { first, last } => lvol.ensure_allocated(first..last + 1).await,
-            OwnerOp::Zeroes { offset, len } => lvol.write_zeroes(offset, len).await,
-            OwnerOp::Unmapped { offset, len } => lvol.unmap(offset, len).await,
+        // The slow operations are boxed, because every first write would otherwise allocate room for them.
+        let mut done = match &want {
+            OwnerOp::Write { offset, data, .. } => lvol.write(*offset, data).await,
+            OwnerOp::Clusters { first, last } => Box::pin(lvol.ensure_allocated(*first..last + 1)).await,
+            OwnerOp::Zeroes { offset, len } => Box::pin(lvol.write_zeroes(*offset, *len)).await,
+            OwnerOp::Unmapped { offset, len } => Box::pin(lvol.unmap(*offset, *len)).await,
         };
         drop(writes);
+        if done.is_ok() && matches!(want, OwnerOp::Write { fua: true, .. }) {
+            let mark = self.shared.durability.mark();
+            done = lvol.flush().await.inspect(|()| self.shared.durability.flushed(mark));
+        }
         match done {
             Ok(()) => Status::SUCCESS,
             Err(error) => {
-                tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), ?want, %error, "volume request failed");
+                tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), %error, "volume request failed");
                 status_of(&error)
             }
+        }
+    }
+
+    async fn maintain(&self) {
+        if let Err(error) = self.store.maintain().await {
+            tracing::debug!(store = self.shared.id.0, %error, "cannot empty the journal; the next write tries again");
         }
     }
 }
@@ -284,17 +293,20 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     let lvol = owned.as_ref().and_then(|owned| owned.store.lvol(key.blob));
     let (Some(owned), Some(lvol)) = (owned, lvol) else {
         // Respond from the core's loop, as for any other request.
-        return core.defer(move |core| asks.iter().for_each(|ask| answer(core, *ask, Status::INTERNAL_ERROR)));
+        return core.defer(move |core| asks.iter().for_each(|ask| answer(core, ask.from, Status::INTERNAL_ERROR)));
     };
-    for ask in asks {
+    for OwnerRequest { from, want } in asks {
         owned.serving.begin(key.blob);
         let owned = Rc::clone(&owned);
         let lvol = lvol.clone();
         let core_in_task = core.clone();
         core.spawn(async move {
-            let status = owned.run(&lvol, ask.want).await;
+            let status = owned.run(&lvol, want).await;
             owned.serving.end(key.blob);
-            answer(&core_in_task, ask, status);
+            answer(&core_in_task, from, status);
+            if owned.store.needs_maintenance() {
+                Box::pin(owned.maintain()).await;
+            }
         });
     }
 }

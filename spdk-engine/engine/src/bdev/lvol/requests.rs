@@ -2,8 +2,9 @@
 //!
 //! *Flow.* Requests from one poll iteration are sent in one message, and the lvstore batches concurrent requests into
 //! shared metadata writes. Each request gets its own response. Writes that need the same clusters share one request.
+//! In a journaled lvstore, the owner core performs such a write itself, from a copy of its data.
 //!
-//! *Invariants.* An I/O that waits for a response is not in flight on a disk. After the response, a write restarts from
+//! *Invariants.* An I/O that waits for a response is not in flight on a disk. After an allocation, a write restarts from
 //! the map lookup, so changes made in the meantime do not matter.
 
 use std::cell::{Cell, RefCell};
@@ -20,8 +21,10 @@ use crate::bdev::{Io, IoOp, IoStatus};
 use crate::reactor::{Core, CoreId};
 
 /// Operation requested from the owner core.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum OwnerOp {
+    /// Write data at a byte offset, and make it durable if `fua` is set.
+    Write { offset: u64, data: Vec<u8>, fua: bool },
     /// Allocate the clusters from `first` to `last`, inclusive, for the volume.
     Clusters { first: u64, last: u64 },
     /// Zero a byte range.
@@ -31,20 +34,29 @@ pub enum OwnerOp {
 }
 
 /// A request to the owner core.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub struct OwnerRequest {
-    /// Core and channel to respond to.
-    pub core: CoreId,
-    pub channel: u64,
-    /// The channel's identifier for the request.
-    pub slot: usize,
+    pub from: Requester,
     pub want: OwnerOp,
+}
+
+/// Where the response to a request goes.
+#[derive(Debug, Clone, Copy)]
+pub struct Requester {
+    core: CoreId,
+    channel: u64,
+    /// The channel's identifier for the request.
+    slot: usize,
 }
 
 /// State kept while a request is outstanding.
 enum PendingRequest {
-    Clusters { first: u64, last: u64 },
-    Clear(Io),
+    Clusters {
+        first: u64,
+        last: u64,
+    },
+    /// The owner core performs the whole I/O.
+    Delegated(Io),
 }
 
 /// Outstanding requests of one channel.
@@ -76,6 +88,17 @@ impl Inner {
         }
     }
 
+    /// Has the owner core perform a write.
+    pub(super) fn request_write(self: &Rc<Self>, core: &Core, io: Io) {
+        let block_size = u64::from(self.volume.store.block_size);
+        let len = (io.blocks * block_size) as usize;
+        let mut data = Vec::with_capacity(len);
+        io.bufs.iter().for_each(|buf| buf.for_each_chunk(|chunk| data.extend_from_slice(chunk)));
+        data.truncate(len);
+        let want = OwnerOp::Write { offset: io.lba * block_size, data, fua: io.op == IoOp::Write { fua: true } };
+        self.ask(core, PendingRequest::Delegated(io), want);
+    }
+
     /// Requests that the range of an unmap or write-zeroes be cleared.
     pub(super) fn request_clear(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
@@ -83,12 +106,12 @@ impl Inner {
         let len = io.blocks * block_size;
         let unmap = io.op == IoOp::Unmap;
         let want = if unmap { OwnerOp::Unmapped { offset, len } } else { OwnerOp::Zeroes { offset, len } };
-        self.ask(core, PendingRequest::Clear(io), want);
+        self.ask(core, PendingRequest::Delegated(io), want);
     }
 
     fn ask(self: &Rc<Self>, core: &Core, asked: PendingRequest, want: OwnerOp) {
         let slot = self.asks.asked.borrow_mut().insert(asked);
-        let ask = OwnerRequest { core: core.id(), channel: self.id, slot, want };
+        let ask = OwnerRequest { from: Requester { core: core.id(), channel: self.id, slot }, want };
         self.asks.unsent.borrow_mut().push(ask);
         if !self.asks.will_send.replace(true) {
             let inner = Rc::clone(self);
@@ -120,7 +143,7 @@ impl Inner {
                     self.write_again(core, first, last, io, status);
                 }
             }
-            Some(PendingRequest::Clear(io)) => core.complete(io, status),
+            Some(PendingRequest::Delegated(io)) => core.complete(io, status),
             None => {}
         }
         self.unregister_if_idle(core);
@@ -136,14 +159,14 @@ impl Inner {
 }
 
 /// Sends the response to the requesting channel. Called on the owner core.
-pub fn answer(core: &Core, ask: OwnerRequest, status: IoStatus) {
+pub fn answer(core: &Core, ask: Requester, status: IoStatus) {
     if ask.core == core.id() {
         return deliver(core, ask, status);
     }
     core.post(ask.core, move |core| deliver(core, ask, status));
 }
 
-fn deliver(core: &Core, ask: OwnerRequest, status: IoStatus) {
+fn deliver(core: &Core, ask: Requester, status: IoStatus) {
     if let Some(channel) = CoreLvolState::of(core).channel(ask.channel) {
         channel.on_response(core, ask.slot, status);
     }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lvol_core::{BlobId, LvolInfo, Map};
+use lvol_core::{BlobId, LvolInfo, Map, StoreInfo};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -48,6 +48,8 @@ pub struct StoreShared {
     pub block_size: u32,
     /// Blocks per cluster.
     pub cluster_blocks: u64,
+    /// Whether the lvstore has subclusters and a journal.
+    pub journaled: bool,
     /// Whether the base bdev has a volatile write cache.
     pub write_cache: bool,
     /// External devices in use, by the UUID recorded in the lvstore.
@@ -56,17 +58,18 @@ pub struct StoreShared {
 }
 
 impl StoreShared {
-    /// Creates the shared state of an lvstore on `base` with `cluster_blocks` blocks per cluster.
+    /// Creates the shared state of an lvstore on `base`.
     #[must_use]
-    pub fn new(id: StoreId, owner: CoreId, uuid: Uuid, base: Arc<Entry>, block_size: u32, cluster_blocks: u64) -> Self {
+    pub fn new(id: StoreId, owner: CoreId, base: Arc<Entry>, info: &StoreInfo) -> Self {
         let write_cache = base.bdev.info().write_cache;
         Self {
             id,
             owner,
-            uuid,
+            uuid: info.uuid,
             base,
-            block_size,
-            cluster_blocks,
+            block_size: info.io_unit_size,
+            cluster_blocks: u64::from(info.cluster_size / info.io_unit_size),
+            journaled: info.journaled,
             write_cache,
             externals: Mutex::default(),
             durability: Durability::default(),

@@ -84,45 +84,39 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
 }
 
 impl Inner {
-    /// Reads a range that spans several clusters or lies on the external device.
+    /// Reads a range that has several sources or lies on the external device.
     pub(super) fn read_split(self: &Rc<Self>, core: &Core, io: Io) {
-        let pieces = self.cut(&io, |place| match place {
-            Place::Own(at) | Place::Ancestor(at) => Some(at),
-            Place::External | Place::Zeroes => None,
-        });
-        self.run(core, io, &pieces);
-    }
-
-    /// Writes to clusters that the volume owns. Returns the I/O unchanged if the volume does not own all of them.
-    pub(super) fn write_split(self: &Rc<Self>, core: &Core, io: Io) -> Result<(), Io> {
-        let pieces = self.cut(&io, |place| match place {
-            Place::Own(at) => Some(at),
-            _ => None,
-        });
-        if !pieces.iter().all(|p| matches!(p.target, Target::Base(_))) {
-            return Err(io);
+        let mut pieces = ChildIos::new();
+        let mut start = 0;
+        while start < io.blocks {
+            let (cluster, within) = self.clusters.locate(io.lba + start);
+            let (place, blocks) = self.clusters.source(&mut self.view.borrow_mut(), cluster, within);
+            let target = match place {
+                Place::Own(at) | Place::Ancestor(at) => Target::Base(self.block_of(at) + within),
+                Place::External => Target::External(io.lba + start),
+                Place::Zeroes => Target::Zeroes,
+            };
+            let blocks = blocks.min(io.blocks - start);
+            push(&mut pieces, ChildIo { target, start, blocks });
+            start += blocks;
         }
         self.run(core, io, &pieces);
-        Ok(())
     }
 
-    fn cut(&self, io: &Io, on_disk: impl Fn(Place) -> Option<u32>) -> ChildIos {
-        let mut view = self.view.borrow_mut();
+    /// Writes to clusters that the volume owns. Returns the I/O unchanged if a part of it needs the owner core.
+    pub(super) fn write_split(self: &Rc<Self>, core: &Core, io: Io) -> Result<(), Io> {
         let mut pieces = ChildIos::new();
         let mut start = 0;
         while start < io.blocks {
             let (cluster, within) = self.clusters.locate(io.lba + start);
             let blocks = (self.clusters.blocks - within).min(io.blocks - start);
-            let place = view.place(cluster);
-            let target = match (on_disk(place), place) {
-                (Some(at), _) => Target::Base(self.block_of(at) + within),
-                (None, Place::External) => Target::External(io.lba + start),
-                (None, _) => Target::Zeroes,
-            };
-            push(&mut pieces, ChildIo { target, start, blocks });
+            let writable = self.view.borrow_mut().writable(cluster, self.clusters.touched(within, blocks));
+            let Some(at) = writable else { return Err(io) };
+            push(&mut pieces, ChildIo { target: Target::Base(self.block_of(at) + within), start, blocks });
             start += blocks;
         }
-        pieces
+        self.run(core, io, &pieces);
+        Ok(())
     }
 
     fn run(self: &Rc<Self>, core: &Core, io: Io, pieces: &ChildIos) {

@@ -13,6 +13,9 @@
 //!
 //! `addax_lvol_flatten` removes the parent of a volume in the same way, and returns the cluster at which to continue, or
 //! null when done. `addax_lvol_get_shared_clusters` returns the number of clusters that remain to be copied.
+//!
+//! `addax_lvol_prepare_delete` copies one batch of what the deletion of a snapshot would have to copy. It has the
+//! parameters and the result of `addax_lvol_flatten`.
 
 use std::rc::Rc;
 
@@ -37,6 +40,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
     m.add("addax_lvol_get_shared_clusters", When::Runtime, |app, p| async move { get_shared(&app, p).await });
     m.add("addax_lvol_flatten", When::Runtime, |app, p| async move { flatten(&app, p).await });
+    m.add("addax_lvol_prepare_delete", When::Runtime, |app, p| async move { prepare_delete(&app, p).await });
 }
 
 /// Looks up a volume that must be in the same lvstore.
@@ -127,4 +131,14 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
     let (next, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
     Ok(json!(Flattened { next_cluster: next }))
+}
+
+async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Flatten = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let blob = volume.blob();
+    let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
+    let next = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.prepare_delete(part).await });
+    Ok(json!(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? }))
 }

@@ -42,6 +42,9 @@ struct Create {
     /// Size in bytes to which the lvstore must be able to grow.
     #[serde(default)]
     addax_max_size: u64,
+    /// Length of the journal in metadata pages, for an lvstore with subclusters. With 0, the lvstore has SPDK's format.
+    #[serde(default)]
+    addax_journal_pages: u32,
 }
 
 fn or_default(value: u32, default: u32) -> u32 {
@@ -74,6 +77,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         md_pages_per_cluster_ratio: or_default(request.num_md_pages_per_cluster_ratio, MD_RATIO),
         md_page_size: page,
         max_size: request.addax_max_size,
+        journal_pages: request.addax_journal_pages,
     };
     match lvols.open(&entry, Open::Format(options)).await {
         Ok(store) => Ok(json!(store.shared.uuid.to_string())),

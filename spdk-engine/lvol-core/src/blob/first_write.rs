@@ -1,0 +1,182 @@
+//! Writes to subclusters that a blob does not store yet, and trims that only change entries. Both need a journal.
+//!
+//! First write: reserve a cluster if the entry has none → write the data → publish the entry with a checksum → write the
+//! journal. Nothing is copied, zeroed or flushed. First writes to different subclusters of a cluster run concurrently.
+//!
+//! Trim: publish an entry without a cluster → write the journal → grace period → flush → clear and free the old cluster.
+//!
+//! *Invariants.* A cluster is never both busy and the target of a first write. A subcluster is valid only after all of it
+//! was written, so the previous content of a disk cluster is never visible.
+
+use super::{Blob, Inner, io::Piece};
+use crate::{
+    error::Error,
+    injected::{self, Bug},
+    journal::{Journal, Written},
+};
+use blobstore_format::{Entry, entry::ALL, journal::checksum};
+use std::collections::btree_map;
+
+/// The first writes that are in flight to one cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Writing {
+    /// The disk cluster. It enters the map with the first write that succeeds.
+    at: u32,
+    pub(super) subclusters: u32,
+}
+
+/// One first write. It excludes others from its subclusters until it is dropped.
+struct Writer<'a> {
+    inner: &'a Inner,
+    blob: &'a Blob,
+    cluster: u64,
+    own: Writing,
+}
+
+impl Drop for Writer<'_> {
+    fn drop(&mut self) {
+        if let btree_map::Entry::Occupied(mut writing) = self.blob.writing.borrow_mut().entry(self.cluster) {
+            writing.get_mut().subclusters &= !self.own.subclusters;
+            if writing.get().subclusters == 0 {
+                writing.remove();
+                if self.blob.map.table().get(self.cluster) != self.own.at {
+                    self.inner.state.borrow_mut().clusters.give_back(self.own.at);
+                }
+            }
+        }
+        self.blob.busy_ended.wake_all();
+    }
+}
+
+/// Returns the entry after a trim of whole subclusters, or `None` if it needs its cluster for other subclusters. `below`
+/// is where the blob's ancestors have data. If `keep` is set, the entry may neither lose its cluster nor inherit more.
+fn trimmed(entry: Entry, subclusters: u32, below: u32, keep: bool) -> Option<Entry> {
+    if entry.valid() & !subclusters != 0 || (keep && entry.cluster() != 0) {
+        return None;
+    }
+    let zeroes = entry.zeroes() | subclusters;
+    Some(match (below & zeroes, below & !zeroes) {
+        (0, _) if keep => entry,
+        (0, _) => Entry::HOLE,
+        // The next write to such an entry needs no copy.
+        (_, 0) => Entry::ZEROES,
+        _ => Entry::zeroed(zeroes),
+    })
+}
+
+impl Blob {
+    /// Whether a write that covers the subclusters `whole` may make `missing` valid without filling the cluster first.
+    pub(super) fn takes_first_write(&self, entry: Entry, missing: u32, whole: u32) -> bool {
+        let would_have_three_kinds = entry.zeroes() != 0 && entry.inherited() != 0;
+        let would_delay_merge = self.absorbs_parent.get() && entry.inherited() != 0 && entry.valid() | missing != ALL;
+        missing & !whole == 0 && !would_have_three_kinds && !would_delay_merge
+    }
+}
+
+impl Inner {
+    /// Writes a piece that includes the `missing` subclusters. Its cluster must not be busy, and no other first write may
+    /// be in flight to them.
+    pub(super) async fn first_write(
+        &self,
+        journal: &Journal,
+        blob: &Blob,
+        piece: Piece,
+        missing: u32,
+        data: &[u8],
+    ) -> Result<(), Error> {
+        let cluster = piece.cluster;
+        let writer = self.begin_first_write(blob, cluster, missing)?;
+        let geometry = self.geometry();
+        self.device.write(geometry.cluster_offset(writer.own.at) + piece.at, data).await?;
+        let mut written = Written::default();
+        if self.device.write_cache() && !injected::is(Bug::NoChecksum) {
+            let size = geometry.subcluster_size() as usize;
+            let span = &data[missing.trailing_zeros() as usize * size - piece.at as usize..];
+            written = Written { subclusters: missing, checksum: checksum(missing, size, span) };
+        }
+        self.prepare_entry(journal, blob, cluster).await?;
+        let old = blob.map.table().entry(cluster);
+        let entry = Entry::stored(writer.own.at, old.valid() | missing, old.zeroes() != 0);
+        self.publish(journal, blob, cluster, entry, written);
+        drop(writer);
+        self.sync_journal(journal).await?;
+        self.release_guard(journal, blob, cluster);
+        Ok(())
+    }
+
+    fn begin_first_write<'a>(&'a self, blob: &'a Blob, cluster: u64, subclusters: u32) -> Result<Writer<'a>, Error> {
+        let mut writing = blob.writing.borrow_mut();
+        let shared = match writing.entry(cluster) {
+            btree_map::Entry::Occupied(others) => others.into_mut(),
+            btree_map::Entry::Vacant(none) => {
+                let at = match blob.map.table().get(cluster) {
+                    0 => self.state.borrow_mut().clusters.take().ok_or(Error::NoSpace("no cluster is free"))?.cluster,
+                    at => at,
+                };
+                none.insert(Writing { at, subclusters: 0 })
+            }
+        };
+        shared.subclusters |= subclusters;
+        Ok(Writer { inner: self, blob, cluster, own: Writing { at: shared.at, subclusters } })
+    }
+
+    /// Makes whole subclusters of a thin blob read as zeroes wherever a change of the entry achieves that. Each item is a
+    /// cluster and its subclusters.
+    pub(super) async fn trim(
+        &self,
+        journal: &Journal,
+        blob: &Blob,
+        clusters: impl Iterator<Item = (u64, u32)>,
+    ) -> Result<(), Error> {
+        let mut released = Vec::new();
+        let published = self.publish_trims(journal, blob, clusters, &mut released).await;
+        let mut removed = self.sync_journal(journal).await;
+        if released.is_empty() {
+            return published.and(removed);
+        }
+        // I/O that looked the clusters up before their entries changed may still be using them.
+        self.grace().await;
+        if removed.is_ok() && !injected::is(Bug::ReuseBeforeUnreferenced) {
+            removed = self.flush().await;
+        }
+        match removed {
+            Ok(()) => self.retire_clusters(released, blob.clear_method()).await,
+            Err(_) => self.set_uncertain(),
+        }
+        published.and(removed)
+    }
+
+    async fn publish_trims(
+        &self,
+        journal: &Journal,
+        blob: &Blob,
+        clusters: impl Iterator<Item = (u64, u32)>,
+        released: &mut Vec<u32>,
+    ) -> Result<(), Error> {
+        let size = self.cluster_size();
+        let mut view = blob.map.view();
+        for (cluster, subclusters) in clusters.filter(|(_, subclusters)| *subclusters != 0) {
+            // The new entry depends on state that can change at every await.
+            let mut change = || {
+                let old = view.entry(cluster);
+                let new = trimmed(old, subclusters, view.data_below(cluster, size), blob.keep_clusters.get());
+                new.filter(|new| *new != old && blob.thin()).map(|new| (old, new))
+            };
+            loop {
+                blob.not_busy(cluster).await;
+                if change().is_none() {
+                    break;
+                }
+                self.prepare_entry(journal, blob, cluster).await?;
+                if !blob.is_busy(cluster)
+                    && let Some((old, new)) = change()
+                {
+                    self.publish(journal, blob, cluster, new, Written::default());
+                    released.extend(Some(old.cluster()).filter(|at| *at != 0));
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}

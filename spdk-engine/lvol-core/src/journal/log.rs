@@ -1,0 +1,144 @@
+//! Positions in the journal: what has been appended, written and flushed. No I/O.
+//!
+//! *Invariants.* In each set of [`Marks`], `tail` ≤ `settled` ≤ `head`. Marks never decrease, and the durable ones never
+//! exceed the written ones. The pages from the durable tail to the head, and one more for a new mark, fit into the ring.
+
+use blobstore_format::journal::{Page, RECORDS_PER_PAGE, Record};
+
+/// A state of the journal on disk, in record numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Marks {
+    /// Earlier records are in durable extent pages.
+    pub(super) tail: u64,
+    /// The data of earlier records is durable.
+    pub(super) settled: u64,
+    /// The end of the records.
+    pub(super) head: u64,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(super) struct Log {
+    /// Length of the ring in pages.
+    pages: u64,
+    /// The records of the pages that may have to be written again. `first` is the number of the first one.
+    records: Vec<Record>,
+    first: u64,
+    /// The tail that the next page announces.
+    tail: u64,
+    /// What the device has accepted, which survives a crash of the process.
+    pub(super) written: Marks,
+    /// What survives a power loss.
+    pub(super) durable: Marks,
+}
+
+impl Log {
+    /// Creates a log that continues with the page `next_page`. Records from `tail` on are still needed after a crash.
+    pub(super) fn new(pages: u32, next_page: u64, tail: u64) -> Self {
+        let first = next_page * RECORDS_PER_PAGE;
+        let marks = Marks { tail, settled: first, head: first };
+        Self { pages: pages.into(), records: Vec::new(), first, tail, written: marks, durable: marks }
+    }
+
+    /// The number of the next record.
+    pub(super) fn head(&self) -> u64 {
+        self.first + self.records.len() as u64
+    }
+
+    fn pages_in_use(&self) -> u64 {
+        self.head() / RECORDS_PER_PAGE - self.durable.tail / RECORDS_PER_PAGE + 1
+    }
+
+    /// Whether a record may be appended.
+    pub(super) fn has_room(&self) -> bool {
+        self.pages_in_use() < self.pages
+    }
+
+    pub(super) fn is_half_full(&self) -> bool {
+        self.pages_in_use() * 2 > self.pages
+    }
+
+    /// Appends a record, and returns the new head.
+    pub(super) fn push(&mut self, record: Record) -> u64 {
+        debug_assert!(self.has_room());
+        self.records.push(record);
+        self.head()
+    }
+
+    /// Records that durable extent pages contain the records before `tail`, which must be durable too.
+    pub(super) fn advance_tail(&mut self, tail: u64) {
+        debug_assert!(tail <= self.durable.head);
+        self.tail = self.tail.max(tail);
+    }
+
+    /// Returns the pages that bring the disk up to date, each with its slot, and the marks that hold afterwards.
+    pub(super) fn unwritten(&self) -> (Vec<(u64, Page)>, Marks) {
+        let marks = Marks { tail: self.tail, settled: self.durable.head, head: self.head() };
+        let page = |(number, records): (u64, &[Record])| {
+            (number % self.pages, Page { number, tail: marks.tail, settled: marks.settled, records: records.to_vec() })
+        };
+        let numbers = self.first / RECORDS_PER_PAGE..;
+        // Without records, an empty page carries the marks.
+        let chunks = self.records.chunks(RECORDS_PER_PAGE as usize).chain(self.records.is_empty().then_some(&[][..]));
+        (numbers.zip(chunks).map(page).collect(), marks)
+    }
+
+    /// Records that the pages of [`Self::unwritten`] were written.
+    pub(super) fn wrote(&mut self, marks: Marks) {
+        self.written = marks;
+        let first = marks.head / RECORDS_PER_PAGE * RECORDS_PER_PAGE;
+        self.records.drain(..(first - self.first) as usize);
+        self.first = first;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use blobstore_format::{BlobId, Entry, PAGE_SIZE, journal::Contents};
+    use proptest::prelude::*;
+
+    const PAGES: u32 = 4;
+
+    fn record(number: u64) -> Record {
+        let cluster = number as u32;
+        Record {
+            blob: BlobId::from_page(1),
+            cluster,
+            entry: Entry::ZEROES,
+            written: 0,
+            checksum: 0,
+            were_zeroes: false,
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+        #[test]
+        fn the_disk_holds_the_written_records_from_the_tail_on(steps in prop::collection::vec((0..300_u32, 0..3), 1..30)) {
+            let mut log = Log::new(PAGES, 0, 0);
+            let mut disk = vec![0; PAGES as usize * PAGE_SIZE];
+            for (count, then) in steps {
+                for _ in 0..count {
+                    if log.has_room() {
+                        log.push(record(log.head()));
+                    }
+                }
+                let (pages, marks) = log.unwritten();
+                for (slot, page) in pages {
+                    disk[slot as usize * PAGE_SIZE..][..PAGE_SIZE].copy_from_slice(&page.emit());
+                }
+                log.wrote(marks);
+                let found = Contents::parse(&disk, PAGE_SIZE as u32);
+                prop_assert_eq!((found.damage, found.settled), (None, marks.settled));
+                prop_assert_eq!(found.records, (marks.tail..marks.head).map(record).collect::<Vec<_>>());
+                if then > 0 {
+                    log.durable = log.written;
+                }
+                if then > 1 {
+                    log.advance_tail(marks.head);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! The journal of a store with subclusters. [`blobstore_format::journal`] describes it on disk.
+//!
+//! Every change of a map entry is appended to the journal and published in the map at the same moment, so the journal
+//! has the order of the map. The request that made the change completes once the journal is written. Concurrent requests
+//! share that write. Extent pages are written later, by a [checkpoint](Inner::checkpoint).
+//!
+//! *Guards.* A published entry is guarded, which sends all writes to its cluster through this crate, for two reasons:
+//! * Until its record is written, a crash of the process would lose the entry, and the writes that relied on it.
+//! * Until its record is durably settled, recovery compares the *tentative* subclusters that it made valid with a
+//!   checksum. Overwriting them would make recovery discard data that may have been flushed.
+//!
+//! *Invariants.* A record without a checksum references only durable data. An operation that moves, resizes or deletes
+//! a blob's map first removes the blob's records from the journal ([`Inner::quiet`]). Enough metadata pages stay free for
+//! a checkpoint.
+//!
+//! *Failures.* If the journal cannot be written, the request fails, and its change stays in the map and in the log. The
+//! next write of the journal includes it.
+
+mod checkpoint;
+mod log;
+
+use crate::{
+    blob::Blob,
+    error::Error,
+    injected::{self, Bug},
+    map::CHUNK,
+    store::{IN_FLIGHT, Inner},
+    sync::{LocalMutex, WaitList, all},
+    types::BlobId,
+};
+use blobstore_format::{Entry, Geometry, journal::Record};
+use checkpoint::Dirty;
+use log::{Log, Marks};
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, btree_map},
+};
+
+/// The value of [`Journal::pressure`] from which the records should be settled. Recovery verifies about that many.
+const PRESSURE_MAX: u64 = 4096;
+/// Bytes of tentative data that add as much pressure as a record.
+const BYTES_PER_PRESSURE: u64 = 16 << 10;
+
+/// The data that a first write has put into subclusters without flushing it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Written {
+    pub(crate) subclusters: u32,
+    pub(crate) checksum: u64,
+}
+
+/// Why an entry is guarded. Positions are the head of the log after a record.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Guard {
+    /// Subclusters that must not be overwritten until the journal is durably settled up to `settled_at`.
+    pub(crate) tentative: u32,
+    pub(crate) settled_at: u64,
+    written_at: u64,
+}
+
+/// See the module documentation.
+pub(crate) struct Journal {
+    log: RefCell<Log>,
+    guards: RefCell<BTreeMap<(BlobId, u64), Guard>>,
+    dirty: RefCell<Dirty>,
+    /// Whether pages are being written. Others wait in `written`.
+    is_writing: Cell<bool>,
+    written: WaitList,
+    checkpointing: LocalMutex,
+    is_maintained: Cell<bool>,
+    /// Grows with the unsettled records, and with the writes that their guards have slowed down.
+    pressure: Cell<u64>,
+}
+
+impl Journal {
+    /// Creates the journal of a store, if it has one. See [`Log::new`].
+    pub(crate) fn of(geometry: &Geometry, next_page: u64, tail: u64) -> Option<Self> {
+        geometry.is_journaled().then(|| Self {
+            log: RefCell::new(Log::new(geometry.journal.len, next_page, tail)),
+            guards: RefCell::default(),
+            dirty: RefCell::default(),
+            is_writing: Cell::new(false),
+            written: WaitList::default(),
+            checkpointing: LocalMutex::default(),
+            is_maintained: Cell::new(false),
+            pressure: Cell::new(0),
+        })
+    }
+
+    /// Returns the guard of an entry that is about to be written to.
+    pub(crate) fn guard(&self, blob: &Blob, cluster: u64) -> Option<Guard> {
+        self.guards.borrow().get(&(blob.id, cluster)).copied()
+    }
+
+    /// Notes a write that would have bypassed this crate without a guard.
+    pub(crate) fn note_detour(&self) {
+        self.pressure.set(self.pressure.get() + 1);
+    }
+}
+
+/// What was written to the journal when a flush began.
+pub(crate) struct Flushing(Marks);
+
+impl Inner {
+    /// Waits until [`Self::publish`] may change an entry. That holds until the caller's next await.
+    ///
+    /// Errors: [`Error::NoSpace`] if the entry needs an extent page and none is free.
+    pub(crate) async fn prepare_entry(&self, journal: &Journal, blob: &Blob, cluster: u64) -> Result<(), Error> {
+        self.mark_dirty().await?;
+        let mut has_retried = false;
+        loop {
+            if !journal.log.borrow().has_room() || journal.dirty.borrow().is_full() {
+                Box::pin(self.checkpoint()).await?;
+            } else if self.can_place(journal, blob, (cluster / CHUNK) as usize) {
+                return Ok(());
+            } else if std::mem::replace(&mut has_retried, true) {
+                return Err(Error::NoSpace("no metadata page is free"));
+            } else {
+                // A checkpoint releases the pages that are set aside for longer chains.
+                Box::pin(self.checkpoint()).await?;
+            }
+        }
+    }
+
+    /// Appends a change of an entry to the log, and makes it visible. The caller must then [sync](Self::sync_journal).
+    pub(crate) fn publish(&self, journal: &Journal, blob: &Blob, cluster: u64, entry: Entry, written: Written) {
+        let table = blob.map.table();
+        let old = if entry.cluster() == 0 { table.set(cluster, entry) } else { table.set_guarded(cluster, entry) };
+        let Written { subclusters, checksum } = written;
+        let were_zeroes = old.zeroes() & subclusters != 0;
+        let record =
+            Record { blob: blob.id, cluster: cluster as u32, entry, written: subclusters, checksum, were_zeroes };
+        let head = journal.log.borrow_mut().push(record);
+        journal.dirty.borrow_mut().mark(blob, (cluster / CHUNK) as usize, head);
+        let mut state = blob.state.borrow_mut();
+        state.allocated = state.allocated + u64::from(entry.cluster() != 0) - u64::from(old.cluster() != 0);
+        let mut guards = journal.guards.borrow_mut();
+        if entry.cluster() == 0 {
+            guards.remove(&(blob.id, cluster));
+            return;
+        }
+        let guard = guards.entry((blob.id, cluster)).or_default();
+        guard.written_at = head;
+        if subclusters != 0 && !injected::is(Bug::OverwriteTentative) {
+            guard.tentative |= subclusters;
+            guard.settled_at = head;
+            let bytes = u64::from(subclusters.count_ones()) * u64::from(self.geometry().subcluster_size());
+            journal.pressure.set(journal.pressure.get() + 1 + bytes / BYTES_PER_PRESSURE);
+        }
+    }
+
+    /// Publishes entries whose data is durable, and writes the journal. After an error, some of them may be in the map.
+    pub(crate) async fn log_entries(
+        &self,
+        journal: &Journal,
+        blob: &Blob,
+        entries: &[(u64, Entry)],
+    ) -> Result<(), Error> {
+        for (cluster, entry) in entries {
+            self.prepare_entry(journal, blob, *cluster).await?;
+            self.publish(journal, blob, *cluster, *entry, Written::default());
+        }
+        self.sync_journal(journal).await?;
+        entries.iter().for_each(|(cluster, _)| self.release_guard(journal, blob, *cluster));
+        Ok(())
+    }
+
+    /// Writes all records that have been published.
+    pub(crate) async fn sync_journal(&self, journal: &Journal) -> Result<(), Error> {
+        let head = journal.log.borrow().head();
+        self.write_journal(journal, |written| written.head >= head).await
+    }
+
+    /// Makes it durable that the data of the records up to `position` is durable.
+    pub(crate) async fn settle(&self, journal: &Journal, position: u64) -> Result<(), Error> {
+        let durable = journal.log.borrow().durable;
+        if durable.settled >= position {
+            return Ok(());
+        }
+        if durable.head < position {
+            self.sync_journal(journal).await?;
+            self.flush().await?;
+        }
+        self.write_journal(journal, |written| written.settled >= position).await?;
+        self.flush().await
+    }
+
+    /// Writes the journal until `is_enough` holds. One write of the current state must achieve that.
+    async fn write_journal(&self, journal: &Journal, is_enough: impl Fn(Marks) -> bool) -> Result<(), Error> {
+        let must_write = journal.written.until(|| match is_enough(journal.log.borrow().written) {
+            true => Some(false),
+            false => (!journal.is_writing.replace(true)).then_some(true),
+        });
+        if !must_write.await {
+            return Ok(());
+        }
+        let geometry = self.geometry();
+        let (start, _) = geometry.region_bytes(geometry.journal);
+        let (pages, marks) = journal.log.borrow().unwritten();
+        let writes = pages.iter().map(|(slot, page)| async move {
+            let mut bytes = page.emit();
+            bytes.resize(geometry.md_page_size as usize, 0);
+            self.device.write(start + slot * u64::from(geometry.md_page_size), &bytes).await
+        });
+        let result = all(IN_FLIGHT, writes).await;
+        if result.is_ok() {
+            debug_assert!(is_enough(marks));
+            journal.log.borrow_mut().wrote(marks);
+        }
+        journal.is_writing.set(false);
+        journal.written.wake_all();
+        Ok(result?)
+    }
+
+    /// Lets writes bypass this crate again, if the entry's guard has no reason left.
+    pub(crate) fn release_guard(&self, journal: &Journal, blob: &Blob, cluster: u64) {
+        let written = journal.log.borrow().written.head;
+        if let btree_map::Entry::Occupied(guard) = journal.guards.borrow_mut().entry((blob.id, cluster))
+            && guard.get().tentative == 0
+            && guard.get().written_at <= written
+        {
+            guard.remove();
+            blob.map.table().unguard(cluster);
+        }
+    }
+
+    /// Must be called right before a flush is submitted.
+    pub(crate) fn journal_flush_begins(&self) -> Option<Flushing> {
+        self.journal.as_ref().map(|journal| Flushing(journal.log.borrow().written))
+    }
+
+    /// Records a successful flush, and releases the guards of the entries that it has settled.
+    pub(crate) fn journal_flush_succeeded(&self, flushing: Option<Flushing>) {
+        let (Some(journal), Some(Flushing(marks))) = (&self.journal, flushing) else { return };
+        let before = std::mem::replace(&mut journal.log.borrow_mut().durable, marks);
+        if before.settled == marks.settled {
+            return;
+        }
+        journal.pressure.set(0);
+        journal.guards.borrow_mut().retain(|(blob, cluster), guard| {
+            if guard.settled_at <= marks.settled {
+                guard.tentative = 0;
+            }
+            let is_needed = guard.tentative != 0 || guard.written_at > marks.head;
+            if !is_needed && let Some(blob) = self.blob(*blob) {
+                blob.map.table().unguard(*cluster);
+            }
+            is_needed
+        });
+    }
+
+    /// Whether [`Self::maintain`] has work that nobody is doing.
+    pub(crate) fn needs_maintenance(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| {
+            !journal.is_maintained.get() && (journal.wants_checkpoint() || journal.pressure.get() >= PRESSURE_MAX)
+        })
+    }
+
+    /// Makes a checkpoint or settles the records, before a request has to wait for that.
+    pub(crate) async fn maintain(&self) -> Result<(), Error> {
+        let Some(journal) = self.journal.as_ref().filter(|_| self.needs_maintenance()) else { return Ok(()) };
+        let _operation = self.begin(&[])?;
+        journal.is_maintained.set(true);
+        journal.pressure.set(0);
+        let head = journal.log.borrow().head();
+        let result =
+            if journal.wants_checkpoint() { self.checkpoint().await } else { self.settle(journal, head).await };
+        journal.is_maintained.set(false);
+        result
+    }
+}
