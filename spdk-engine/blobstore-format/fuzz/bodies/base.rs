@@ -47,7 +47,8 @@ impl Builder {
 
     /// An extent page with these clusters, and the table that names it.
     fn extents(&mut self, id: BlobId, page: u32, clusters: &[u32]) -> Extents {
-        let extents = ExtentPage { start_cluster: 0, clusters: clusters.to_vec() };
+        let extents =
+            ExtentPage { start_cluster: 0, entries: clusters.iter().map(|cluster| (*cluster).into()).collect() };
         self.put(page, &extents.emit(id).emit());
         for cluster in clusters.iter().filter(|cluster| **cluster != 0) {
             self.clusters.set(*cluster);

@@ -208,8 +208,8 @@ fn beyond_the_end_of_a_shorter_parent_there_are_zeroes() {
     let page = table.allocated().next().unwrap().1;
     let geometry = image.geometry;
     table.num_clusters = at;
-    let clusters = (0..at).map(|at| parent.map.get(at).unwrap_or(0)).collect();
-    let extents = ExtentPage { start_cluster: 0, clusters }.emit(parent.id);
+    let entries = (0..at).map(|at| parent.map.get(at).unwrap_or(0).into()).collect();
+    let extents = ExtentPage { start_cluster: 0, entries }.emit(parent.id);
     let root = short.emit().unwrap();
     let root_at = geometry.page_offset(parent.id.page().unwrap());
     assert_eq!(root.len(), 1);

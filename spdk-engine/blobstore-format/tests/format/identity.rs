@@ -68,7 +68,7 @@ proptest! {
 
     #[test]
     fn extent_pages_round_trip(start: u32, clusters in prop::collection::vec(any::<u32>(), 1..=512), id: u64) {
-        let extents = ExtentPage { start_cluster: start, clusters };
+        let extents = ExtentPage { start_cluster: start, entries: clusters.into_iter().map(Into::into).collect() };
         let page = MdPage::parse(&extents.emit(BlobId(id)).emit()).unwrap();
         prop_assert_eq!(ExtentPage::parse(&page).unwrap(), extents);
     }
