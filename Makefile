@@ -131,10 +131,14 @@ coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN:
 soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_SEED)
 	$(TARGET)/debug/soak
 
-bench: ## Benchmark volumes into target/bench (BENCH=--help); SUITE=devices, pauses, rebuilds, node_loss, attach_times, qos, backups, large_volume, spdk_mirror or attack
+bench: ## Benchmark volumes into target/bench (BENCH=--help); SUITE=states, devices, pauses, rebuilds, node_loss, attach_times, qos, backups, large_volume, spdk_mirror or attack
 ifndef SUITE
 	$(MAKE) build $(if $(SPDK_DIR),spdk)
 	$(OPTIMIZED)/addax-perf bench-volumes $(BENCH)
+	$(if $(BENCH),,$(OPTIMIZED)/addax-perf bench-states)
+else ifeq ($(SUITE),states)
+	$(RELEASE) --bin addax-engine --bin addax-perf
+	$(OPTIMIZED)/addax-perf bench-states $(BENCH)
 else ifeq ($(SUITE),devices)
 	$(RELEASE) --bin addax-engine --bin addax-perf
 	$(OPTIMIZED)/addax-perf bench --engine $(or $(ADDAX_ENGINE_BIN),$(OPTIMIZED)/addax-engine) $(BENCH)

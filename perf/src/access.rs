@@ -87,7 +87,13 @@ pub struct Access {
     first: u64,
     extents: u64,
     cursor: u64,
+    /// Distance between consecutive extents, unless they are random.
+    stride: u64,
     rng: Rng,
+}
+
+fn gcd(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 impl Access {
@@ -100,8 +106,22 @@ impl Access {
             first,
             extents: extents.max(1),
             cursor: 0,
+            stride: 1,
             rng: Rng::new(seed),
         }
+    }
+
+    /// Replaces a random order by one that visits every extent before it repeats any. The stride divides the range in the
+    /// golden ratio, which spreads every part of the sequence evenly.
+    #[must_use]
+    pub fn without_repeats(self) -> Self {
+        if !self.random {
+            return self;
+        }
+        let golden = (self.extents as f64 * (5_f64.sqrt() - 1.0) / 2.0) as u64;
+        let stride = (golden..self.extents).find(|stride| gcd(*stride, self.extents) == 1).unwrap_or(1);
+        let cursor = self.rng.clone().below(self.extents);
+        Self { random: false, stride, cursor, ..self }
     }
 
     /// The next extent.
@@ -111,7 +131,7 @@ impl Access {
             self.rng.below(self.extents)
         } else {
             let now = self.cursor;
-            self.cursor = (now + 1) % self.extents;
+            self.cursor = (now + self.stride) % self.extents;
             now
         };
         let read = match self.read_percent {
@@ -143,6 +163,18 @@ mod tests {
         assert_eq!(sequence(7), sequence(7));
         assert_ne!(sequence(7), sequence(8));
         assert!(sequence(7).iter().all(|c| (5..105).contains(&c.extent)));
+    }
+
+    #[test]
+    fn an_order_without_repeats_covers_the_range_and_scatters() {
+        let distinct = |extents: u64, count: u64, group: u64| {
+            let mut access = Access::new(Pattern::Randwrite, 0, 0, extents, 1).without_repeats();
+            (0..count).map(|_| access.next().extent / group).collect::<std::collections::BTreeSet<_>>().len() as u64
+        };
+        for extents in [1, 2, 3, 100, 65_536] {
+            assert_eq!(distinct(extents, extents, 1), extents);
+        }
+        assert_eq!(distinct(65_536, 64, 256), 64);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::access::Pattern;
+use crate::bench::states::StateArgs;
 use crate::bench::volumes::VolumeArgs;
 use crate::bench::{BenchArgs, CompareArgs};
 use crate::keys::KeyArgs;
@@ -54,6 +55,14 @@ const VOLUME_EXAMPLES: &str = "Examples:
 
 Exit codes: 0 success; 2 usage error; 3 a run failed.";
 
+const STATE_EXAMPLES: &str = "Examples:
+  All states in the journaled format, with the report under target/bench:
+    addax-perf bench-states
+  Writes just after a snapshot, in both formats:
+    addax-perf bench-states --state snapshot --format journaled,spdk --disk file --replicas 3
+
+Exit codes: 0 success; 2 usage error; 3 a run failed.";
+
 /// Load generator and data verifier for NVMe/TCP namespaces.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
@@ -74,6 +83,9 @@ pub enum CommandLine {
     /// Benchmark the volumes of a local cluster against upstream SPDK's raid1, lvol and aio stack.
     #[command(after_help = VOLUME_EXAMPLES)]
     BenchVolumes(VolumeArgs),
+    /// Benchmark volumes that are thin, cloned or snapshotted against a fully written one.
+    #[command(after_help = STATE_EXAMPLES)]
+    BenchStates(StateArgs),
     /// Benchmark the data plane against upstream SPDK and a loopback baseline, over a matrix of devices and workloads.
     #[command(after_help = BENCH_EXAMPLES)]
     Bench(BenchArgs),
@@ -183,6 +195,9 @@ pub struct RunArgs {
     /// I/O pattern.
     #[arg(long, value_enum, default_value = "randread")]
     pub rw: Pattern,
+    /// In a random pattern, let each core access every block of the region before it repeats any.
+    #[arg(long)]
+    pub no_repeat: bool,
     #[command(flatten)]
     pub load: LoadArgs,
 }

@@ -41,6 +41,7 @@ fn main() -> ExitCode {
             })
         }
         CommandLine::BenchVolumes(args) => bench::volumes::bench(&args).map(print_benchmark),
+        CommandLine::BenchStates(args) => bench::states::bench(&args).map(print_benchmark),
         CommandLine::Bench(args) => bench::bench(&args).map(print_benchmark),
         CommandLine::BenchCompare(args) => bench::bench_compare(&args).map(|text| {
             write(&text);

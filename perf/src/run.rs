@@ -250,7 +250,7 @@ pub fn run(args: RunArgs) -> Result<RunReport, Failure> {
 }
 
 async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
-    let RunArgs { target, rw, load } = &args;
+    let RunArgs { target, rw, no_repeat, load } = &args;
     let namespace = host.probe(target).await?;
     check_io_size(load, &namespace, 1)?;
     let (offset, bytes) = load.region(namespace_bytes(&namespace)).map_err(Failure::Usage)?;
@@ -273,7 +273,8 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
             (extents * worker / count, extents * (worker + 1) / count)
         };
         let seed = load.seed.wrapping_add(worker.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        Load::new(Access::new(*rw, load.mix, first + from, to - from, seed), load.bs as u32, limit, seed)
+        let access = Access::new(*rw, load.mix, first + from, to - from, seed);
+        Load::new(if *no_repeat { access.without_repeats() } else { access }, load.bs as u32, limit, seed)
     };
     let workloads = (0..count).map(part).collect();
     let WorkersOutcome { reports, failure, .. } = host.work("run", (target, load), &namespace, workloads).await?;

@@ -53,6 +53,8 @@ pub enum Length {
     Seconds(u32),
     /// Number of I/Os.
     Ios(u64),
+    /// Number of I/Os to distinct, scattered blocks. With `spdk_nvme_perf`, blocks may repeat.
+    DistinctIos(u64),
     /// A duration that need not be whole seconds. [`Generator::start`] returns when the load begins, and the caller
     /// calls [`Running::stop`] after this time.
     Timed(Duration),
@@ -100,6 +102,9 @@ impl Generator {
             Self::Spdk(_) => spdk_args(cell, target, length, cpu),
         };
         let first = match self {
+            Self::Addax(_) if matches!(length, Length::DistinctIos(_)) => {
+                ["run", "--quiet", "--no-repeat"].map(str::to_owned).to_vec()
+            }
             Self::Addax(_) => vec!["run".to_owned(), "--quiet".to_owned()],
             Self::Spdk(_) => vec!["--no-huge".to_owned(), "-L".to_owned()],
         };
@@ -124,7 +129,7 @@ impl Generator {
         let child = spawn_on(Some(cpu), command).map_err(|e| format!("cannot start {name}: {e}"))?;
         let wanted = match length {
             Length::Seconds(seconds) => Duration::from_secs(u64::from(seconds)),
-            Length::Ios(_) => Duration::from_secs(u64::from(LONGEST_S)),
+            Length::Ios(_) | Length::DistinctIos(_) => Duration::from_secs(u64::from(LONGEST_S)),
             Length::Timed(time) => time,
         };
         let mut running =
@@ -162,7 +167,7 @@ fn addax_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<
         match length {
             Length::Seconds(seconds) => ("--time", format!("{seconds}s")),
             Length::Timed(time) => ("--time", format!("{}ms", time.as_millis())),
-            Length::Ios(ios) => ("--size", (ios * u64::from(cell.block)).to_string()),
+            Length::Ios(ios) | Length::DistinctIos(ios) => ("--size", (ios * u64::from(cell.block)).to_string()),
         },
     ]
 }
@@ -191,7 +196,9 @@ fn spdk_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<(
     match length {
         Length::Seconds(seconds) => args.push(("-t", seconds.to_string())),
         // `spdk_nvme_perf` always requires a time limit, so pass one that is never reached.
-        Length::Ios(ios) => args.extend([("-d", ios.to_string()), ("-t", LONGEST_S.to_string())]),
+        Length::Ios(ios) | Length::DistinctIos(ios) => {
+            args.extend([("-d", ios.to_string()), ("-t", LONGEST_S.to_string())])
+        }
         Length::Timed(time) => args.push(("-t", (time.as_secs() + 2).to_string())),
     }
     args
@@ -310,7 +317,9 @@ mod tests {
     fn our_arguments_are_ones_this_program_takes() {
         use clap::Parser;
         let generator = Generator::Addax("p".into());
-        for length in [Length::Seconds(1), Length::Ios(2048), Length::Timed(Duration::from_millis(500))] {
+        for length in
+            [Length::Seconds(1), Length::Ios(2048), Length::DistinctIos(64), Length::Timed(Duration::from_millis(500))]
+        {
             let text = args(&generator, "lvol-thin/write/4k/qd32/c1", length);
             let parsed = crate::cli::Cli::try_parse_from(std::iter::once("addax-perf").chain(text.split(' ')));
             assert!(parsed.is_ok(), "{text}: {parsed:?}");

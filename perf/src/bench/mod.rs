@@ -16,6 +16,7 @@
 //! | [`markdown`], [`html`], [`svg`] | the report |
 //! | [`compare`] | cell-by-cell comparison of two results |
 //! | [`volumes`] | `addax-perf bench-volumes`, which measures complete volumes instead of devices |
+//! | [`states`] | `addax-perf bench-states`, which measures volumes that are thin, cloned or snapshotted |
 //!
 //! *Failures.* A failed run is reported with its reason and sets the exit code, but the benchmark continues. A signal
 //! ends the benchmark and leaves no process behind.
@@ -31,6 +32,7 @@ pub mod matrix;
 pub mod parse;
 pub mod results;
 pub mod setup;
+pub mod states;
 pub mod stats;
 pub mod svg;
 pub mod target;

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use clap::ValueEnum;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::matrix::Device;
@@ -15,7 +17,7 @@ use super::matrix::Device;
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:bench";
 /// The host that fills devices and generates load.
 pub const HOST_NQN: &str = "nqn.2026-11.io.addax:host:bench";
-/// Bytes of a cluster of logical volumes.
+/// Bytes of a cluster of upstream SPDK's logical volumes. Addax uses [`Format::Journaled`].
 pub const CLUSTER: u32 = 64 << 10;
 /// Bytes of every device but logical volumes.
 pub const DEVICE_BYTES: u64 = 128 << 20;
@@ -29,12 +31,48 @@ const REGION_BYTES: u64 = 1 << 20;
 pub const LVOL_BYTES: u64 = 512 << 20;
 /// Size of the lvstore's device: twice the volume size, plus metadata.
 const STORE_BYTES: u64 = 2 * LVOL_BYTES + (256 << 20);
-/// Number of I/Os in a first-write run. It is small enough that seven in eight I/Os are the first to their cluster.
+/// Number of I/Os in a first-write run. It is small enough that at least seven in eight I/Os are the first to their
+/// cluster, or with a journal to their subcluster.
 pub const FIRST_WRITES: u64 = LVOL_BYTES / CLUSTER as u64 / 4;
 /// The exported device.
 const TOP: &str = "bench";
 const STORE: &str = "benchstore";
+/// Length of the journal of [`Format::Journaled`], in metadata pages.
+const JOURNAL_PAGES: u32 = 256;
+/// Time after which a leg of [`temporary_mirror`] counts as hung. No agent could eject it, so a stall must not exceed it.
+const HUNG_MS: u64 = 60_000;
 const MIRROR_UUID: &str = "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c10";
+
+/// The format of an lvstore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Format {
+    /// Clusters of 128 KiB with subclusters and a journal, which the agent uses for new disks.
+    Journaled,
+    /// SPDK's format with clusters of 1 MiB.
+    Spdk,
+}
+
+impl Format {
+    /// Size of a cluster in bytes.
+    #[must_use]
+    pub const fn cluster_bytes(self) -> u64 {
+        match self {
+            Self::Journaled => 128 << 10,
+            Self::Spdk => 1 << 20,
+        }
+    }
+
+    /// The parameters of `bdev_lvol_create_lvstore`.
+    #[must_use]
+    pub fn lvstore(self, bdev: &str, name: &str, clear_method: &str) -> Value {
+        let mut params = json!({"bdev_name": bdev, "lvs_name": name, "cluster_sz": self.cluster_bytes(), "clear_method": clear_method});
+        if self == Self::Journaled {
+            params["addax_journal_pages"] = JOURNAL_PAGES.into();
+        }
+        params
+    }
+}
 
 /// An RPC to a data plane.
 #[derive(Debug, Clone, PartialEq)]
@@ -161,7 +199,11 @@ pub fn build(device: Device, lba: u32, abilities: &Capabilities, place: Place<'_
         }
         Device::LvolThick | Device::LvolThin | Device::LvolCow => {
             calls.push(call("bdev_malloc_create", geometry("base0", STORE_BYTES, lba)));
-            let store = json!({"bdev_name": "base0", "lvs_name": STORE, "cluster_sz": CLUSTER, "clear_method": "none"});
+            let store = if abilities.has("addax_lvol_get_space") {
+                Format::Journaled.lvstore("base0", STORE, "none")
+            } else {
+                json!({"bdev_name": "base0", "lvs_name": STORE, "cluster_sz": CLUSTER, "clear_method": "none"})
+            };
             calls.push(call("bdev_lvol_create_lvstore", store));
             calls.push(volume(device));
         }
@@ -184,8 +226,7 @@ pub fn longhorn_stack(files: &[PathBuf], local: usize, bytes: u64, lba: u32, por
         let disk = format!("disk{index}");
         let lvstore = format!("lvstore{index}");
         calls.push(call("bdev_aio_create", json!({"name": disk, "filename": file, "block_size": lba})));
-        let params = json!({"bdev_name": disk, "lvs_name": lvstore, "cluster_sz": 1 << 20, "clear_method": "none"});
-        calls.push(call("bdev_lvol_create_lvstore", params));
+        calls.push(call("bdev_lvol_create_lvstore", Format::Spdk.lvstore(&disk, &lvstore, "none")));
         let params = json!({"lvs_name": lvstore, "lvol_name": TOP, "size_in_mib": bytes >> 20, "thin_provision": true});
         calls.push(call("bdev_lvol_create", params));
         let lvol = format!("{lvstore}/{TOP}");
@@ -202,6 +243,25 @@ pub fn longhorn_stack(files: &[PathBuf], local: usize, bytes: u64, lba: u32, por
     }
     export(&mut calls, NQN, TOP, port);
     calls
+}
+
+/// The RPCs that create the subsystem [`NQN`] without a namespace.
+#[must_use]
+pub fn empty_subsystem(port: u16) -> Vec<Call> {
+    let transport = call("nvmf_create_transport", json!({"trtype": "TCP"}));
+    vec![transport, create_subsystem(NQN, 0), add_listener(NQN, port)]
+}
+
+/// The RPCs that add a mirror of local bdevs to [`empty_subsystem`], and those that remove it again.
+#[must_use]
+pub fn temporary_mirror(names: &[String], bytes: u64, lba: u32) -> (Vec<Call>, Vec<Call>) {
+    let mut create = addax_mirror(names, (true, false, bytes), lba);
+    create.params["options"] = json!({"hung_ms": HUNG_MS});
+    let remove = vec![
+        call("nvmf_subsystem_remove_ns", json!({"nqn": NQN, "nsid": 1})),
+        call("addax_mirror_delete", json!({"name": TOP})),
+    ];
+    (vec![create, add_namespace(NQN, TOP)], remove)
 }
 
 fn geometry(name: &str, bytes: u64, lba: u32) -> Value {
@@ -223,11 +283,13 @@ fn meta_of(name: &str) -> String {
     format!("{name}-meta")
 }
 
+/// Creates a mirror, or raid1 in a data plane without mirrors.
+fn mirror(names: &[String], options: (bool, bool, u64), lba: u32, abilities: &Capabilities) -> Call {
+    if abilities.has("addax_mirror_create") { addax_mirror(names, options, lba) } else { raid(names) }
+}
+
 /// Creates a mirror of `size` bytes, optionally with local legs and metadata areas.
-fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, abilities: &Capabilities) -> Call {
-    if !abilities.has("addax_mirror_create") {
-        return raid(names);
-    }
+fn addax_mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32) -> Call {
     let replicas: Vec<String> = (1..=names.len()).map(|number| format!("replica{number}")).collect();
     let leg = |(replica, name): (&String, &String)| {
         let mut leg = json!({"replica": replica, "bdev_name": name, "local": local});
@@ -269,11 +331,18 @@ fn remote(calls: &mut Vec<Call>, base: &str, port: u16) -> String {
 }
 
 fn export(calls: &mut Vec<Call>, nqn: &str, bdev: &str, port: u16) {
-    let serial = format!("{:020}", calls.len());
-    calls.push(call("nvmf_create_subsystem", json!({"nqn": nqn, "allow_any_host": true, "serial_number": serial})));
-    calls.push(add_namespace(nqn, bdev));
+    let serial = calls.len();
+    calls.extend([create_subsystem(nqn, serial), add_namespace(nqn, bdev), add_listener(nqn, port)]);
+}
+
+fn create_subsystem(nqn: &str, serial: usize) -> Call {
+    let serial = format!("{serial:020}");
+    call("nvmf_create_subsystem", json!({"nqn": nqn, "allow_any_host": true, "serial_number": serial}))
+}
+
+fn add_listener(nqn: &str, port: u16) -> Call {
     let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port.to_string()});
-    calls.push(call("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": address})));
+    call("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": address}))
 }
 
 fn add_namespace(nqn: &str, bdev: &str) -> Call {
@@ -400,6 +469,15 @@ mod tests {
         assert_eq!(serials.len(), 4);
         let legs = &of("addax_mirror_create")[0].params["legs"];
         assert_eq!(legs[0]["bdev_name"], "remote-base1n1");
+    }
+
+    #[test]
+    fn only_addax_gets_a_journal() {
+        for (methods, expected) in [(&["addax_lvol_get_space"], json!(256)), (&["bdev_lvol_create"], Value::Null)] {
+            let calls = build(Device::LvolThick, 4096, &abilities(methods), place());
+            let create = calls.iter().find(|call| call.method == "bdev_lvol_create_lvstore");
+            assert_eq!(create.map(|call| &call.params["addax_journal_pages"]), Some(&expected));
+        }
     }
 
     #[test]

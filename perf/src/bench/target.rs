@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use nvme_test_host::{Host, Names, Queue, WireError};
+use nvme_wire::{IoCommand, Sgl};
 use serde_json::{Value, json};
 
 use super::generator::{Generator, Length};
@@ -244,14 +245,35 @@ impl Subject {
     }
 }
 
+/// Connects a host with one I/O queue to the subsystem at `address`.
+///
+/// # Errors
+/// The connection failed.
+pub(crate) fn connect(address: SocketAddr) -> Result<(Host, Queue), WireError> {
+    let host = Host::connect(address, Names::new(NQN, HOST_NQN), 0)?;
+    let queue = host.io_queue(1, 32)?;
+    Ok((host, queue))
+}
+
+/// Flushes the namespace at `address`.
+///
+/// # Errors
+/// The connection or the flush failed.
+pub(crate) fn flush(address: SocketAddr) -> Result<(), String> {
+    let fail = |e: WireError| format!("cannot flush the device: {e}");
+    let (_host, mut queue) = connect(address).map_err(fail)?;
+    let (completion, _) = queue.execute(IoCommand::Flush.to_sqe(0, 1, Sgl::NONE), &[]).map_err(fail)?;
+    let status = completion.status();
+    if status.is_success() { Ok(()) } else { Err(fail(WireError::Refused { what: "Flush", status })) }
+}
+
 /// Writes the first `bytes` bytes of the namespace at `address`. The host stays connected until the result is dropped.
 ///
 /// # Errors
 /// The connection or a write failed.
 pub(crate) fn fill(address: SocketAddr, bytes: u64, lba: u32) -> Result<(Host, Queue), String> {
     let fail = |e: WireError| format!("cannot fill the device: {e}");
-    let host = Host::connect(address, Names::new(NQN, HOST_NQN), 0).map_err(fail)?;
-    let mut queue = host.io_queue(1, 32).map_err(fail)?;
+    let (host, mut queue) = connect(address).map_err(fail)?;
     let mut data = vec![0; FILL_BYTES];
     crate::access::Rng::new(1).fill(&mut data);
     let blocks = (FILL_BYTES / lba as usize) as u32;

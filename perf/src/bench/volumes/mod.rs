@@ -8,7 +8,7 @@
 //! the next volumes are created. The report is saved after every cell. SIGINT and SIGTERM end the benchmark and stop its
 //! processes.
 
-mod matrix;
+pub(super) mod matrix;
 mod report;
 mod stack;
 
