@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::backing_image::{BackingImageSpec, ImageCopy, ImportStatus};
 use crate::recovery::RecordSummary;
 use crate::replica::ReplicaSource;
+use crate::snapshot::DeletedSnapshot;
 use crate::types::is_default;
 use crate::{Time, VolumeSpec};
 
@@ -41,6 +42,9 @@ pub struct VolumeDescription {
     pub sources: Vec<ReplicaSource>,
     /// The snapshots that the replica holds, by UUID.
     pub snapshots: BTreeMap<String, SnapshotDescription>,
+    /// `status.deletedSnapshots` of the volume.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub deleted_snapshots: BTreeMap<String, DeletedSnapshot>,
     /// Set if the replica is a complete copy of a backing image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageDescription>,

@@ -229,6 +229,11 @@ pub struct ReplicaStatus {
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
 
+    /// Bytes that deleted snapshots occupy on the replica, because several children still share their data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub retained_bytes: i64,
+
     /// Whether no engine has ever used the replica, so that it holds no volume data. Unset until its agent reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fresh: Option<bool>,
@@ -283,7 +288,7 @@ impl ReplicaStatus {
     /// Bytes that the replica occupies on its disk, including snapshots.
     pub fn used_bytes(&self) -> i64 {
         let snapshots = self.snapshots.iter().flatten().map(|(_, snapshot)| snapshot.allocated_bytes);
-        snapshots.fold(self.allocated_bytes, i64::saturating_add)
+        snapshots.fold(self.allocated_bytes.saturating_add(self.retained_bytes), i64::saturating_add)
     }
 }
 

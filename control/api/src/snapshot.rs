@@ -190,3 +190,27 @@ pub struct Holder {
     #[serde(default)]
     pub reported: bool,
 }
+
+/// Maximum number of entries in a Volume's `status.deletedSnapshots`.
+pub const DELETED_SNAPSHOTS_MAX: usize = 512;
+
+/// What a volume remembers of a deleted snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DeletedSnapshot {
+    /// UUID of the nearest ancestor that has not been deleted. Empty if there is none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 36))]
+    pub parent: String,
+    /// UUID of the volume's head when the snapshot was taken. Empty if the volume had never been reverted.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub head: String,
+    /// First version of the volume's snapshot tree that contained the snapshot.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub tree_version: u64,
+    /// Whether a replica that was unavailable has yet to delete the snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pending: bool,
+}

@@ -521,6 +521,17 @@ pub struct VolumeStatus {
     #[schemars(range(min = 0))]
     pub used_bytes: i64,
 
+    /// Bytes of `usedBytes` that belong to deleted snapshots with several children, as after a revert. A replica frees
+    /// such a snapshot when only one of its children remains.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub retained_bytes: i64,
+
+    /// Deleted snapshots, by UUID, that an unavailable replica still holds or that the volume was once reverted to.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 512))]
+    pub deleted_snapshots: BTreeMap<String, crate::snapshot::DeletedSnapshot>,
+
     /// Rounded sizes for the columns of `kubectl get`. Programs should read `config.size` and `usedBytes` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display: Option<Box<DisplaySizes>>,

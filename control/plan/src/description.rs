@@ -61,6 +61,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
     description.sources.clone_from(&replica.spec.sources);
+    description.deleted_snapshots.clone_from(&status.deleted_snapshots);
     let held_here = |snapshot| describe(snapshot, &name);
     description.snapshots.extend(observed.snapshots.of_volume(&replica.spec.volume_name).filter_map(held_here));
     description.snapshots.retain(|uuid, _| lvols.contains_key(uuid));
@@ -124,13 +125,19 @@ pub(crate) fn restore_snapshots(
         return Vec::new();
     };
     let description = VolumeDescription::parse(&label.description);
+    let deleted = crate::snapshot::deleted::pending(observed, volume);
     let mut names = BTreeSet::new();
     // Skip entries without a creation time. They were derived from lvols, which may be left over from failed snapshot
     // attempts.
     let entries =
         description.snapshots.iter().filter(|(uuid, entry)| entry.created_at.is_some() && lvols.contains_key(*uuid));
     let restore = |(uuid, entry): (&String, &SnapshotDescription)| match find_snapshot(observed, volume, uuid) {
-        None => vec![create_snapshot(observed, volume, (uuid, entry), &mut names)],
+        None if deleted.contains(uuid) => Vec::new(),
+        None => {
+            // The cached volume may not show yet that the snapshot was deleted while this replica was unavailable.
+            let confirm = observed.volumes.get(volume).map(|volume| Action::Confirm { object: volume.reference() });
+            confirm.into_iter().chain([create_snapshot(observed, volume, (uuid, entry), &mut names)]).collect()
+        }
         Some(old) if old.spec.adopted_uuid.is_empty() || old.is_deleting() => Vec::new(),
         Some(old) => {
             let mut new = old.clone();

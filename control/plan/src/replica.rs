@@ -117,6 +117,7 @@ impl Pass<'_> {
                 (uuid.clone(), SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error })
             };
             status.snapshots = Some(lvols.iter().map(copy).collect());
+            status.retained_bytes = seen.map_or(0, |seen| seen.retained_bytes);
         }
         if let Some(seen) = seen {
             status.facts.clone_from(&seen.facts);
@@ -417,8 +418,9 @@ impl Pass<'_> {
     /// cache. That snapshot may have just been taken, and the replica may hold its last copy.
     fn unknown_snapshots_until(&self, seen: &AgentReplica) -> Option<Timestamp> {
         let objects = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
-        let known: BTreeSet<String> =
+        let mut known: BTreeSet<String> =
             objects.filter_map(|object| object.status.as_ref()).flat_map(snapshot::all_names).collect();
+        known.extend(snapshot::deleted::pending(self.observed, &self.replica.spec.volume_name));
         let due = patch::after(self.replica.metadata.deletion_timestamp.as_ref()?.0, CACHE_DELAY_SECONDS);
         (self.now < due && seen.snapshots.iter().flatten().any(|(uuid, _)| !known.contains(uuid))).then_some(due)
     }

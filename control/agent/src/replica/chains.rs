@@ -59,6 +59,7 @@ pub(super) struct Located {
 impl Owner {
     /// Starts or resumes a copy.
     pub(super) async fn copy(&mut self, request: CopyRequest, copier: Copier) -> Result<(), AgentError> {
+        self.reinstate(&request.snapshot).await?;
         let record = self.known_record()?.clone();
         let snapshot = request.snapshot;
         let is_data = wants_data(&record, snapshot);
@@ -215,7 +216,7 @@ impl Owner {
     }
 
     /// Queues a rebase of the other children of `base` onto the copied snapshot. This makes the chain linear again,
-    /// which matters because a snapshot with more than one child cannot be deleted.
+    /// which matters because the space of a deleted snapshot is freed only when it has at most one child.
     async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
         let record = self.known_record()?;
         let is_own = |lvol: &String| {
@@ -319,6 +320,7 @@ impl Owner {
 
     /// Locates a snapshot and its base for a copy by another agent.
     pub(super) fn locate(&self, snapshot: &Uuid, base: Option<&Uuid>) -> Result<Located, AgentError> {
+        self.require_not_retained(snapshot)?;
         let disk = self.require_disk()?;
         self.data_lvol(self.known_record()?)?;
         let alias = |snapshot: &Uuid| disk.lvol_alias(&self.snapshot_or_image(snapshot));

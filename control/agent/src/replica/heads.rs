@@ -89,6 +89,7 @@ impl Owner {
         self.check_owner(&record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
         self.data_lvol(&record)?;
+        self.require_not_retained(&request.snapshot)?;
         let head = request.head.to_string();
         let spare = record.heads.iter().find(|spare| spare.head == head);
         if record.head == head || spare.is_some_and(|spare| spare.left) {

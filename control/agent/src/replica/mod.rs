@@ -22,6 +22,7 @@ mod label;
 mod owner;
 mod permit;
 mod restore;
+mod retained;
 mod rollback;
 mod snapshots;
 mod verify;
@@ -473,7 +474,7 @@ impl Replicas {
         Ok(export)
     }
 
-    /// Deletes a snapshot. Succeeds if it does not exist.
+    /// Deletes a snapshot. Succeeds if it does not exist. The space of one with several children is freed later.
     ///
     /// # Errors
     /// See [`AgentError`].

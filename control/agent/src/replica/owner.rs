@@ -46,6 +46,7 @@ use super::export::Lvols;
 use super::flatten::Flattening;
 use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::permit::{Permit, read_superblock};
+use super::retained::RETAINED_CHECK_INTERVAL;
 use super::snapshots::Listing;
 use super::{
     DesiredReplica, HeadRequest, Promotion, ReplicaContext, Replicas, SnapshotRequest, export, foreign, host_nqn,
@@ -190,6 +191,7 @@ impl Owner {
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
         let [mut retry_timer, mut cleanup_timer, mut rebase_timer, mut flatten_timer] = [const { Timer(None) }; 4];
+        let mut retained_timer = Timer(None);
         loop {
             self.end_if_gone().await;
             if exit_without_record && self.record.is_none() {
@@ -201,6 +203,7 @@ impl Owner {
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
+            let has_retained = ready && self.has_retained();
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => {
@@ -218,7 +221,11 @@ impl Owner {
                     self.tell();
                 }
                 () = retry_timer.fire(retry, RETRY) => self.settle().await,
-                () = cleanup_timer.fire(has_spares, HEAD_CLEANUP_INTERVAL) => self.delete_obsolete_heads().await,
+                () = cleanup_timer.fire(has_spares, HEAD_CLEANUP_INTERVAL) => {
+                    self.delete_obsolete_heads().await;
+                    self.free_retained().await;
+                }
+                () = retained_timer.fire(has_retained, RETAINED_CHECK_INTERVAL) => self.free_retained().await,
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
                 () = rebase_timer.fire(ready && !self.over.is_empty(), REBASE_PAUSE) => self.rebase_step().await,
                 () = flatten_timer.fire(pause.is_some(), pause.unwrap_or_default()) => self.flatten_step().await,
@@ -281,6 +288,7 @@ impl Owner {
                 self.delete_obsolete_heads().await;
                 let _ = reply.send(self.delete_snapshot(&snapshot).await);
                 self.refresh_snapshots().await;
+                self.free_retained().await;
             }
             Command::Snapshots { reply } => {
                 let _ = reply.send(self.list_snapshots().await);
@@ -937,6 +945,7 @@ impl Owner {
             volatile,
             boot_id,
             snapshots: self.listing.told.clone(),
+            retained_bytes: self.listing.retained_bytes,
             head: record.map(|record| record.head.clone()).unwrap_or_default(),
             head_parent: record.map(|record| record.head_parent.clone()).unwrap_or_default(),
             source_snapshot: record

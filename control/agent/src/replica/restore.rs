@@ -115,8 +115,8 @@ pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, 
     record.part.take_if(|part| lvols.iter().all(|lvol| lvol.uuid != part.lvol));
 }
 
-/// Derives a record from the lvols. The UUID, activated epoch, description, facts and sequence number are taken from
-/// the `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
+/// Derives a record from the lvols. The UUID, activated epoch, description, facts, retained snapshots and sequence
+/// number are taken from the `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
 pub(super) async fn derive(
     disk: &ReadyDisk,
     replica: &str,
@@ -172,6 +172,7 @@ pub(super) async fn derive(
         head_unconfirmed: true,
         description: description.to_json(),
         facts: outdated.and_then(|old| old.facts.clone()),
+        retained: outdated.map(|old| old.retained.clone()).unwrap_or_default(),
         sequence: outdated.map_or(0, |old| old.sequence),
         ..ReplicaRecord::default()
     }))
@@ -188,8 +189,8 @@ pub(super) async fn describe_unknown_snapshots(
         snapshots.filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
     let mut description = VolumeDescription::parse(&record.description);
     let data = record.lvol.filter(|data| lvols.iter().any(|lvol| lvol.uuid == *data));
-    let Some(data) = data.filter(|_| own.iter().any(|(id, _)| !description.snapshots.contains_key(&id.to_string())))
-    else {
+    let is_unknown = |id: &Uuid| !record.retained.contains(id) && !description.snapshots.contains_key(&id.to_string());
+    let Some(data) = data.filter(|_| own.iter().any(|(id, _)| is_unknown(id))) else {
         return Ok(());
     };
     let mut tree = SnapshotTree::new();
@@ -198,6 +199,9 @@ pub(super) async fn describe_unknown_snapshots(
     }
     let newest = disk.plane.client.relatives_of(&data.to_string()).await?.base_snapshot;
     describe_tree(&mut description, &tree, newest.as_deref(), record);
+    for deleted in &record.retained {
+        description.snapshots.remove(&deleted.to_string());
+    }
     record.description = description.to_json();
     record.labeled = false;
     Ok(())

@@ -31,6 +31,8 @@ pub(super) struct Listing {
     pub(super) told: Option<pb::ListReplicaSnapshotsResponse>,
     /// The value of [`ReadyDisk::opening`] when the snapshots were listed, or `None` if the list is outdated.
     pub(super) of: Option<Uuid>,
+    /// Space of the deleted snapshots that the list omits (see `retained`).
+    pub(super) retained_bytes: u64,
 }
 
 impl Owner {
@@ -47,11 +49,13 @@ impl Owner {
         {
             tracing::warn!(replica = %self.name, %error, "cannot finish interrupted snapshot copies yet");
         }
-        match self.list_snapshots().await {
-            Ok(mut snapshots) => {
+        let listed = self.list_snapshots().await;
+        let retained = self.retained_bytes().await;
+        match listed.and_then(|snapshots| Ok((snapshots, retained?))) {
+            Ok((mut snapshots, retained_bytes)) => {
                 snapshots.sort_by(|a, b| a.snapshot.cmp(&b.snapshot));
                 let told = Some(pb::ListReplicaSnapshotsResponse { snapshots });
-                self.listing = Listing { told, of: Some(opening) };
+                self.listing = Listing { told, of: Some(opening), retained_bytes };
             }
             Err(error) => tracing::debug!(replica = %self.name, %error, "its snapshots cannot be listed now"),
         }
@@ -66,7 +70,7 @@ impl Owner {
         // If this replica is copying or has copied the snapshot, other replicas took it earlier, so this request is
         // stale.
         let is_being_copied = record.part.as_ref().is_some_and(|part| part.snapshot == request.snapshot);
-        if is_being_copied || record.copied.contains(&request.snapshot) {
+        if is_being_copied || record.copied.contains(&request.snapshot) || record.retained.contains(&request.snapshot) {
             return Err(AgentError::Exists(conflict()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
@@ -86,17 +90,22 @@ impl Owner {
         if record.part.is_some_and(|part| part.snapshot == *snapshot || part.base == Some(*snapshot)) {
             self.discard_part(&disk).await?;
         }
+        if self.retain_if_shared(&disk, snapshot).await? {
+            return Ok(());
+        }
         let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
         disk.plane.client.bdev_lvol_delete(&alias).await?;
         let mut record = self.known_record()?.clone();
-        if record.copied.remove(snapshot) { self.save(record).await } else { Ok(()) }
+        let was_retained = record.retained.remove(snapshot);
+        if record.copied.remove(snapshot) || was_retained { self.save(record).await } else { Ok(()) }
     }
 
     pub(super) async fn list_snapshots(&self) -> Result<Vec<pb::ReplicaSnapshot>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?;
         self.data_lvol(record)?;
-        let found = self.find_snapshots(&disk).await?;
+        let mut found = self.find_snapshots(&disk).await?;
+        found.retain(|(snapshot, _)| !record.retained.contains(snapshot));
         let describe = |(snapshot, lvol): (Uuid, Lvol)| pb::ReplicaSnapshot {
             snapshot: snapshot.to_string(),
             allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes),
@@ -138,7 +147,7 @@ impl Owner {
         Ok(())
     }
 
-    async fn find_snapshots(&self, disk: &ReadyDisk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {
+    pub(super) async fn find_snapshots(&self, disk: &ReadyDisk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {
         let lvols = disk.plane.client.lvols_of(&disk.store).await?;
         let named = |lvol: Lvol| Some((snapshot_of_lvol(&self.name, &lvol.name)?, lvol));
         Ok(lvols.into_iter().filter_map(named).collect())

@@ -274,6 +274,9 @@ pub struct ReplicaRecord {
     /// Missed snapshots that were copied later.
     #[serde(default)]
     pub copied: BTreeSet<Uuid>,
+    /// Deleted snapshots whose lvols remain because they have several children.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retained: BTreeSet<Uuid>,
     /// The description of its volume as JSON; see [`addax_api::description`].
     #[serde(default)]
     pub description: String,

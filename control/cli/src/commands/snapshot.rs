@@ -78,6 +78,9 @@ pub enum SnapshotCommand {
         timeout: u64,
     },
     /// Delete a snapshot. Data that later snapshots or the volume still need is kept.
+    ///
+    /// If the snapshot has several children, as after a revert, its space is freed when only one of them remains.
+    /// `addax snapshot tree` shows that space.
     #[command(visible_alias = "rm", after_help = "Example: addax snapshot delete before-upgrade --yes")]
     Delete {
         /// Name of the snapshot.
@@ -117,12 +120,16 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
         }
         SnapshotCommand::Tree { volume } => {
             let found = existing::<Volume>(client, &volume).await?;
-            let record = found.status.and_then(|status| status.config).unwrap_or_default().snapshots;
+            let status = found.status.unwrap_or_default();
+            let mut record = status.config.unwrap_or_default().snapshots;
+            if let Some(deleted) = status.deleted_snapshots.get(&record.head_parent) {
+                record.head_parent.clone_from(&deleted.parent);
+            }
             let volumes = list::<Volume>(client).await?;
             let mut tree = tree(&of(client, Some(&volume)).await?, &record);
             add_clones(&mut tree, &volumes);
             match cx.format {
-                Format::Table => print!("{}", draw(&volume, &tree)),
+                Format::Table => print!("{}{}", draw(&volume, &tree), retained_note(status.retained_bytes)),
                 _ => cx.print(&[], &tree, |_| Vec::new())?,
             }
             Ok(())
@@ -152,6 +159,17 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// Explains the space that deleted snapshots still occupy, if any.
+fn retained_note(bytes: i64) -> String {
+    if bytes == 0 {
+        return String::new();
+    }
+    let size = output::bytes(bytes);
+    format!(
+        "\nDeleted snapshots still hold {size} that several branches share. It is freed when only one branch needs it.\n"
+    )
 }
 
 /// Generates a snapshot name that is a valid label even for the longest volume name.

@@ -95,6 +95,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         disk: replica.disk,
         size_bytes: bytes(replica.size_bytes),
         allocated_bytes: bytes(replica.allocated_bytes),
+        retained_bytes: bytes(replica.retained_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
         corrupt_source: replica.corrupt_source,

@@ -421,6 +421,7 @@ mod tests {
             disk: String::new(),
             size_bytes: 1 << 20,
             allocated_bytes: 0,
+            retained_bytes: 0,
             state,
             message: String::new(),
             address: None,

@@ -12,6 +12,7 @@ use addax_api::backing_image::COPY_PREFIX;
 use addax_api::description::{SnapshotDescription, VolumeDescription};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::recovery::RecordSummary;
+use addax_api::snapshot::{DELETED_SNAPSHOTS_MAX, DeletedSnapshot};
 use addax_api::volume::Adoption;
 use addax_api::{NAMESPACE, Orphan, ResourceExt, Volume, VolumeSpec};
 
@@ -140,7 +141,19 @@ impl<'a> FoundVolume<'a> {
         }
     }
 
-    /// The snapshots by UUID, each with the replicas that hold it.
+    /// The deleted snapshots that the newest descriptions remember. There can be several such descriptions, because the
+    /// membership record of a detached volume does not change when a replica becomes unavailable.
+    pub fn deleted_snapshots(&self) -> BTreeMap<String, DeletedSnapshot> {
+        let newest = self.replicas.iter().filter(|replica| replica.description.record.as_ref() == self.record());
+        let mut all: BTreeMap<String, DeletedSnapshot> = BTreeMap::new();
+        for (uuid, entry) in newest.flat_map(|replica| &replica.description.deleted_snapshots) {
+            all.entry(uuid.clone()).or_insert_with(|| entry.clone()).pending |= entry.pending;
+        }
+        all.into_iter().take(DELETED_SNAPSHOTS_MAX).collect()
+    }
+
+    /// The snapshots by UUID, each with the replicas that hold it. Those that were deleted while a replica was
+    /// unavailable are omitted.
     pub fn snapshots(&self) -> BTreeMap<&str, (&SnapshotDescription, Vec<&'a str>)> {
         let mut all: BTreeMap<&str, (&SnapshotDescription, Vec<&str>)> = BTreeMap::new();
         // An entry without a creation time was derived from an lvol, not written by a manager. That lvol may be left
@@ -158,6 +171,8 @@ impl<'a> FoundVolume<'a> {
                 }
             }
         }
+        let deleted = self.deleted_snapshots();
+        all.retain(|uuid, _| !deleted.get(*uuid).is_some_and(|entry| entry.pending));
         all
     }
 

@@ -258,6 +258,25 @@ fn rule_26_a_snapshot_that_a_restored_api_server_does_not_know_gets_its_object_b
 }
 
 #[test]
+fn a_snapshot_that_was_deleted_while_a_replica_was_unavailable_is_not_adopted() {
+    let mut seen = cluster(3);
+    let away = seen.agents.remove("n1").unwrap();
+    seen.edit::<Snapshot>("s", |snapshot| {
+        crate::model::patch::hold(&mut snapshot.metadata);
+        snapshot.metadata.deletion_timestamp = Some(Time(at(0)));
+    });
+    for name in &ALL[1..] {
+        stored(&mut seen, name).snapshots = Some(BTreeMap::new());
+    }
+    run(&mut seen);
+    assert!(seen.snapshots.is_empty());
+    seen.agents.insert("n1".to_owned(), away);
+    disaster(&mut seen, &[]);
+    recovery(&adopt(&mut seen, ALL[0]));
+    assert!(seen.snapshots.is_empty() && status(&seen).deleted_snapshots[SNAPSHOT].pending);
+}
+
+#[test]
 fn rule_30_a_snapshot_that_is_recreated_without_its_status_is_not_taken_again() {
     let mut seen = cluster(3);
     seen.edit::<addax_api::Snapshot>("s", |snapshot| {

@@ -97,7 +97,9 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
     let holders: Vec<(String, String)> =
         status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect();
     let parent = observed.snapshots.get(&status.parent).and_then(usable).map(|(_, parent)| parent);
-    if let Some(parent) = parent.filter(|parent| replica.spec.full_clone_of.is_empty() && has(parent, &own)) {
+    let sibling = crate::snapshot::deleted::sibling(observed, &replica.spec.volume_name, status);
+    let bases = sibling.into_iter().chain(parent);
+    for parent in bases.filter(|parent| replica.spec.full_clone_of.is_empty() && has(parent, &own)) {
         let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(parent, name)).cloned().collect();
         if !both.is_empty() {
             return Some((parent.uuid.clone(), both));

@@ -288,6 +288,8 @@ pub struct AgentReplica {
     pub size_bytes: i64,
     /// Bytes that its head occupies on its disk, excluding snapshots.
     pub allocated_bytes: i64,
+    /// Bytes that deleted snapshots occupy, because several children still share their data.
+    pub retained_bytes: i64,
     /// Whether no engine has ever activated it, so that it holds no volume data.
     pub fresh: bool,
     /// UUID of the snapshot that it was cloned from; empty if it was created empty.

@@ -22,11 +22,14 @@
 //! - A replica counts as a holder only if the membership record listed it for the snapshot, or if it has copied the
 //!   whole snapshot from a holder ([`chain`]). Data that other replicas store under the snapshot's UUID does not count
 //!   (ADR 14).
-//! - The Snapshot object is removed only after all data that the agents have reported for it has been deleted.
+//! - The Snapshot object is removed only after every replica that has reported its data has deleted it, or is
+//!   unavailable and will delete it because the volume remembers the deletion ([`deleted`]). A replica hides a snapshot
+//!   that has several children, and frees its space later.
 //!
 //! *Failures.* Failed attempts are retried indefinitely with a growing backoff. The `Ready` condition reports why the
 //! snapshot has not been taken yet.
 
+pub(crate) mod deleted;
 mod take;
 
 use std::collections::BTreeSet;
@@ -78,6 +81,7 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
     if observed.volumes.get(volume).is_some_and(Volume::is_adopting) {
         return names;
     }
+    names.extend(deleted::pending(observed, volume));
     for snapshot in observed.snapshots.of_volume(volume) {
         let Some(status) = status(snapshot) else { continue };
         names.extend(status.abandoned.iter().cloned());
@@ -141,8 +145,8 @@ impl<'a> Pass<'a> {
     /// Updates the status of a taken snapshot from what the replicas report.
     fn follow(&self, new: &mut Snapshot) -> Vec<Action> {
         let status = new.status.get_or_insert_default();
-        let parent = self.parent(status);
-        status.parent = parent;
+        let parent = deleted::parent(self.observed, self.volume_name(), status);
+        status.parent = parent.map(|(parent, _)| parent.name_any()).unwrap_or_default();
         let taken_at = status.created_at.clone().map_or(self.now, |time| time.0);
         let due = patch::after(taken_at, REPORT_TIMEOUT_SECONDS);
         let uuid = status.uuid.clone();
@@ -181,55 +185,6 @@ impl<'a> Pass<'a> {
         if unseen && due > now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 
-    /// Returns the snapshot's parent, if any: the latest earlier snapshot of the same head, or else the snapshot from
-    /// which that head was created. Ancestors that are being deleted are skipped.
-    fn parent(&self, own: &SnapshotStatus) -> String {
-        let kept = |(other, status): &(&Snapshot, &SnapshotStatus)| !other.is_deleting() && status.is_taken();
-        let older = self
-            .siblings()
-            .filter(kept)
-            .filter(|(_, status)| status.head == own.head && status.tree_version < own.tree_version);
-        if let Some((other, _)) = older.max_by_key(|(_, status)| status.tree_version) {
-            return other.reference().name;
-        }
-        let mut name = own.parent.clone();
-        if let Some((other, _)) =
-            self.siblings().find(|(_, status)| !own.head_parent.is_empty() && status.uuid == own.head_parent)
-        {
-            name = other.reference().name;
-        }
-        // Each step moves to a lower version, so the loop terminates even if the objects are inconsistent.
-        let mut version = own.tree_version;
-        while let Some((other, status)) = self.siblings().find(|(other, _)| other.metadata.name.as_ref() == Some(&name))
-        {
-            if !other.is_deleting() && status.is_taken() && status.tree_version < version {
-                return name;
-            }
-            if status.tree_version >= version {
-                break;
-            }
-            version = status.tree_version;
-            name.clone_from(&status.parent);
-        }
-        String::new()
-    }
-
-    /// Returns the snapshot's children, which are other snapshots and possibly the volume head. A replica can delete a
-    /// snapshot only if the snapshot has at most one child.
-    fn children(&self, volume: &Volume) -> Vec<String> {
-        let own = self.snapshot.reference().name;
-        let grown = self.siblings().filter(|(_, status)| status.is_taken() && status.parent == own);
-        let mut names: Vec<String> = grown.map(|(other, _)| format!("snapshot {}", other.reference().name)).collect();
-        let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
-        let (head, of) = config.map(|config| (&config.snapshots.head, &config.snapshots.head_parent)).unzip();
-        let uuid = self.snapshot.status.as_ref().map(|status| &status.uuid);
-        let none_since = self.siblings().all(|(_, status)| !status.is_taken() || Some(&status.head) != head);
-        if uuid.is_some_and(|uuid| !uuid.is_empty()) && of == uuid && none_since {
-            names.push("the volume head".to_owned());
-        }
-        names
-    }
-
     /// Removes the finalizer once no replica has data of the snapshot.
     fn delete(&self, new: &mut Snapshot) -> Vec<Action> {
         if !patch::is_held(&self.snapshot.metadata) {
@@ -258,12 +213,11 @@ impl<'a> Pass<'a> {
         let members = config.map(|config| config.in_sync.as_slice()).unwrap_or_default();
         let copies = status.is_taken() && members.iter().any(|name| !status.replicas.contains_key(name));
         let unsure = (status.attempt.is_some() || copies) && due > self.now;
-        if left.is_empty() && !unsure {
+        if left.is_empty() && !unsure && deleted::is_recorded(self.observed, self.volume_name(), self.name) {
             condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
             patch::release(&mut new.metadata);
             return Vec::new();
         }
-        let children = self.children(volume);
         let clones: Vec<String> = source::clones(self.observed, &status.uuid).into_iter().collect();
         let message = if is_reverting_to(volume, &status.uuid) {
             "the volume is being reverted to this snapshot".to_owned()
@@ -275,15 +229,10 @@ impl<'a> Pass<'a> {
                 "the snapshot backs the volumes {clones}, and is deleted after them; `addax volume \
                  flatten {first}` makes a volume independent"
             )
-        } else if left.is_empty() {
+        } else if left.is_empty() && unsure {
             "waiting for the agents to report any data left by an attempt".to_owned()
-        } else if children.len() > 1 {
-            let children = children.join(" and ");
-            let volume = self.volume_name();
-            format!(
-                "the snapshot has more than one child ({children}), and is deleted when only one remains; \
-                 `addax snapshot tree {volume}` shows the branches"
-            )
+        } else if left.is_empty() {
+            "waiting for the volume and the snapshot's children to record the deletion".to_owned()
         } else {
             let names: Vec<String> = left.iter().map(|replica| replica.name_any()).collect();
             let why = left.iter().find_map(|replica| self.deletion_obstacle(replica, status));
@@ -306,10 +255,11 @@ impl<'a> Pass<'a> {
         Some(format!(": {} reports: {error}; {remedy}", health::named(replica)))
     }
 
-    /// The replicas that have, or may have, data of the snapshot.
+    /// The replicas that have, or may have, data of the snapshot, except those that will delete it when they return.
     fn left(&self, overdue: bool) -> Vec<&'a Replica> {
         let status = self.snapshot.status.clone().unwrap_or_default();
         let names = all_names(&status);
+        let is_pending = deleted::pending(self.observed, self.volume_name()).contains(&status.uuid);
         let mut left = Vec::new();
         for replica in self.observed.replicas.of_volume(self.volume_name()) {
             let name = replica.reference().name;
@@ -317,7 +267,8 @@ impl<'a> Pass<'a> {
             let holder = status.replicas.get(&name);
             let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.reported, overdue));
             let down = state_of(replica) != InstanceState::Running;
-            if has || may_have || (down && self.may_have_attempts(replica, &status)) {
+            let is_deferred = down && is_pending && allocated(replica, &status.uuid).is_some();
+            if ((has || may_have) && !is_deferred) || (down && self.may_have_attempts(replica, &status)) {
                 left.push(replica);
             }
         }

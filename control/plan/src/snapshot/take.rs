@@ -269,7 +269,8 @@ impl<'a> Pass<'a> {
             );
             return Err(wait(SnapshotReason::LimitReached, message));
         }
-        let bytes: i64 = taken.iter().map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
+        let retained = volume.status.as_ref().filter(|_| !volume.is_standby()).map_or(0, |own| own.retained_bytes);
+        let bytes: i64 = taken.iter().map(|status| status.allocated_bytes).fold(retained, i64::saturating_add);
         let size_max = volume.spec.snapshot_max_size;
         if size_max > 0 && bytes >= size_max {
             let message = format!(

@@ -171,6 +171,11 @@ fn there_are_limits_by_count_and_by_size() {
     };
     assert!(refused(&full(|volume| volume.spec.snapshot_max_count = 2)).contains("has 2 snapshots; 2 are allowed"));
     assert!(refused(&full(|volume| volume.spec.snapshot_max_size = 100)).contains("hold 100 bytes; 100 are allowed"));
+    let retaining = full(|volume| {
+        volume.spec.snapshot_max_size = 101;
+        volume.status.as_mut().unwrap().retained_bytes = 1;
+    });
+    assert!(refused(&retaining).contains("hold 101 bytes"));
     let by_setting = full(|_| ()).with(setting("snapshot-max-count", "1"));
     assert!(refused(&by_setting).contains("1 are allowed"));
     for free in [full(|volume| volume.spec.snapshot_max_count = 3), full(|volume| volume.spec.snapshot_max_size = 101)]

@@ -272,6 +272,7 @@ impl AgentBuilder {
             address: Some(address(name).data()),
             size_bytes: 1 << 20,
             allocated_bytes: 0,
+            retained_bytes: 0,
             fresh,
             source: String::new(),
             snapshots: Some(BTreeMap::new()),

@@ -135,6 +135,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
             waiting => waiting,
         })?;
     }
+    pass.status().deleted_snapshots = found.deleted_snapshots();
     restore_snapshots(pass, &found)?;
     super::sectors::adopt(pass, &found);
     if let Some(forced) = forced {

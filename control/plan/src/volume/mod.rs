@@ -94,6 +94,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (paths, next_controller_id_range) = crate::paths::wanted(observed, &pass.new, now);
     pass.status().paths = paths;
     pass.status().next_controller_id_range = next_controller_id_range;
+    if let Some(entries) = crate::snapshot::deleted::entries(observed, name) {
+        pass.status().deleted_snapshots = entries;
+    }
     recurring_run::step(&mut pass);
     pass.finish()
 }

@@ -45,11 +45,13 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
         message.extend(unhealthy.take(3).map(|problem| format!("; {problem}")));
     }
     let used = pass.in_sync(config).filter_map(|replica| replica.status.as_ref()).map(|own| own.used_bytes()).max();
+    let retained = pass.in_sync(config).filter_map(|replica| Some(replica.status.as_ref()?.retained_bytes)).max();
     let reason = if healthy < wanted { "Degraded" } else { "Complete" };
     pass.set_condition(CONDITION_REDUNDANT, healthy >= wanted, reason, &message);
     let status = pass.status();
     status.robustness = robustness;
     status.used_bytes = used.unwrap_or(status.used_bytes);
+    status.retained_bytes = retained.unwrap_or(status.retained_bytes);
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
 }
 

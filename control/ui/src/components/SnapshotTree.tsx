@@ -39,6 +39,8 @@ function Entry({ volume, snapshot }: { volume: Volume; snapshot: Snapshot }) {
   );
 }
 
+const retainedNote = (size: number) => `Deleted snapshots still hold ${bytes(size)} that several branches share.`;
+
 export const SnapshotTree = ({ volume, snapshots }: { volume: Volume; snapshots: Snapshot[] }) => (
   <ul className="tree" tabIndex={0} aria-label="Snapshot tree">
     {snapshotTree(volume, snapshots).map((row) => (
@@ -47,9 +49,12 @@ export const SnapshotTree = ({ volume, snapshots }: { volume: Volume; snapshots:
         {row.snapshot ? (
           <Entry volume={volume} snapshot={row.snapshot} />
         ) : (
-          <Text size="sm" fw={600}>
-            Volume head
-          </Text>
+          <div>
+            <Text size="sm" fw={600}>
+              Volume head
+            </Text>
+            {!!volume.status?.retainedBytes && <Note>{retainedNote(volume.status.retainedBytes)}</Note>}
+          </div>
         )}
       </li>
     ))}

@@ -96,9 +96,10 @@ export function snapshotTree(volume: Volume, snapshots: Snapshot[]): TreeRow[] {
   const kept = taken.filter((snapshot) => !snapshot.metadata.deletionTimestamp);
   const record = volume.status?.config?.snapshots;
   // The head's parent is the latest snapshot since the last revert, or otherwise the snapshot to which the volume was reverted.
+  const origin = volume.status?.deletedSnapshots?.[record?.headParent ?? ""]?.parent ?? record?.headParent;
   const headParent =
     kept.findLast(({ status }) => (status?.head ?? "") === (record?.head ?? "")) ??
-    kept.find(({ status }) => status?.uuid === record?.headParent);
+    kept.find(({ status }) => status?.uuid === origin);
   // A parent has a lower version than its child, so the recursion ends even if the objects form a cycle.
   const parents = new Map(
     taken.map((child) => [

@@ -150,6 +150,36 @@ fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
 }
 
 #[test]
+fn a_snapshot_with_several_children_is_deleted_and_its_space_is_freed_with_the_other_branch() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let retained = |volume: &Value| volume["status"]["retainedBytes"].as_i64().unwrap_or(0);
+    run("volume create data --size 64MiB --replicas 1");
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    let log = cluster.dir().join("writes.log");
+    take(&cluster, "root");
+    write(&target, &log, "1s");
+    take(&cluster, "fork");
+    take(&cluster, "branch");
+    run("volume detach data");
+    run("snapshot revert data fork --yes");
+
+    run("snapshot delete fork --yes");
+    cluster.wait(VOLUME, "retaining the deleted snapshot", |volume| retained(volume) > 0).unwrap();
+    take(&cluster, "fork");
+    let parents: Vec<Value> = snapshots(&cluster).iter().map(|found| found["status"]["parent"].clone()).collect();
+    assert_eq!(parents[1..], ["root", "root"]);
+
+    // The replica remembers the deletion across a restart.
+    cluster.kill_node("node-1").unwrap();
+    cluster.start_node("node-1").unwrap();
+    run("snapshot delete branch --yes --timeout 120");
+    cluster.wait(VOLUME, "freeing the deleted snapshot", |volume| retained(volume) == 0).unwrap();
+    assert_eq!(snapshots(&cluster).len(), 2);
+    cluster.attach(VOLUME, "node-1", 60).unwrap().check(&log, &[]).unwrap();
+}
+
+#[test]
 fn a_full_clone_is_a_volume_of_its_own() {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create(VOLUME, 64).unwrap();

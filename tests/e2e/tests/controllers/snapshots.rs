@@ -47,16 +47,15 @@ fn the_chain_closes_over_a_deleted_snapshot(c: &mut Cluster) {
     c.status(S, json!({"parent": "a"}));
 }
 
-fn a_snapshot_goes_after_all_replicas_have_deleted_it(c: &mut Cluster) {
+fn a_replica_that_returns_deletes_a_snapshot_whose_object_is_gone(c: &mut Cluster) {
     c.serve("12");
     c.snapshot("s");
     c.count("replicas", json!({"status": {"snapshots": {c.get(S)["status"]["uuid"].as_str().unwrap(): {}}}}), 2);
     c.lose("n2");
     c.delete(S);
     c.snapshots_on("2");
-    c.says(S, "DeletionBlocked", "RemovingReplicas", "n2");
-    c.bring("n2");
     c.until(S, GONE);
+    c.bring("n2");
     c.snapshots_on("");
 }
 
@@ -248,7 +247,7 @@ scenarios![
     a_snapshot_waits_for_its_volume_and_needs_no_attachment,
     the_attempt_after_a_failed_one_has_another_name,
     the_chain_closes_over_a_deleted_snapshot,
-    a_snapshot_goes_after_all_replicas_have_deleted_it,
+    a_replica_that_returns_deletes_a_snapshot_whose_object_is_gone,
     snapshots_are_limited_by_count,
     snapshots_are_limited_by_size,
     a_replica_gets_the_snapshot_that_it_has_missed,

@@ -201,6 +201,9 @@ async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_is_fully_
     // Deleting the snapshot does not change the volume's contents.
     change(&cluster, &load).await;
     delete(&cluster, taken).await;
+    for number in 0..NODES {
+        wait_for_one_head(&cluster, number).await;
+    }
     cluster.run_load(&load, "log", &CHECK).await;
     heal(&cluster).await;
     cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;

@@ -262,7 +262,7 @@ fn snapshots_are_taken_one_after_the_other_and_go_with_all_that_they_left() {
 }
 
 #[test]
-fn a_snapshot_goes_from_a_node_that_was_down_once_it_is_back_and_its_object_waits_for_that() {
+fn a_node_that_was_down_deletes_a_snapshot_when_it_returns_and_the_object_does_not_wait_for_that() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.want_snapshot();
@@ -273,11 +273,11 @@ fn a_snapshot_goes_from_a_node_that_was_down_once_it_is_back_and_its_object_wait
     (0..20).for_each(|_| _ = world.tick());
     world.delete(Kind::Snapshot, "s1");
     (0..40).for_each(|_| _ = world.tick());
-    assert!(world.truth.snapshots.get("s1").is_some());
+    assert!(world.truth.snapshots.get("s1").is_none());
     assert_eq!(world.snapshots.on.values().filter(|names| !names.is_empty()).count(), 1);
     world.power_on(&away);
     world.settle();
-    assert!(world.truth.snapshots.get("s1").is_none());
+    assert!(world.truth.snapshots.is_empty() && world.status("v").deleted_snapshots.is_empty());
     assert!(world.snapshots.on.values().all(BTreeSet::is_empty));
 }
 
