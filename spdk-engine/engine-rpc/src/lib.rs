@@ -16,6 +16,7 @@ mod config;
 mod event;
 pub mod frontend;
 pub mod lvol;
+pub mod lvstore;
 pub mod nvme;
 pub mod probe;
 pub mod request;

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_rpc::lvstore::LvstoreFormat;
 use futures::lock::Mutex;
 use mirror_core::{PromoteError, ReplicaFacts};
 use serde_json::{Value, json};
@@ -129,7 +130,7 @@ impl Replica {
     }
 
     async fn format(&self, core: &Core, site: &Site) -> Result<(), CallError> {
-        let store = json!({ "bdev_name": "disk", "lvs_name": "store", "cluster_sz": 1 << 20 });
+        let store = LvstoreFormat::for_new_disk(DISK_BYTES).create_params("disk", "store");
         self.call(core, site, "bdev_lvol_create_lvstore", store).await?;
         for (lvol, mib) in [("data", self.mib), ("meta", META_MIB)] {
             let lvol = json!({ "lvol_name": lvol, "size_in_mib": mib, "thin_provision": true, "lvs_name": "store" });

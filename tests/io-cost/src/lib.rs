@@ -23,6 +23,7 @@ use addax_engine::reactor::{CONTROL, Reactor};
 use addax_engine::rpc::Methods;
 use addax_engine::{bdev, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
+use engine_rpc::lvstore::LvstoreFormat;
 use serde_json::{Value, json};
 
 use host::Host;
@@ -193,7 +194,7 @@ impl Step {
         FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64))
             .and_then(|disk| self.nodes[node].app.registry().register(Arc::new(disk), Vec::new(), "uring"))
             .map_err(|error| Failed(format!("cannot create the disk of node {node}: {error}")))?;
-        let store = json!({ "bdev_name": "disk", "lvs_name": "store", "cluster_sz": 1 << 20, "clear_method": "unmap" });
+        let store = LvstoreFormat::for_new_disk(wire::DISK_BYTES as u64).create_params("disk", "store");
         self.rpc(node, "bdev_lvol_create_lvstore", store)?;
         for (name, mib) in [("data", DEVICE_MIB), ("meta", 4)] {
             let lvol = json!({ "lvs_name": "store", "lvol_name": name, "size_in_mib": mib, "thin_provision": true });
@@ -271,12 +272,13 @@ impl Step {
         }
     }
 
-    /// Writes the blocks of `io`, so that reads of a thin device reach the disk, and then runs `batches` batches.
+    /// Writes the blocks of `io`, so that reads of a thin device reach the disk, and then runs `batches` batches. The second
+    /// write of each block settles the journal record of the first, as in the steady state.
     ///
     /// # Errors
     /// As [`Self::run`].
     pub fn warm_up(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
-        self.run(host, &host::Workload { write: true, ..*io }, 1)?;
+        self.run(host, &host::Workload { write: true, ..*io }, 2)?;
         self.run(host, io, batches).map(drop)
     }
 

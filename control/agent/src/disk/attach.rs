@@ -23,27 +23,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
+use engine_rpc::lvstore::LvstoreFormat;
 use uuid::Uuid;
 
 use super::pci::Drive;
 use super::probe::{self, Content, ProbeError, Store};
-use super::{CLUSTER_BYTES, NotReady, health};
+use super::{NotReady, health};
 use crate::error::{AgentError, blocking};
 use crate::keys::Keys;
-use crate::rpc::{AttachParams, Lvstore, NewLvstore, RpcError};
+use crate::rpc::{AttachParams, Lvstore, RpcError};
 use crate::state::{BLOCK_SIZE, DiskRecord, Place};
 use crate::supervise::Plane;
 
 /// Deadline of connecting to a remote namespace.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// Metadata pages per 100 clusters. An lvol needs one page, plus one for every thousand clusters.
-const MD_PAGES_PER_100_CLUSTERS: u32 = 10;
-/// Minimum number of metadata pages. A disk with fewer clusters than this gets one page per cluster. Small disks need
-/// this minimum because every snapshot is an lvol and takes at least one page.
-const MD_PAGES_MIN: u64 = 2048;
-/// Growth limit of a new lvstore, in clusters per metadata page. Growth adds no metadata pages, and one page describes
-/// at most 512 clusters of one lvol.
-const GROWTH_CLUSTERS_PER_MD_PAGE: u64 = 100;
 
 /// Why a disk is not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -447,7 +440,10 @@ impl Attach<'_> {
             }
             None => {
                 let reason = if self.local().is_some() { DiskReason::Corrupted } else { DiskReason::DiskChanged };
-                let text = format!("cannot open an lvstore on the device; expected the lvstore {expected}");
+                let mut text = format!("cannot open an lvstore on the device; expected the lvstore {expected}");
+                if !self.plane.client.supports_journal().await? {
+                    text += ". The node's data plane predates journaled disks; upgrade it, and do not erase the disk";
+                }
                 Err(NotReady::lasting(reason, text).into())
             }
         }
@@ -619,17 +615,14 @@ impl Attach<'_> {
             );
             return Err(NotReady::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
-        let clusters = self.size().await? / CLUSTER_BYTES;
-        let md_pages_per_100_clusters = md_pages_per_100_clusters(clusters);
-        let md_pages = clusters * u64::from(md_pages_per_100_clusters) / 100;
-        let new = NewLvstore {
-            base_bdev: &base,
-            name,
-            cluster_bytes: CLUSTER_BYTES,
-            md_pages_per_100_clusters,
-            max_bytes: md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES,
+        let bytes = self.size().await?;
+        let format = if client.supports_journal().await? {
+            LvstoreFormat::for_new_disk(bytes)
+        } else {
+            tracing::warn!(disk = %self.record.desired.name, "the data plane predates journaled disks; using SPDK's format");
+            LvstoreFormat::spdk(bytes)
         };
-        let made = client.bdev_lvol_create_lvstore(&new).await;
+        let made = client.bdev_lvol_create_lvstore(&base, name, &format).await;
         made.map_err(|error| {
             NotReady::transient(DiskReason::FormatFailed, format!("cannot format the device: {error}"))
         })?;
@@ -687,12 +680,6 @@ impl Attach<'_> {
     }
 }
 
-/// Returns a metadata ratio that leaves a disk of this size enough pages for its lvols.
-fn md_pages_per_100_clusters(clusters: u64) -> u32 {
-    let least = (MD_PAGES_MIN * 100).div_ceil(clusters.max(1)).min(100);
-    u32::try_from(least).unwrap_or(MD_PAGES_PER_100_CLUSTERS).max(MD_PAGES_PER_100_CLUSTERS)
-}
-
 /// Returns the identity of a file. If the file is missing and `make` gives a size, creates it.
 fn file_identity(path: &Path, make: Option<u64>) -> Result<String, ProbeError> {
     match (probe::identity(path, false), make) {
@@ -741,7 +728,8 @@ mod tests {
             base_bdev: "d.d".to_owned(),
             total_data_clusters: 1,
             free_clusters: 1,
-            cluster_size: CLUSTER_BYTES,
+            cluster_size: 1 << 20,
+            md_pages: None,
         })
     }
 
@@ -810,13 +798,6 @@ mod tests {
         ] {
             let asked = format!("{:?} {:?} {seen:?}", record.desired, record.forming);
             assert_eq!(verdict(record, seen), expected, "{asked}");
-        }
-    }
-
-    #[test]
-    fn small_disks_have_metadata_space_for_many_lvols() {
-        for (clusters, pages) in [(0, 100), (256, 100), (4096, 50), (20_480, 10), (1 << 20, 10)] {
-            assert_eq!(md_pages_per_100_clusters(clusters), pages, "{clusters}");
         }
     }
 }

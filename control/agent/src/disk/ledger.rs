@@ -5,6 +5,8 @@
 //! reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a standby volume
 //! reserves twice its size, and its other lvols are not charged.
 //!
+//! On a journaled disk, snapshots must also leave enough metadata pages for every replica to be written in full.
+//!
 //! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] first lists the lvols. Then,
 //! under the lock, it adds the bytes of every [`Grant`] that was outstanding when the listing started or has been
 //! issued since. Space allocated under a grant is therefore counted at least once: in the listing, as a grant, or both.
@@ -19,8 +21,9 @@ use std::time::Duration;
 use addax_api::node::reservation_limit;
 use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvstore::CLUSTERS_PER_EXTENT_PAGE;
 
-use super::{ReadyDisk, Usage};
+use super::{MIB, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ReplicaRecord, lvol_prefixes, meta_lvol_name};
@@ -42,7 +45,10 @@ struct State {
     place: String,
     /// `None` if the disk has no limit.
     limit: Option<i64>,
-    is_measured: bool,
+    /// Capacity of the disk, or 0 until it has been measured.
+    size: i64,
+    /// Number of free metadata pages at the last measurement, if the disk is journaled and has a limit.
+    free_pages: Option<i64>,
     /// Names of the unmanaged lvols. They are not charged, because their space was already subtracted from the limit.
     unmanaged: BTreeSet<String>,
     /// The reservations, by the name of the replica.
@@ -71,8 +77,8 @@ pub enum Claim<'a> {
     /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
     /// dropped.
     Snapshot(&'a str),
-    /// At most the given number of bytes is copied into a snapshot. The grant may be smaller, but has at least one
-    /// cluster.
+    /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
+    /// of the cluster size and of 1 MiB, because a source in SPDK's format sends no less.
     Copy(u64),
 }
 
@@ -117,7 +123,8 @@ impl Ledger {
         let mut state = self.lock();
         state.place = format!("{node}/{}", disk.name);
         state.limit = limit;
-        state.is_measured = disk.size_bytes > 0;
+        state.size = signed(disk.size_bytes);
+        state.free_pages = limit.and(usage.md_pages).map(|pages| signed(pages.free));
         state.unmanaged = usage.unmanaged.iter().map(|lvol| lvol.name.clone()).collect();
     }
 
@@ -163,7 +170,7 @@ impl State {
     /// Admits or rejects a claim, given a listing of the lvols and the bytes of concurrent grants. Returns the bytes
     /// that are granted.
     fn admit(&mut self, lvols: &[Lvol], cluster: i64, concurrent: i64, claim: Claim<'_>) -> Result<i64, AgentError> {
-        if self.limit.is_some() && !self.is_measured {
+        if self.limit.is_some() && self.size == 0 {
             return Err(AgentError::Unavailable(format!("the space of disk {} has not been measured yet", self.place)));
         }
         let allocated = |lvol: &Lvol| signed(lvol.num_allocated_clusters).saturating_mul(cluster);
@@ -188,14 +195,14 @@ impl State {
                 let head = self.replicas.get(replica).filter(|has| !has.standby).map(|has| &has.head);
                 ("the snapshot", lvols.iter().find(|lvol| Some(&lvol.name) == head).map_or(0, allocated))
             }
-            Claim::Copy(most) => (
-                "copying the snapshot",
-                whole_clusters(signed(most), cluster).min(free / cluster * cluster).max(cluster),
-            ),
+            Claim::Copy(most) => {
+                let unit = whole_clusters(signed(MIB), cluster);
+                ("copying the snapshot", whole_clusters(signed(most), unit).min(free / unit * unit).max(unit))
+            }
         };
         if need > free {
-            let [need, free, limit, replicas, snapshots] =
-                [need, free, limit, replicas, snapshots].map(|bytes| bytes >> 20);
+            let need = need.unsigned_abs().div_ceil(MIB);
+            let [free, limit, replicas, snapshots] = [free, limit, replicas, snapshots].map(|bytes| bytes >> 20);
             return Err(AgentError::NoSpace(format!(
                 "{what} needs {need} MiB on disk {}, but only {free} MiB are unreserved: of the limit of {limit} MiB, replicas \
                  reserve {replicas} MiB and snapshots occupy {snapshots} MiB",
@@ -208,7 +215,40 @@ impl State {
             has.size = signed(size).max(has.size);
             return Ok(0);
         }
+        self.require_pages(what, replicas, cluster)?;
         self.granted = self.granted.wrapping_add(need);
         Ok(need)
+    }
+
+    /// Fails unless the free metadata pages could describe the `reserved` bytes of all replicas once more.
+    fn require_pages(&self, what: &str, reserved: i64, cluster: i64) -> Result<(), AgentError> {
+        let extents = reserved.min(self.size) / cluster / signed(CLUSTERS_PER_EXTENT_PAGE);
+        // Each replica has two lvols, each of which may need a partial extent page and a longer chain.
+        let needed = extents + 4 * signed(self.replicas.len() as u64);
+        match self.free_pages.filter(|free| *free <= needed) {
+            None => Ok(()),
+            Some(free) => Err(AgentError::NoSpace(format!(
+                "{what} needs metadata pages on disk {}, but only {free} are free, and replicas reserve {needed}",
+                self.place
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_27_snapshots_leave_the_metadata_pages_that_heads_need() {
+        let cluster = 128 << 10;
+        let mut state = State { limit: Some(4 << 30), size: 4 << 30, free_pages: Some(21), ..State::default() };
+        assert!(state.admit(&[], cluster, 0, Claim::Size("r", 1 << 30)).is_ok());
+        assert!(state.admit(&[], cluster, 0, Claim::Snapshot("r")).is_ok());
+        assert_eq!(state.admit(&[], cluster, 0, Claim::Copy(1)).ok(), Some(1 << 20));
+        state.free_pages = Some(20);
+        for claim in [Claim::Snapshot("r"), Claim::Copy(1)] {
+            assert!(matches!(state.admit(&[], cluster, 0, claim), Err(AgentError::NoSpace(_))));
+        }
     }
 }

@@ -65,8 +65,8 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 const REMOVE_DEADLINE: Duration = Duration::from_secs(50);
 /// Maximum number of disks per node.
 const DISKS_MAX: usize = 128;
-/// Cluster size of the lvstores that the agent creates, in bytes. Volume sizes are multiples of it.
-pub const CLUSTER_BYTES: u64 = 1 << 20;
+/// One mebibyte in bytes: the unit of volume sizes, and of lvol sizes in calls to the data plane.
+pub const MIB: u64 = 1 << 20;
 
 /// An open lvstore.
 #[derive(Clone, Debug)]

@@ -526,7 +526,9 @@ impl Owner {
         if !self.check_device(ready).await {
             return;
         }
-        let has_changed = used_bytes(store) != self.usage.used || self.settled_file_system() != self.usage.file_system;
+        let has_changed = used_bytes(store) != self.usage.used
+            || store.md_pages != self.usage.md_pages
+            || self.settled_file_system() != self.usage.file_system;
         if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
             self.measure().await;
         }
@@ -725,7 +727,15 @@ impl Owner {
         let size = bytes(store.total_data_clusters);
         let used = used_bytes(&store);
         let file_system = if used == self.usage.used { self.settled_file_system() } else { self.file_system };
-        Ok(Usage { size, used, file_system, allocated, snapshots, unmanaged: unmanaged.collect() })
+        Ok(Usage {
+            size,
+            used,
+            md_pages: store.md_pages,
+            file_system,
+            allocated,
+            snapshots,
+            unmanaged: unmanaged.collect(),
+        })
     }
 
     fn settled_file_system(&self) -> Option<FileSystem> {

@@ -130,11 +130,27 @@ impl Node {
 }
 
 #[tokio::test]
+async fn a_disk_gets_spdks_format_if_the_data_plane_predates_the_journal() {
+    use engine_rpc::lvstore::LvstoreFormat;
+    let node = node().await;
+    for (name, has_journal, format) in
+        [("old", false, LvstoreFormat::spdk(64 << 20)), ("new", true, LvstoreFormat::for_new_disk(64 << 20))]
+    {
+        node.with_plane(|plane| plane.has_journal = has_journal);
+        node.disks.put(node.desired(name, true)).await.unwrap();
+        let disk = node.until(name, "").await;
+        let calls = node.with_plane(|plane| plane.calls.clone());
+        let (_, params) = calls.iter().rfind(|(method, _)| method == "bdev_lvol_create_lvstore").unwrap();
+        assert_eq!(*params, format.create_params(params["bdev_name"].as_str().unwrap(), &disk.lvstore));
+    }
+}
+
+#[tokio::test]
 async fn new_file_is_created_formatted_once_and_reopened() {
     let node = node().await;
     node.disks.put(node.desired("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
-    assert!(!disk.uuid.is_empty() && disk.size_bytes == 64 << 20 && disk.cluster_bytes == CLUSTER_BYTES, "{disk:?}");
+    assert!(!disk.uuid.is_empty() && disk.size_bytes == 64 << 20 && disk.cluster_bytes == 1 << 20, "{disk:?}");
     assert!(disk.lvstore.starts_with("addax-"), "{disk:?}");
     node.disks.put(node.desired("d", true)).await.unwrap();
     node.restart().await;

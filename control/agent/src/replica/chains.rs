@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
 use super::owner::Owner;
-use crate::disk::{CLUSTER_BYTES, Claim, ReadyDisk};
+use crate::disk::{Claim, MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{
     Part, ReplicaRecord, head_of_lvol, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
@@ -129,7 +129,7 @@ impl Owner {
         }
         let lvol = match &base {
             Some(base) => client.bdev_lvol_clone(&base_name(base), &name).await?,
-            None => client.create_thin_lvol(&disk.store, &name, size.div_ceil(CLUSTER_BYTES)).await?,
+            None => client.create_thin_lvol(&disk.store, &name, size.div_ceil(MIB)).await?,
         };
         self.fit(disk, lvol, size).await?;
         let part = Part { snapshot, base, lvol, done: 0, whole: false };
@@ -187,7 +187,7 @@ impl Owner {
         if !part.whole {
             // An existing snapshot of that name is invalid, because it was taken after its request had timed out.
             let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, &part.snapshot));
-            disk.plane.client.bdev_lvol_delete(&alias).await?;
+            super::merge::delete_now(&disk, &alias).await?;
             self.save_part(Some(Part { whole: true, ..part.clone() })).await?;
         }
         self.name_copy(&disk, &part).await?;

@@ -24,13 +24,14 @@ use std::time::Duration;
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::CopyDifference;
+use engine_rpc::lvstore::JOURNALED_CLUSTER_BYTES;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::export::serial;
-use crate::disk::{Claim, Grant, Ledger, ReadyDisk};
+use crate::disk::{Claim, Ledger, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
@@ -217,10 +218,12 @@ impl Copy {
         progress: &watch::Sender<Progress>,
     ) -> Result<(), AgentError> {
         let mut most = PART_MIN;
+        // The source may have smaller clusters than this disk, and each of them can take a whole cluster here.
+        let spread = (self.disk.cluster_bytes / JOURNALED_CLUSTER_BYTES).max(1);
         loop {
             require_free_space(&self.disk, &self.replica).await?;
             let grant = match &self.ledger {
-                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
+                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy((most * spread).min(PART_MAX))).await?),
                 None => None,
             };
             let request = PartRequest {
@@ -231,7 +234,7 @@ impl Copy {
                 host: host.to_owned(),
                 keys: keys.clone(),
                 first: self.done,
-                most: grant.as_ref().map_or(most, Grant::bytes),
+                most: grant.as_ref().map_or(most, |grant| grant.bytes() / spread),
             };
             let began = Instant::now();
             let asked = timeout(PART_DEADLINE + PART_SLACK, peers.send_snapshot(holder, request));

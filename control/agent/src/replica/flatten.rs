@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::copies::{PAUSE, require_free_space};
 use super::owner::Owner;
 use super::restore::belongs_to;
-use crate::disk::{Claim, ReadyDisk};
+use crate::disk::{Claim, MIB, ReadyDisk};
 use crate::error::AgentError;
 
 /// Size of a batch. It is small because a snapshot request waits for the batch while host I/O is paused.
@@ -167,7 +167,7 @@ impl Owner {
         Err(AgentError::NoSpace(format!(
             "the oldest snapshot needs {} MiB more on disk '{}', but only {} MiB are unreserved; free space on the \
              disk, or delete the volume's own snapshots",
-            bytes >> 20,
+            bytes.div_ceil(MIB),
             self.disk,
             unreserved >> 20
         )))

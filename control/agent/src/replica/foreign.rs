@@ -11,7 +11,7 @@ use addax_api::description::VolumeDescription;
 
 use super::check_size;
 use super::restore::{SnapshotTree, belongs_to, describe_tree, replica_names};
-use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ForeignLvol, ReplicaRecord, snapshot_lvol_name};
@@ -58,7 +58,7 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
             snapshot.description = format!("Adopted from lvol {lvol}");
         }
     }
-    record.size = record.size.max(head.size.next_multiple_of(CLUSTER_BYTES));
+    record.size = record.size.max(head.size.next_multiple_of(MIB));
     check_size(record.size)?;
     record.description = description.to_json();
     record.foreign = Some(ForeignLvol { name: name.to_owned(), uuid: lvol.uuid });

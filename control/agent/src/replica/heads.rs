@@ -23,7 +23,7 @@ use uuid::Uuid;
 use super::owner::Owner;
 use super::permit::read_superblock;
 use super::{DesiredHead, HeadRequest};
-use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, snapshot_lvol_name};
 
@@ -122,7 +122,7 @@ impl Owner {
     pub(super) async fn fit(&self, disk: &ReadyDisk, lvol: Uuid, size: u64) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         if client.find_bdev(&lvol.to_string()).await?.is_some_and(|bdev| bdev.size() < size) {
-            client.bdev_lvol_resize(&lvol.to_string(), size.div_ceil(CLUSTER_BYTES)).await?;
+            client.bdev_lvol_resize(&lvol.to_string(), size.div_ceil(MIB)).await?;
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ mod foreign;
 mod grow;
 mod heads;
 mod label;
+mod merge;
 mod owner;
 mod permit;
 mod restore;
@@ -43,7 +44,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::backup::JobExport;
-use crate::disk::{CLUSTER_BYTES, Disks, ReadyDisk};
+use crate::disk::{Disks, MIB, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
@@ -475,6 +476,7 @@ impl Replicas {
     }
 
     /// Deletes a snapshot. Succeeds if it does not exist. The space of one with several children is freed later.
+    /// A long deletion continues after this call has timed out.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -555,8 +557,8 @@ fn check_name(field: &'static str, value: &str) -> Result<(), AgentError> {
 /// Checks that a size is valid for a replica, and therefore for a volume.
 pub(crate) fn check_size(size: u64) -> Result<(), AgentError> {
     let max = u64::try_from(addax_api::volume::MAX_SIZE_BYTES).unwrap_or(u64::MAX);
-    if size == 0 || !size.is_multiple_of(CLUSTER_BYTES) || size > max {
-        let allowed = format!("a multiple of {CLUSTER_BYTES} from {CLUSTER_BYTES} to {max} bytes is allowed");
+    if size == 0 || !size.is_multiple_of(MIB) || size > max {
+        let allowed = format!("a multiple of {MIB} from {MIB} to {max} bytes is allowed");
         return Err(invalid("size_bytes", &size.to_string(), allowed));
     }
     Ok(())

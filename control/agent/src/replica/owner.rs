@@ -27,6 +27,7 @@
 //! *Failures.* When a disk is reopened after its device or data plane was unavailable, the replica is exported again
 //! with an empty allow-list. Failed steps are retried every [`RETRY`].
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -45,6 +46,7 @@ use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
 use super::flatten::Flattening;
 use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
+use super::merge::Merge;
 use super::permit::{Permit, read_superblock};
 use super::retained::RETAINED_CHECK_INTERVAL;
 use super::snapshots::Listing;
@@ -52,7 +54,7 @@ use super::{
     DesiredReplica, HeadRequest, Promotion, ReplicaContext, Replicas, SnapshotRequest, export, foreign, host_nqn,
     rollback,
 };
-use crate::disk::{CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, NotReady, ReadyDisk, Usage};
+use crate::disk::{Claim, DiskState, Disks, Ledger, MIB, NotReady, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
@@ -61,7 +63,7 @@ use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
 /// Pause before a failed export is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
+pub(super) type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
 /// A request to the owner task.
 #[derive(Debug)]
@@ -135,6 +137,8 @@ pub(super) struct Owner {
     pub(super) copies_checked: Option<Uuid>,
     /// The running or completed request to flatten the replica.
     pub(super) flattening: Option<Flattening>,
+    /// The snapshot deletions that need more steps, oldest first.
+    pub(super) merges: VecDeque<Merge>,
 }
 
 /// A timer that keeps its deadline when another branch of a `select!` wins, so that frequent events cannot starve it.
@@ -179,6 +183,7 @@ impl Owner {
             over: Vec::new(),
             copies_checked: None,
             flattening: None,
+            merges: VecDeque::new(),
         }
     }
 
@@ -192,6 +197,7 @@ impl Owner {
         let shutdown = self.context.shutdown.clone();
         let [mut retry_timer, mut cleanup_timer, mut rebase_timer, mut flatten_timer] = [const { Timer(None) }; 4];
         let mut retained_timer = Timer(None);
+        let mut merge_timer = Timer(None);
         loop {
             self.end_if_gone().await;
             if exit_without_record && self.record.is_none() {
@@ -204,6 +210,7 @@ impl Owner {
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
             let has_retained = ready && self.has_retained();
+            let merge_pause = self.merges.front().map(|merge| merge.pause);
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => {
@@ -229,6 +236,7 @@ impl Owner {
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
                 () = rebase_timer.fire(ready && !self.over.is_empty(), REBASE_PAUSE) => self.rebase_step().await,
                 () = flatten_timer.fire(pause.is_some(), pause.unwrap_or_default()) => self.flatten_step().await,
+                () = merge_timer.fire(merge_pause.is_some(), merge_pause.unwrap_or_default()) => self.merge_step().await,
             }
         }
     }
@@ -286,8 +294,7 @@ impl Owner {
             Command::DeleteSnapshot { snapshot, reply } => {
                 // An obsolete head may be all that blocks the deletion.
                 self.delete_obsolete_heads().await;
-                let _ = reply.send(self.delete_snapshot(&snapshot).await);
-                self.refresh_snapshots().await;
+                self.start_deletion(snapshot, Some(reply)).await;
                 self.free_retained().await;
             }
             Command::Snapshots { reply } => {
@@ -833,7 +840,7 @@ impl Owner {
             (None, Some(uuid)) => client.bdev_lvol_delete(&uuid.to_string()).await?,
             (None, None) => {}
         }
-        let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(CLUSTER_BYTES)).await?;
+        let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(MIB)).await?;
         // Preallocate the metadata area. Opening, closing and deallocating all write metadata, and must succeed on a
         // full disk (space, rule 27).
         client.addax_lvol_preallocate(&lvol, least).await?;
@@ -877,7 +884,7 @@ impl Owner {
         let lvol = match uuid {
             Some(uuid) => uuid,
             None => {
-                let size_mib = record.size.div_ceil(CLUSTER_BYTES);
+                let size_mib = record.size.div_ceil(MIB);
                 disk.plane.client.create_thin_lvol(&disk.store, &self.name, size_mib).await?
             }
         };

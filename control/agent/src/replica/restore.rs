@@ -14,7 +14,7 @@ use addax_api::name;
 use uuid::Uuid;
 
 use super::permit::superblock_of;
-use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::{Lvol, LvolRelatives};
 use crate::state::{
@@ -133,7 +133,7 @@ pub(super) async fn derive(
     };
     let is_own = belongs_to(replica);
     let mut root = disk.plane.client.relatives_of(&data.uuid.to_string()).await?;
-    let size = root.size / CLUSTER_BYTES * CLUSTER_BYTES;
+    let size = root.size / MIB * MIB;
     while let Some(parent) = root.base_snapshot.as_ref().filter(|parent| is_own(parent)) {
         root = disk.plane.client.relatives_of(&disk.lvol_alias(parent)).await?;
     }
@@ -233,7 +233,7 @@ pub(super) fn describe_tree(
         };
         description.snapshots.entry(id.to_string()).or_insert_with(|| {
             tree_version += 1;
-            let size = i64::try_from(relatives.size.next_multiple_of(CLUSTER_BYTES)).unwrap_or(i64::MAX);
+            let size = i64::try_from(relatives.size.next_multiple_of(MIB)).unwrap_or(i64::MAX);
             SnapshotDescription { tree_version, head, head_parent, size, ..SnapshotDescription::default() }
         });
     }

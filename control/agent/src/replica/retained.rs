@@ -70,8 +70,7 @@ impl Owner {
             let before = self.known_record()?.retained.clone();
             for snapshot in &before {
                 if !self.is_shared(&disk, snapshot).await? {
-                    self.delete_snapshot(snapshot).await?;
-                    self.refresh_snapshots().await;
+                    self.start_deletion(*snapshot, None).await;
                 }
             }
             if self.known_record()?.retained == before {
@@ -83,6 +82,7 @@ impl Owner {
     /// Makes a retained snapshot available again instead of copying it. Its Snapshot object exists again if the API
     /// objects were restored to a time before the deletion. The lvol is valid, because only a valid snapshot is cloned.
     pub(super) async fn reinstate(&mut self, snapshot: &Uuid) -> Result<(), AgentError> {
+        self.cancel_deletion(snapshot);
         let mut record = self.known_record()?.clone();
         if !record.retained.remove(snapshot) {
             return Ok(());

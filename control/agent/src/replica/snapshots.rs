@@ -13,11 +13,15 @@
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use addax_api::nqn::copy_nqn;
 use addax_proto::engine_v1 as pb;
 use uuid::Uuid;
 
 use super::SnapshotRequest;
+use super::merge::{delete_now, delete_step};
 use super::owner::Owner;
 use crate::disk::{Claim, ReadyDisk};
 use crate::error::AgentError;
@@ -82,7 +86,8 @@ impl Owner {
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
     }
 
-    pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid) -> Result<(), AgentError> {
+    /// Performs one step of a deletion; see [`delete_step`].
+    pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid, first: u64) -> Result<Option<u64>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?.clone();
         self.data_lvol(&record)?;
@@ -91,13 +96,18 @@ impl Owner {
             self.discard_part(&disk).await?;
         }
         if self.retain_if_shared(&disk, snapshot).await? {
-            return Ok(());
+            return Ok(None);
         }
         let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
-        disk.plane.client.bdev_lvol_delete(&alias).await?;
+        if let Some(next) = delete_step(&disk, &alias, first).await? {
+            return Ok(Some(next));
+        }
         let mut record = self.known_record()?.clone();
         let was_retained = record.retained.remove(snapshot);
-        if record.copied.remove(snapshot) || was_retained { self.save(record).await } else { Ok(()) }
+        if record.copied.remove(snapshot) || was_retained {
+            self.save(record).await?;
+        }
+        Ok(None)
     }
 
     pub(super) async fn list_snapshots(&self) -> Result<Vec<pb::ReplicaSnapshot>, AgentError> {
@@ -133,18 +143,32 @@ impl Owner {
         let mut left = self.find_snapshots(disk).await?.len();
         while left > 0 {
             let mut refused = None;
-            for (_, lvol) in self.find_snapshots(disk).await? {
-                if let Err(error) = disk.plane.client.bdev_lvol_delete(&lvol.uuid.to_string()).await {
+            for lvol in self.children_first(disk).await? {
+                if let Err(error) = delete_now(disk, &lvol.uuid.to_string()).await {
                     refused = Some(error);
                 }
             }
             let now = self.find_snapshots(disk).await?.len();
             if let Some(error) = refused.filter(|_| now >= left) {
-                return Err(error.into());
+                return Err(error);
             }
             left = now;
         }
         Ok(())
+    }
+
+    /// Returns the snapshots, each before its parent. In this order, no deletion copies data into another snapshot.
+    async fn children_first(&self, disk: &ReadyDisk) -> Result<Vec<Lvol>, AgentError> {
+        let mut lvols: Vec<Lvol> = self.find_snapshots(disk).await?.into_iter().map(|(_, lvol)| lvol).collect();
+        let mut parents = BTreeMap::new();
+        for lvol in &lvols {
+            // An lvol that cannot be opened has no bdev, but must still be deleted.
+            let relatives = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await.unwrap_or_default();
+            parents.extend(relatives.base_snapshot.map(|parent| (lvol.name.clone(), parent)));
+        }
+        let depth = |lvol: &Lvol| std::iter::successors(parents.get(&lvol.name), |name| parents.get(*name)).count();
+        lvols.sort_by_cached_key(|lvol| Reverse(depth(lvol)));
+        Ok(lvols)
     }
 
     pub(super) async fn find_snapshots(&self, disk: &ReadyDisk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {

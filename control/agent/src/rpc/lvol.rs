@@ -14,6 +14,7 @@ use engine_rpc::lvol::{
     CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, LvstoreName, Preallocate,
     Rebase, Rebased, Rename, SetLabel,
 };
+use engine_rpc::lvstore::LvstoreFormat;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -24,6 +25,8 @@ use super::{CALL_DEADLINE, Client, RpcError, code};
 const FORMAT_DEADLINE: Duration = Duration::from_secs(180);
 /// Deadline of calls that read or free many clusters: examining a device, deleting an lvol, or closing a device.
 const SLOW_DEADLINE: Duration = Duration::from_secs(60);
+/// This method was added together with journaled lvstores.
+const PREPARE_DELETE: &str = "addax_lvol_prepare_delete";
 
 /// An lvstore.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -40,6 +43,18 @@ pub struct Lvstore {
     pub free_clusters: u64,
     /// Cluster size in bytes.
     pub cluster_size: u64,
+    /// The metadata pages of a journaled lvstore. `None` for one in SPDK's format.
+    #[serde(default, rename = "addax_md_pages")]
+    pub md_pages: Option<MdPages>,
+}
+
+/// The metadata pages of an lvstore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct MdPages {
+    /// Number of pages.
+    pub total: u64,
+    /// Number of unallocated pages.
+    pub free: u64,
 }
 
 /// The lvstore of an lvol.
@@ -62,21 +77,6 @@ pub struct Lvol {
     #[serde(default)]
     pub num_allocated_clusters: u64,
     lvs: LvolStore,
-}
-
-/// Parameters of a new lvstore.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewLvstore<'a> {
-    /// The base bdev, which must be empty.
-    pub base_bdev: &'a str,
-    /// Its name.
-    pub name: &'a str,
-    /// Cluster size in bytes.
-    pub cluster_bytes: u64,
-    /// Pages of metadata for every hundred clusters.
-    pub md_pages_per_100_clusters: u32,
-    /// Size in bytes to which the lvstore must be able to grow.
-    pub max_bytes: u64,
 }
 
 /// The parent and children of an lvol, by name.
@@ -153,6 +153,24 @@ impl Client {
     pub async fn addax_lvol_flatten(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
         let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
         self.call_as::<Flattened>("addax_lvol_flatten", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+    }
+
+    /// Copies at most `max` of the clusters that the deletion of a snapshot would have to copy. Returns the cluster at
+    /// which to continue, or `None` if no cluster from `first` on remains.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_prepare_delete(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
+        let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
+        self.call_as::<Flattened>(PREPARE_DELETE, params, SLOW_DEADLINE).await.map(|next| next.next_cluster)
+    }
+
+    /// Returns whether the data plane can create and open journaled lvstores. An earlier engine image cannot.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn supports_journal(&self) -> Result<bool, RpcError> {
+        Ok(self.rpc_get_methods().await?.contains(PREPARE_DELETE))
     }
 
     /// Returns the parent and children of an existing lvol.
@@ -262,15 +280,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn bdev_lvol_create_lvstore(&self, new: &NewLvstore<'_>) -> Result<Uuid, RpcError> {
-        let params = json!({
-            "bdev_name": new.base_bdev,
-            "lvs_name": new.name,
-            "cluster_sz": new.cluster_bytes,
-            "clear_method": "unmap",
-            "num_md_pages_per_cluster_ratio": new.md_pages_per_100_clusters,
-            "addax_max_size": new.max_bytes,
-        });
+    pub async fn bdev_lvol_create_lvstore(
+        &self,
+        bdev: &str,
+        name: &str,
+        format: &LvstoreFormat,
+    ) -> Result<Uuid, RpcError> {
+        let params = format.create_params(bdev, name);
         self.call_as("bdev_lvol_create_lvstore", params, FORMAT_DEADLINE).await
     }
 

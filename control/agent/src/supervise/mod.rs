@@ -275,6 +275,9 @@ pub enum SuperviseError {
         /// Its pid.
         pid: i32,
     },
+    /// The image on trial predates the format of a disk.
+    #[error("the engine image cannot open the journaled disks of this node; select a newer image")]
+    ImageTooOld,
     /// An RPC failed during initialization.
     #[error(transparent)]
     Rpc(#[from] RpcError),
@@ -394,6 +397,10 @@ impl Supervisor {
                 Ok(()) = wanted.changed() => self.choice.want(&wanted.borrow_and_update()),
             }
         }
+        if let Ok(stores) = plane.client.bdev_lvol_get_lvstores().await {
+            self.choice.needs_journal = stores.iter().any(|store| store.md_pages.is_some());
+            self.choice.keep(&self.config.runtime_dir).await;
+        }
         // A graceful shutdown would close disks under in-flight commands, and hosts would see errors. A kill only
         // pauses I/O (ADR 23).
         self.kill(&plane.process).await;
@@ -419,7 +426,11 @@ impl Supervisor {
         self.last = Some(process);
         // Count an adopted process as the first start, so that the next start is reported as a restart.
         self.starts = self.starts.max(1);
-        self.initialize(client, process).await
+        let plane = self.initialize(client, process).await?;
+        if self.choice.needs_journal && self.choice.is_on_trial() && !plane.client.supports_journal().await? {
+            return Err(SuperviseError::ImageTooOld);
+        }
+        Ok(plane)
     }
 
     /// Finds a running data plane. One that runs but does not respond is killed.

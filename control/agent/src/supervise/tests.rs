@@ -189,6 +189,22 @@ async fn external_data_plane_is_used_but_never_started_or_stopped() {
     shutdown.cancel();
 }
 
+#[tokio::test]
+async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
+    let dir = tempfile::tempdir().unwrap();
+    let plane = FakePlane::serve(dir.path(), Fabric::default());
+    let (status, _) = watch::channel(PlaneStatus::default());
+    let config = Supervision { program: None, ..supervision(dir.path()) };
+    let mut supervisor =
+        Supervisor { config, status, child: None, last: None, starts: 0, choice: ImageChoice::default() };
+    supervisor.choice.want("other");
+    supervisor.bring_up().await.unwrap();
+    supervisor.choice.needs_journal = true;
+    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld)));
+    plane.state.lock().unwrap().has_journal = true;
+    supervisor.bring_up().await.unwrap();
+}
+
 /// Writes of a process that is stuck in disk I/O may still land.
 #[tokio::test]
 async fn no_process_is_started_while_a_killed_one_is_alive() {

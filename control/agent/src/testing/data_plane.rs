@@ -156,6 +156,10 @@ pub(crate) struct FakeState {
     pub(crate) starting: bool,
     /// Whether it behaves like SPDK's target, which lacks the `addax_*` methods.
     pub(crate) is_spdk: bool,
+    /// Whether it has the methods for journaled lvstores. Its lvstores have clusters of 1 MiB either way.
+    pub(crate) has_journal: bool,
+    /// Number of clusters that the deletion of a snapshot has yet to copy.
+    pub(crate) unmerged: u64,
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
 }
@@ -529,6 +533,9 @@ impl FakeState {
                 Ok(json!(["framework_start_init"]))
             }
             "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
+            "rpc_get_methods" if self.has_journal => {
+                Ok(json!(["spdk_get_version", "addax_get_info", "addax_lvol_prepare_delete"]))
+            }
             "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,
             "framework_start_init" if self.starting => {
@@ -536,6 +543,13 @@ impl FakeState {
                 yes
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
+            "addax_lvol_prepare_delete" if self.has_journal => {
+                let most = params["max_clusters"].as_u64().unwrap();
+                self.unmerged = self.unmerged.saturating_sub(most);
+                let next = (self.unmerged > 0).then(|| params["first_cluster"].as_u64().unwrap() + most);
+                Ok(json!({"next_cluster": next}))
+            }
+            "addax_lvol_prepare_delete" => Err((-32601, "Method not found".to_owned())),
             "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
             "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,
             "addax_mirror_set_replica_count" | "addax_set_rebuild_limit" => yes,

@@ -16,6 +16,7 @@ use uuid::Uuid;
 mod clones;
 mod copies;
 mod grow;
+mod merge;
 mod restore;
 mod space;
 

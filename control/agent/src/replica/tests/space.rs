@@ -105,7 +105,9 @@ async fn the_space_of_a_restore_point_is_kept_for_its_standby_volume() {
 fn the_reservation_of_a_replica_covers_its_metadata_area() {
     let mebibytes = (0..=26).flat_map(|shift| [(1 << shift) - 1, 1 << shift, (1 << shift) + 1, 3 << shift]);
     for size in (1..600).chain(mebibytes).filter(|mib| (1..=64 << 20).contains(mib)).map(|mib| mib * MIB) {
-        let reserved = reserved_bytes(size.try_into().unwrap(), MIB.try_into().unwrap()).unsigned_abs();
-        assert!(size + MetaArea::bytes_for(size).unwrap() <= reserved, "{size}");
+        for cluster in [128 << 10, 1 << 20] {
+            let reserved = reserved_bytes(size.try_into().unwrap(), cluster).unsigned_abs();
+            assert!(size + MetaArea::bytes_for(size).unwrap() <= reserved, "{size}");
+        }
     }
 }

@@ -54,10 +54,15 @@ async fn get_stores(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 fn store_object(store: &LvolStore, info: &StoreInfo) -> Value {
-    json!({ "uuid": store.shared.uuid.to_string(), "name": store.name(), "base_bdev": store.base_name(),
+    let mut object = json!({ "uuid": store.shared.uuid.to_string(), "name": store.name(), "base_bdev": store.base_name(),
         "total_data_clusters": info.total_data_clusters, "free_clusters": info.free_clusters,
         "block_size": info.io_unit_size, "cluster_size": info.cluster_size,
-        "max_growable_size": info.max_growable_size })
+        "max_growable_size": info.max_growable_size });
+    // The object of an lvstore in SPDK's format has only SPDK's members.
+    if info.journaled {
+        object["addax_md_pages"] = json!({ "total": info.total_md_pages, "free": info.free_md_pages });
+    }
+    object
 }
 
 async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
