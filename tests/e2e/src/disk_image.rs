@@ -12,6 +12,8 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use blobstore_format::ReadAt;
 use blobstore_format::image::{Image, Mode};
+use nix::errno::Errno;
+use nix::unistd::{Whence, lseek};
 
 struct DiskFile {
     file: File,
@@ -25,6 +27,14 @@ impl ReadAt for DiskFile {
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(buf, offset)
+    }
+
+    /// Skips the unused part of the metadata region, which is most of it.
+    fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
+        match lseek(&self.file, offset.cast_signed(), Whence::SeekData) {
+            Err(Errno::ENXIO) => Ok(None),
+            found => Ok(Some(found?.cast_unsigned())),
+        }
     }
 }
 

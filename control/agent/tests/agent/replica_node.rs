@@ -191,7 +191,7 @@ async fn a_running_spdk_tgt_is_rejected() {
 
 async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     let disk = node.put_disk(true, "").await;
-    assert!(disk.size_bytes > 200 << 20 && disk.cluster_bytes == 1 << 20, "{disk:?}");
+    assert!(disk.size_bytes > 200 << 20 && disk.cluster_bytes == 128 << 10, "{disk:?}");
     let request = pb::StartReplicaRequest {
         name: "v-r-1".to_owned(),
         volume: "v".to_owned(),

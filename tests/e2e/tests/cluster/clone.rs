@@ -154,16 +154,10 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
 
 #[test]
 fn flattening_waits_for_space_and_for_a_node_and_then_frees_the_source() {
+    const DATA: u64 = 24 << 20;
     let cluster = LocalCluster::up_with(2, &["--disk-size", "256MiB"]).unwrap();
     let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
-    // The allocated clusters of each head and snapshot on the disk.
-    let allocated = |node: &str| -> Vec<u64> {
-        let lvols = cluster.rpc(node, "bdev_lvol_get_lvols", Value::Null).unwrap();
-        let data = lvols.as_array().unwrap().iter().filter(|lvol| !lvol["name"].as_str().unwrap().ends_with("-meta"));
-        let mut clusters: Vec<u64> = data.map(|lvol| lvol["num_allocated_clusters"].as_u64().unwrap()).collect();
-        clusters.sort_unstable();
-        clusters
-    };
+    let allocated = |node: &str| e2e::disks::allocated(&cluster, node, |_| true);
     run("volume create data --size 32MiB --replicas 2").unwrap();
     let source = cluster.attach(VOLUME, "node-1", 60).unwrap();
     cluster.wait_healthy(VOLUME, 2).unwrap();
@@ -181,25 +175,25 @@ fn flattening_waits_for_space_and_for_a_node_and_then_frees_the_source() {
     let fillers: Vec<u32> = (0..12).take_while(create_filler).collect();
     let pending = || run("volume flatten copy --timeout 1").unwrap_err().to_string();
     wait(pending, |error| error.matches("needs 24 MiB more").count() == 2);
-    assert_eq!(allocated("node-1").iter().sum::<u64>(), 24);
+    assert_eq!(allocated("node-1").iter().sum::<u64>(), DATA);
     for n in fillers {
         run(&format!("volume rm filler-{n} --yes")).unwrap();
     }
     run("volume flatten copy --timeout 120").unwrap();
     run("snapshot delete base --yes").unwrap();
     run("volume rm data --yes").unwrap();
-    assert_eq!([allocated("node-1"), allocated("node-2")], [[0, 0, 24]; 2]);
+    assert_eq!([allocated("node-1"), allocated("node-2")], [[0, 0, DATA]; 2]);
 
     // The clone of the clone has no snapshot, so its head receives the data.
     cluster.kill_node("node-2").unwrap();
     let error = run("volume flatten second --timeout 1").unwrap_err().to_string();
     assert!(error.contains("continues in the background"), "{error}");
-    wait(|| allocated("node-1"), |clusters| *clusters == [0, 24, 24]);
+    wait(|| allocated("node-1"), |bytes| *bytes == [0, DATA, DATA]);
     cluster.up_again().unwrap();
     run("volume flatten second --timeout 120").unwrap();
     run("snapshot delete own --yes").unwrap();
     run("volume rm copy --yes").unwrap();
-    assert_eq!([allocated("node-1"), allocated("node-2")], [[24]; 2]);
+    assert_eq!([allocated("node-1"), allocated("node-2")], [[DATA]; 2]);
     attach(&cluster, "second", "node-2").check(&log, &[]).unwrap();
     run("volume detach second").unwrap();
     assert!(cluster.equal_images(2).unwrap(), "the replicas differ");

@@ -162,10 +162,11 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     let kill = |pids: &[_]| LocalCluster::signal(pids, Signal::SIGKILL).unwrap();
     let set_len = |bytes| File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();
 
-    // Enlarged beyond the limit of its metadata, and to a partial block. Three clusters of data and one of metadata are used.
+    // Enlarged beyond the limit of its metadata, and to a partial block. 3 MiB of data and one cluster of metadata are used.
     set_len(33 << 30 | 1);
     let grown = until_status(&cluster, "node-1", "disk-1", |status| {
-        status["storageMaximum"].as_u64().is_some_and(|size| size > 31 << 30) && status["storageUsed"] == 4 << 20
+        status["storageMaximum"].as_u64().is_some_and(|size| size > 11 << 30)
+            && status["storageUsed"] == (3 << 20) + (128 << 10)
     });
     assert_eq!(condition(&grown, "ExpansionBlocked")["status"], "True");
 

@@ -33,12 +33,9 @@ fn request_volume(api: &Objects, name: &str, image: &str, origin: &KnownVolume) 
     KnownVolume { name: name.to_owned(), data }
 }
 
-/// Returns the MiB that are allocated to the data lvols on a node whose names satisfy the predicate.
+/// Returns the MiB, rounded up, that are allocated to the data lvols on a node whose names satisfy the predicate.
 fn allocated(cluster: &LocalCluster, node: &str, is_counted: impl Fn(&str) -> bool) -> u64 {
-    let lvols = cluster.rpc(node, "bdev_lvol_get_lvols", Value::Null).unwrap();
-    let is_data =
-        |lvol: &&Value| lvol["name"].as_str().is_some_and(|name| !name.ends_with("-meta") && is_counted(name));
-    lvols.as_array().unwrap().iter().filter(is_data).map(|lvol| lvol["num_allocated_clusters"].as_u64().unwrap()).sum()
+    e2e::disks::allocated(cluster, node, is_counted).iter().sum::<u64>().div_ceil(MIB as u64)
 }
 
 #[track_caller]
@@ -102,10 +99,11 @@ fn rule_5_a_rebuild_copies_only_own_data_and_trimmed_blocks_stay_zero() {
     api.status("backingimages/os", json!({"readyCopies": 2}));
     assert_replicas_match(&cluster, &volume, 2);
     for node in NODES {
-        // Every cluster that a rebuild or a transfer writes is allocated, so these figures bound what was copied.
-        assert_eq!(allocated(&cluster, node, |name| name.starts_with("vm-r-") && name.contains("-snap-")), 2);
+        // Every cluster of data that a rebuild or a transfer writes is allocated, so these sizes bound what was copied.
+        // The trimmed ranges take no space.
+        assert_eq!(allocated(&cluster, node, |name| name.starts_with("vm-r-") && name.contains("-snap-")), 1);
         let head = allocated(&cluster, node, |name| name.starts_with("vm-r-") && !name.contains("-snap-"));
-        assert!((2..=4).contains(&head), "the head on {node} has {head} MiB");
+        assert!((1..=2).contains(&head), "the head on {node} has {head} MiB");
     }
 
     cluster.cli(&["snapshot", "revert", "vm", "early", "--yes"]).unwrap();

@@ -16,6 +16,7 @@ mod disk_moves;
 mod disks;
 mod expand;
 mod floods;
+mod formats;
 mod idle;
 mod image_copies;
 mod image_import;

@@ -8,6 +8,9 @@ use tonic::{Code, Status};
 
 use crate::calls::{MIB, Orchestrator};
 
+/// Cluster size of the disks in bytes.
+const CLUSTER: i64 = 128 << 10;
+
 /// The capacity, and the ranges of each message, in bytes.
 type ReportedRanges = (i64, Vec<Vec<(i64, i64)>>);
 
@@ -45,12 +48,13 @@ fn ask(
     Ok((all[0].0, all.iter().map(ranges).collect()))
 }
 
+/// Converts a capacity in MiB, and ranges in clusters.
 fn told(capacity: i64, messages: &[&[(i64, i64)]]) -> ReportedRanges {
-    let bytes = |ranges: &&[(i64, i64)]| ranges.iter().map(|(at, size)| (at * MIB, size * MIB)).collect();
+    let bytes = |ranges: &&[(i64, i64)]| ranges.iter().map(|(at, size)| (at * CLUSTER, size * CLUSTER)).collect();
     (capacity * MIB, messages.iter().map(bytes).collect())
 }
 
-/// Writes one block at each of these MiB of the volume.
+/// Writes one block in each of these clusters of the volume.
 fn write(of: &Orchestrator, volume: &str, places: &[u64]) {
     let found = of
         .cluster
@@ -60,7 +64,7 @@ fn write(of: &Orchestrator, volume: &str, places: &[u64]) {
     let mut disk = Namespace::connect_at(address.parse().unwrap(), found[0]["nqn"].as_str().unwrap(), 1).unwrap();
     let block = vec![7; disk.block_size()];
     for place in places {
-        disk.write((place << 20) / block.len() as u64 + 3, &block).unwrap();
+        disk.write(place * CLUSTER.unsigned_abs() / block.len() as u64 + 3, &block).unwrap();
     }
     drop(disk);
     of.cluster.cli(&["volume", "detach", volume, "--yes"]).unwrap();
@@ -72,21 +76,21 @@ fn what_was_written_is_told_by_any_replica_that_is_left() {
     let of = Orchestrator::start();
     let plain = of.create("plain", 64, "block", &[]);
     of.snapshot("empty", "plain");
-    write(&of, "plain", &[1, 2, 9, 63]);
+    write(&of, "plain", &[1, 2, 9, 511]);
     of.snapshot("first", "plain");
     of.expand(&plain, 96).unwrap();
-    write(&of, "plain", &[2, 20, 90]);
+    write(&of, "plain", &[2, 20, 720]);
     of.snapshot("second", "plain");
     of.create("secret", 32, "block", &[("encrypted", "true")]);
-    write(&of, "secret", &[0, 15, 16, 47]);
+    write(&of, "secret", &[0, 127, 128, 383]);
     of.snapshot("hidden", "secret");
     of.objects.status("volumes/plain", json!({"state": "detached"}));
 
     assert_eq!(ask(&of, None, "empty", 0, 0).unwrap(), told(64, &[&[]]));
-    assert_eq!(ask(&of, None, "first", 0, 2).unwrap(), told(64, &[&[(1, 2), (9, 1)], &[(63, 1)]]));
-    assert_eq!(ask(&of, None, "first", 2 * MIB, 0).unwrap(), told(64, &[&[(2, 1), (9, 1), (63, 1)]]));
-    assert_eq!(ask(&of, None, "hidden", 0, 0).unwrap(), told(32, &[&[(0, 1), (31, 1)]]));
-    let delta = told(96, &[&[(2, 1), (20, 1), (90, 1)]]);
+    assert_eq!(ask(&of, None, "first", 0, 2).unwrap(), told(64, &[&[(1, 2), (9, 1)], &[(511, 1)]]));
+    assert_eq!(ask(&of, None, "first", 2 * CLUSTER, 0).unwrap(), told(64, &[&[(2, 1), (9, 1), (511, 1)]]));
+    assert_eq!(ask(&of, None, "hidden", 0, 0).unwrap(), told(32, &[&[(0, 1), (255, 1)]]));
+    let delta = told(96, &[&[(2, 1), (20, 1), (720, 1)]]);
     assert_eq!(ask(&of, Some("first"), "second", 0, 0).unwrap(), delta);
     for (base, target, offset, most, code) in [
         (None, "", 0, 0, Code::InvalidArgument),
