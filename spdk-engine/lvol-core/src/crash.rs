@@ -61,6 +61,7 @@
 //!
 //! Repairs after a crash use the same writes (root page zeroed, F; extent page in place, F; chain). They are planned
 //! from the on-disk state, so a second crash only causes them to be repeated. They run before anything is allocated.
+//! A recovery flushes before it writes, because a crash of the process can leave the metadata that it has read in the cache.
 //!
 //! An extent entry needs no flush of its own, even though the write that caused it has completed. Until the user
 //! flushes, both may be lost, and the hole then reads as before. The user's flush covers the extent page, which
@@ -75,6 +76,7 @@
 //! | first write to whole subclusters | data; record with the data's checksum | recovery verifies the data, so the subclusters have the old or the new content |
 //! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
 //! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
+//! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush | content unchanged |
 //! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
 //! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |
 //! | conversion to SPDK's format | like an inflate of every partial entry; checkpoint; super block, F | either format, with the same content |

@@ -62,10 +62,12 @@ impl Journal {
     }
 }
 
-/// The most pages that a commit with additional extent pages can need for the blob's chain.
+/// The most pages that a commit with additional extent pages can need for the blob's chain. The growth of the chain
+/// counts twice, because a checkpoint that lengthens it must leave enough for the changes that were made meanwhile.
 fn chain_pages(blob: &Blob) -> usize {
     let state = blob.state.borrow();
-    state.chain.len() + state.extent_pages.len() / EXTENT_PAGES_PER_CHAIN_PAGE
+    let growth = 1 + state.extent_pages.len() / EXTENT_PAGES_PER_CHAIN_PAGE;
+    state.chain.len().saturating_sub(1) + 2 * growth
 }
 
 impl Inner {

@@ -33,6 +33,8 @@ impl Loader<'_> {
         let rebuilt = !self.clean;
         let inner = self.build(hooks, journal)?;
         if rebuilt {
+            // After a crash of the process, the metadata may be only in the device's cache.
+            inner.flush().await?;
             // The on-disk masks are stale, whatever triggered the recovery.
             inner.mark_dirty().await?;
         }
@@ -104,7 +106,11 @@ impl Inner {
         self.mark_dirty().await?;
         match repair {
             Repair::Keep(id) => match self.blob(id) {
-                Some(blob) => self.commit_md(&blob, |_| {}).await,
+                Some(blob) => {
+                    // The commit may need the metadata pages that are set aside until the checkpoint.
+                    self.checkpoint().await?;
+                    self.commit_md(&blob, |_| {}).await
+                }
                 None => Ok(()),
             },
             Repair::Remove(id) => {

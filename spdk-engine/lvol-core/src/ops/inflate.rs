@@ -131,6 +131,10 @@ impl Inner {
     /// holds `relink`.
     pub(super) async fn repoint(&self, blob: &Rc<Blob>, parent: Parent, thick: bool) -> Result<(), Error> {
         let backing = self.backing_of(&parent)?;
+        // The record of a concurrent write may be the reason why a cluster no longer needs the old parent.
+        if let Some(journal) = &self.journal {
+            self.sync_journal(journal).await?;
+        }
         let _md = blob.md.lock().await;
         let (mut md, extent_pages) = {
             let state = blob.state.borrow();

@@ -104,10 +104,12 @@ fn cut_everywhere(op: Op) {
         let after = picture(&store).await;
         let mut states = [0, 0];
         for writes in 0.. {
-            let stops = Rc::new(Stops { device: device.fork(), left: Cell::new(writes) });
+            let stops = Rc::new(Stops { device: device.fork(), left: Cell::new(u64::MAX) });
             let loaded = Store::load(stops.clone(), Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| ())
                 .await
                 .unwrap();
+            // The recovery flushes, so the count starts after it.
+            stops.left.set(writes);
             let done = op(loaded.0).await.is_ok();
             let left = stops.left.get();
             let survivor = Rc::new(stops.device.fork());
