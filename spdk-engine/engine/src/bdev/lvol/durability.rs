@@ -1,7 +1,8 @@
 //! Tracks whether lvstore metadata is durable. A forced-unit-access write must not depend on metadata that is not.
 //!
 //! *Invariants.* A flush covers the changes that had completed when it was submitted. While a change is in progress,
-//! metadata counts as volatile, because the new clusters may already be visible in the map.
+//! metadata counts as volatile, because the new clusters may already be visible in the map. Every operation that
+//! copies data into a volume while its I/O continues is such a change.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

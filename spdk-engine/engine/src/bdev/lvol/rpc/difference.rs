@@ -97,6 +97,7 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;
+        let _change = owned.shared.durability.change();
         let left = lvol.rebase(&owned.lvol(parent)?, request.max_clusters).await?;
         Ok((left, describe(&owned, &[Some(blob), Some(parent), former])))
     });
@@ -125,6 +126,7 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;
+        let _change = owned.shared.durability.change();
         let next = lvol.flatten(part).await?;
         Ok((next, describe(&owned, &[Some(blob), former])))
     });
@@ -139,6 +141,9 @@ async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
-    let next = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.prepare_delete(part).await });
+    let next = lvols.on_owner(&store, move |_, owned| async move {
+        let _change = owned.shared.durability.change();
+        owned.lvol(blob)?.prepare_delete(part).await
+    });
     Ok(json!(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? }))
 }

@@ -38,6 +38,7 @@ async fn change(app: &App, params: Option<Value>, change: Change) -> RpcResult {
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let before = lvol.info();
+        let _change = owned.shared.durability.change();
         let progress = |p: CopyProgress| {
             tracing::debug!(
                 lvol = before.name,

@@ -320,6 +320,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
     let deleted = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let info = lvol.info();
+        let _change = owned.shared.durability.change();
         lvol.delete().await?;
         let mut near: Vec<Option<BlobId>> = info.clones.iter().map(|id| Some(*id)).collect();
         near.push(info.parent);
