@@ -86,6 +86,11 @@ impl Journal {
         })
     }
 
+    /// The position after the last record.
+    pub(crate) fn head(&self) -> u64 {
+        self.log.borrow().head()
+    }
+
     /// Returns the guard of an entry that is about to be written to.
     pub(crate) fn guard(&self, blob: &Blob, cluster: u64) -> Option<Guard> {
         self.guards.borrow().get(&(blob.id, cluster)).copied()
@@ -166,7 +171,7 @@ impl Inner {
 
     /// Writes all records that have been published.
     pub(crate) async fn sync_journal(&self, journal: &Journal) -> Result<(), Error> {
-        let head = journal.log.borrow().head();
+        let head = journal.head();
         self.write_journal(journal, |written| written.head >= head).await
     }
 
@@ -261,7 +266,7 @@ impl Inner {
         let _operation = self.begin(&[])?;
         journal.is_maintained.set(true);
         journal.pressure.set(0);
-        let head = journal.log.borrow().head();
+        let head = journal.head();
         let result =
             if journal.wants_checkpoint() { self.checkpoint().await } else { self.settle(journal, head).await };
         journal.is_maintained.set(false);

@@ -7,7 +7,8 @@
 //! 3. Clusters are counted correctly, have one owner and are not leaked. The image passes the caller's check.
 //! 4. Another random sequence runs on it, and the result survives a clean unload and load.
 //!
-//! Some crashes are followed by a second one, during the recovery or the second sequence.
+//! At some crash points only the process crashes. Every acknowledged write must then survive, and the disk's cache stays
+//! volatile. Some crashes are followed by a power loss, during the recovery or the second sequence.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,9 +21,9 @@ use super::ledger::{AtCut, Ledger};
 use super::model::{self, Model, Parent, VolId};
 use super::pattern::{Found, Tag};
 use super::power::{DiskOp, PowerDisk, PowerOptions, Tear, Unmapped};
-use super::program::{Numbers, Op, Shape, generate};
-use super::world::{Layout, World, check_tree, fill_external, take_allocation};
-use crate::Store;
+use super::program::{Numbers, Op, Shape, Workload, generate};
+use super::world::{Layout, World, check_tree, defined_units, fill_external, take_allocation};
+use crate::{Device, Store};
 use sim_rng::{Rng, mix};
 
 /// Configuration of a disk and of the store on it.
@@ -66,9 +67,37 @@ pub fn setup(seed: u64) -> Setup {
         md_page_size,
         // Else metadata takes the whole device.
         md_pages_per_cluster_ratio: if cluster_size < 16384 { 25 } else { 100 },
+        journal_pages: 0,
+        is_maintained: false,
         external_clusters,
         shape,
     };
+    Setup { disk, layout }
+}
+
+/// Like [`setup`], but for a store with the smallest journal. Its subclusters have one to three blocks. Some operation
+/// sequences fill the journal.
+pub fn journaled_setup(seed: u64) -> Setup {
+    let Setup { mut disk, mut layout } = setup(seed);
+    let mut rng = Rng::new(mix(seed ^ 0x10C));
+    let usual = Shape { clusters: 8, workload: Workload::Journaled, ..Shape::default() };
+    let any_size = [16384, 32768, 32768, 49152][rng.index(4)];
+    let (shape, clusters, cluster_size) = match rng.below(20) {
+        0 => (Shape { ops: 24, clusters: 1100, ..usual }, 1600, 16384),
+        1..4 => (Shape { ops: 40, beside: 40, clusters: 60, workload: Workload::FirstWrites }, 150, 16384),
+        4 => (Shape { clusters: 3, ..usual }, 100, 128 << 10),
+        5..9 => (usual, 32, any_size),
+        _ => (usual, 200, any_size),
+    };
+    disk.block_size = if cluster_size == 128 << 10 { 4096 } else { 512 };
+    disk.tear.fine = disk.block_size.into();
+    disk.size = clusters * u64::from(cluster_size) + 4096 * rng.below(2);
+    layout.cluster_size = cluster_size;
+    layout.md_pages_per_cluster_ratio = if clusters > 200 { 10 } else { 50 };
+    layout.journal_pages = 4;
+    layout.is_maintained = rng.percent(50);
+    layout.external_clusters = layout.external_clusters.map(|clusters| clusters.min(shape.clusters));
+    layout.shape = shape;
     Setup { disk, layout }
 }
 
@@ -186,11 +215,15 @@ impl Crash<'_> {
             }
             let at_cut = world.ledger().borrow().at_cut();
             let seed = mix(self.seed ^ cuts.possible << 20);
-            let options = disk.options();
-            let cut = Cut { crash: self, options, external: external.as_ref(), at_cut, numbers: world.numbers(), seed };
-            match cut.look(disk.cut(seed), true) {
+            let keeps_power = mix(seed).is_multiple_of(5);
+            let numbers = world.numbers();
+            let cut = Cut { crash: self, keeps_power, external: external.as_ref(), at_cut, numbers, seed };
+            match cut.look(&disk, true) {
                 Ok(made) => cuts.made += made,
-                Err(error) => failed = Some(format!("cut {} (after {}): {error}", cuts.possible, short(op))),
+                Err(error) => {
+                    let what = if keeps_power { "process crash" } else { "cut" };
+                    failed = Some(format!("{what} {} (after {}): {error}", cuts.possible, short(op)));
+                }
             }
             if failed.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -211,7 +244,8 @@ fn short(op: &DiskOp) -> String {
 
 struct Cut<'a> {
     crash: &'a Crash<'a>,
-    options: PowerOptions,
+    /// Whether only the process crashes.
+    keeps_power: bool,
     external: Option<&'a PowerDisk>,
     at_cut: AtCut,
     numbers: Numbers,
@@ -219,10 +253,14 @@ struct Cut<'a> {
 }
 
 impl Cut<'_> {
-    /// Verifies the image left by a power cut. Returns the number of cuts made.
-    fn look(&self, image: Image, again: bool) -> Result<u64, String> {
+    /// Verifies what a crash at this moment leaves of a disk. Returns the number of cuts made.
+    fn look(&self, live: &PowerDisk, again: bool) -> Result<u64, String> {
         let setup = &self.crash.setup;
-        let disk = PowerDisk::with_image(PowerOptions { seed: self.seed, ..self.options.clone() }, image);
+        let disk = if self.keeps_power {
+            live.after_process_crash(self.seed)
+        } else {
+            PowerDisk::with_image(PowerOptions { seed: self.seed, ..live.options() }, live.cut(self.seed))
+        };
         let mut numbers = self.numbers.clone();
         numbers.skip();
         let first = self.at_cut.candidates[0].clone();
@@ -242,11 +280,9 @@ impl Cut<'_> {
                 return ControlFlow::Continue(());
             }
             let at_cut = if adopted.get() { world.ledger().borrow().at_cut() } else { self.at_cut.clone() };
-            let options = self.options.clone();
             let seed = mix(self.seed);
-            let cut =
-                Cut { crash: self.crash, options, external: self.external, at_cut, numbers: world.numbers(), seed };
-            match cut.look(disk.cut(cut.seed), false) {
+            let cut = Cut { keeps_power: false, at_cut, numbers: world.numbers(), seed, ..*self };
+            match cut.look(&disk, false) {
                 Ok(more) => made += more,
                 Err(error) => failed = Some(format!("second cut {second} (after {}): {error}", short(op))),
             }
@@ -268,7 +304,15 @@ impl Cut<'_> {
         let store = world.store()?;
         let model =
             self.matching(&store).map_err(|error| format!("{error}, after a cut in {running:?}: {report:?}"))?;
+        let mut model = model.clone();
+        if self.keeps_power {
+            model.flush_ends(u64::MAX);
+        }
         let model = self.adopt(world, model).await.map_err(|error| format!("{error}, after a cut in {running:?}"))?;
+        // The adopted content counts as durable. Overwrites leave a store clean, so no recovery may have flushed them.
+        if self.keeps_power && !report.recovered {
+            disk.flush().await.map_err(|error| error.to_string())?;
+        }
         *world.ledger().borrow_mut() = Ledger::new(model);
         adopted.set(true);
         self.run_after_recovery(world, disk)
@@ -288,13 +332,13 @@ impl Cut<'_> {
     }
 
     /// Checks the recovered content against the allowed values and returns a model of it.
-    async fn adopt(&self, world: &World, candidate: &Model) -> Result<Model, String> {
+    async fn adopt(&self, world: &World, mut candidate: Model) -> Result<Model, String> {
         let mut found: BTreeMap<VolId, Vec<Tag>> = BTreeMap::new();
         for (vol, volume) in &candidate.volumes {
             let mut tags = Vec::new();
             for (block, seen) in world.contents(*vol, volume.clusters).await?.into_iter().enumerate() {
                 match seen {
-                    Found::Tag(tag) if self.at_cut.may_be(candidate, *vol, block as u64, tag) => tags.push(tag),
+                    Found::Tag(tag) if self.at_cut.may_be(&candidate, *vol, block as u64, tag) => tags.push(tag),
                     other => {
                         let cell = candidate.cell(*vol, block as u64);
                         return Err(format!("lvol {vol} block {block} holds {other:?} in place of {cell:?}"));
@@ -303,13 +347,15 @@ impl Cut<'_> {
             }
             found.insert(*vol, tags);
         }
-        let mut model = candidate.clone();
-        take_found(&mut model, &found, &world.store()?)?;
-        Ok(model)
+        take_found(&mut candidate, &found, &world.store()?)?;
+        Ok(candidate)
     }
 
     async fn run_after_recovery(&self, world: &Rc<World>, disk: &PowerDisk) -> Result<(), String> {
-        let shape = Shape { ops: 6, ..self.crash.setup.layout.shape };
+        let mut shape = Shape { ops: 6, ..self.crash.setup.layout.shape };
+        if shape.workload == Workload::FirstWrites {
+            shape = Shape { beside: Shape::default().beside, workload: Workload::Journaled, ..shape };
+        }
         world.run(&generate(self.seed, shape)).await?;
         world.check_contents().await?;
         reopened(world, disk, self.crash.check).await
@@ -318,20 +364,18 @@ impl Cut<'_> {
 
 /// Sets the model's durable content to the recovered content.
 fn take_found(model: &mut Model, found: &BTreeMap<VolId, Vec<Tag>>, store: &Store) -> Result<(), String> {
-    let per_cluster = model.blocks_per_cluster;
     for volume in model.volumes.values_mut() {
         volume.own.clear();
         volume.given_back.clear();
     }
     for lvol in store.lvols() {
         let vol = lvol.info().uuid.map_or(0, super::world::vol_of);
-        let (Some(tags), Some(volume)) = (found.get(&vol), model.volumes.get_mut(&vol)) else { continue };
-        let mut view = lvol.map().view();
-        for cluster in (0..volume.clusters).filter(|cluster| view.plain(*cluster).is_some()) {
-            let blocks = cluster * per_cluster..(cluster + 1) * per_cluster;
+        for unit in defined_units(&lvol, model) {
+            let blocks = model.blocks_of(unit);
+            let (Some(tags), Some(volume)) = (found.get(&vol), model.volumes.get_mut(&vol)) else { continue };
             let tag = |block: u64| usize::try_from(block).ok().and_then(|at| tags.get(at)).copied().unwrap_or(0);
             let cells = blocks.map(|block| (block, tag(block))).filter(|(_, tag)| *tag != 0);
-            volume.own.insert(cluster, cells.map(|(block, tag)| (block, model::Cell::certain(tag))).collect());
+            volume.own.insert(unit, cells.map(|(block, tag)| (block, model::Cell::certain(tag))).collect());
         }
     }
     for (vol, tags) in found {

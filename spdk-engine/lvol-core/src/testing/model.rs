@@ -1,6 +1,7 @@
 //! Reference model of an lvstore.
 //!
-//! Each lvol has a parent and a map of cluster -> (block -> tag of the last write). The model has no pages, masks,
+//! Each lvol has a parent and a map of unit -> (block -> tag of the last write). A *unit* is the granularity of
+//! copy-on-write: a cluster in SPDK's format, and a subcluster in a journaled store. The model has no pages, masks,
 //! caches or ordering. Each block also records the values that it may have after a power loss: the last flushed one and
 //! all later ones.
 //!
@@ -8,8 +9,10 @@
 //! supplies names and IDs, so two models that receive the same calls are equal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::pattern::Tag;
+use crate::entry::SUBCLUSTERS;
 
 /// Stable identifier of an lvol, independent of its name.
 pub type VolId = u32;
@@ -45,8 +48,8 @@ impl Cell {
     }
 }
 
-/// The blocks of one allocated cluster, by their number within the lvol; those that are not listed are zero.
-pub type Cluster = BTreeMap<u64, Cell>;
+/// The blocks of one unit, by their number within the lvol; those that are not listed are zero.
+pub type Unit = BTreeMap<u64, Cell>;
 
 /// The data source for an lvol's unallocated clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,11 +75,11 @@ pub struct Volume {
     pub read_only: bool,
     /// Its parent.
     pub parent: Parent,
-    /// The clusters that it owns.
-    pub own: BTreeMap<u64, Cluster>,
-    /// Released clusters, which now read from the parent. Until the next flush, a power loss may restore their old
+    /// The units that it does not inherit.
+    pub own: BTreeMap<u64, Unit>,
+    /// Released units, which now read from the parent. Until the next flush, a power loss may restore their old
     /// content.
-    pub given_back: BTreeMap<u64, Cluster>,
+    pub given_back: BTreeMap<u64, Unit>,
     /// Attributes that were set, by name; each holds what [`attribute`] makes of the number.
     pub attributes: BTreeMap<String, u64>,
 }
@@ -213,6 +216,11 @@ pub enum Call {
         /// Which lvol.
         vol: VolId,
     },
+    /// Copies the data of all ancestors and removes the parent.
+    Flatten {
+        /// Which lvol.
+        vol: VolId,
+    },
     /// Renames.
     Rename {
         /// Which lvol.
@@ -299,6 +307,8 @@ pub enum Verdict {
 pub struct Model {
     /// Blocks in a cluster.
     pub blocks_per_cluster: u64,
+    /// Units in a cluster.
+    pub units_per_cluster: u64,
     /// Clusters and tag of the external device.
     pub external: Option<(u64, Tag)>,
     /// The lvols.
@@ -312,11 +322,32 @@ impl Model {
     pub fn new(blocks_per_cluster: u64, external: Option<(u64, Tag)>, rules: Rules) -> Self {
         Self {
             blocks_per_cluster,
+            units_per_cluster: 1,
             external,
             volumes: BTreeMap::new(),
             acknowledged: 0,
             clone_unmap_zeroes: rules.clone_unmap == CloneUnmap::Zeroes,
         }
+    }
+
+    /// Makes subclusters the units of an empty model.
+    pub fn use_subclusters(&mut self) {
+        self.units_per_cluster = SUBCLUSTERS.into();
+    }
+
+    /// Blocks in a unit.
+    pub fn blocks_per_unit(&self) -> u64 {
+        self.blocks_per_cluster / self.units_per_cluster
+    }
+
+    /// The blocks of a unit.
+    pub fn blocks_of(&self, unit: u64) -> Range<u64> {
+        unit * self.blocks_per_unit()..(unit + 1) * self.blocks_per_unit()
+    }
+
+    /// The size of an lvol in units.
+    fn units(&self, vol: VolId) -> u64 {
+        self.volumes.get(&vol).map_or(0, |v| v.clusters * self.units_per_cluster)
     }
 
     /// Switches to the rules of another implementation.
@@ -327,16 +358,17 @@ impl Model {
     /// The values that a block may have.
     pub fn cell(&self, vol: VolId, block: u64) -> Cell {
         let cluster = block / self.blocks_per_cluster;
+        let unit = block / self.blocks_per_unit();
         let mut at = vol;
         loop {
             let Some(volume) = self.volumes.get(&at) else { return Cell::default() };
             if cluster >= volume.clusters {
                 return Cell::default();
             }
-            if let Some(own) = volume.own.get(&cluster) {
+            if let Some(own) = volume.own.get(&unit) {
                 return own.get(&block).cloned().unwrap_or_default();
             }
-            if let Some(was) = volume.given_back.get(&cluster) {
+            if let Some(was) = volume.given_back.get(&unit) {
                 return was.get(&block).cloned().unwrap_or_default();
             }
             match volume.parent {
@@ -347,12 +379,12 @@ impl Model {
         }
     }
 
-    /// The lvol that owns the cluster that `vol` reads.
-    fn holder(&self, vol: VolId, cluster: u64) -> Option<VolId> {
+    /// The lvol that owns the unit that `vol` reads.
+    fn holder(&self, vol: VolId, unit: u64) -> Option<VolId> {
         let mut at = vol;
         loop {
-            let volume = self.volumes.get(&at).filter(|volume| cluster < volume.clusters)?;
-            if volume.own.contains_key(&cluster) {
+            let volume = self.volumes.get(&at).filter(|_| unit < self.units(at))?;
+            if volume.own.contains_key(&unit) {
                 return Some(at);
             }
             let Parent::Vol(parent) = volume.parent else { return None };
@@ -374,28 +406,29 @@ impl Model {
         self.volumes.iter().find(|(_, volume)| volume.name == name).map(|(id, _)| *id)
     }
 
-    /// Clusters that are in use by lvols.
-    pub fn used_clusters(&self) -> u64 {
-        self.volumes.values().map(|volume| volume.own.len() as u64).sum()
-    }
-
     /// Clusters that a call may allocate at most.
     pub fn clusters_needed(&self, call: &Call) -> u64 {
         let of = |vol: &VolId| self.volumes.get(vol);
+        // A subcluster that an lvol does not inherit may be zero without having a cluster.
+        let has_subclusters = self.units_per_cluster > 1;
+        let holes = |vol: &VolId, clusters: Range<u64>| {
+            of(vol).map_or(0, |v| clusters.filter(|n| has_subclusters || !v.own.contains_key(n)).count() as u64)
+        };
+        let all_holes = |vol: &VolId| holes(vol, 0..of(vol).map_or(0, |v| v.clusters));
         match call {
             Call::Create { clusters, thin: false, .. } => *clusters,
             Call::Write { vol, first, count, .. }
             | Call::Zero { vol, first, count }
             | Call::Unmap { vol, first, count } => {
-                let range = first / self.blocks_per_cluster..(first + count).div_ceil(self.blocks_per_cluster);
-                of(vol).map_or(0, |v| range.filter(|cluster| !v.own.contains_key(cluster)).count() as u64)
+                holes(vol, first / self.blocks_per_cluster..(first + count).div_ceil(self.blocks_per_cluster))
             }
             Call::Resize { vol, clusters } => {
                 of(vol).map_or(0, |v| if v.thin { 0 } else { clusters.saturating_sub(v.clusters) })
             }
-            Call::Inflate { vol } | Call::Decouple { vol } | Call::Rebase { vol, .. } => {
-                of(vol).map_or(0, |v| v.clusters.saturating_sub(v.own.len() as u64))
+            Call::Inflate { vol } | Call::Decouple { vol } | Call::Flatten { vol } | Call::Rebase { vol, .. } => {
+                all_holes(vol)
             }
+            Call::SetParent { vol, .. } if has_subclusters => all_holes(vol),
             _ => 0,
         }
     }
@@ -415,7 +448,8 @@ impl Model {
             Call::Resize { vol, .. } => self.writable(*vol),
             Call::Decouple { vol } if self.has_no_parent(*vol) => Err(Refusal::NoParent),
             Call::Inflate { vol } | Call::Decouple { vol } if self.is_read_only(*vol) => return Verdict::Open,
-            Call::Inflate { .. } | Call::Decouple { .. } => Ok(()),
+            Call::Flatten { vol } if self.is_external(*vol) => Err(Refusal::Unfit),
+            Call::Inflate { .. } | Call::Decouple { .. } | Call::Flatten { .. } => Ok(()),
             Call::Rename { vol, name } if self.by_name(name) == Some(*vol) => {
                 return if self.is_read_only(*vol) { Verdict::Open } else { Verdict::Succeeds };
             }
@@ -489,14 +523,38 @@ impl Model {
         false
     }
 
+    /// Whether a call may change what `vol` inherits. As in SPDK, removing a snapshot from a chain reveals the data beyond
+    /// the end of that snapshot.
+    pub fn changes_inherited(&self, call: &Call, vol: VolId) -> bool {
+        let parent = |of: &VolId| self.volumes.get(of).map_or(Parent::None, |v| v.parent);
+        let is_shorter_than_parent = |of: &VolId| match parent(of) {
+            Parent::None => false,
+            Parent::Vol(parent) => self.units(*of) < self.units(parent),
+            Parent::External => self.units(*of) < self.external.map_or(0, |(n, _)| n * self.units_per_cluster),
+        };
+        let depends_on = |of: &VolId| *of == vol || self.is_above(*of, vol);
+        match call {
+            Call::SetParent { vol: of, .. } => depends_on(of),
+            Call::Delete { vol: of } => depends_on(of) && is_shorter_than_parent(of),
+            Call::Decouple { vol: of } => {
+                depends_on(of) && matches!(parent(of), Parent::Vol(parent) if is_shorter_than_parent(&parent))
+            }
+            _ => false,
+        }
+    }
+
     /// Applies a call that [`Model::verdict`] allows.
     pub fn apply(&mut self, call: &Call) {
         self.acknowledged += 1;
+        if matches!(call, Call::SetParent { .. } | Call::Delete { .. } | Call::Decouple { .. }) {
+            // Released units would hide the new inherited content. The store has flushed their release.
+            self.volumes.values_mut().for_each(|volume| volume.given_back.clear());
+        }
         match call {
             Call::Create { id, name, clusters, thin } => {
                 let mut volume = Volume::new(name, *clusters, *thin, Parent::None);
                 if !thin {
-                    volume.own = (0..*clusters).map(|c| (c, Cluster::new())).collect();
+                    volume.own = (0..clusters * self.units_per_cluster).map(|unit| (unit, Unit::new())).collect();
                 }
                 self.volumes.insert(*id, volume);
             }
@@ -522,19 +580,9 @@ impl Model {
             Call::Decouple { vol } => self.decouple(*vol),
             Call::Rename { vol, name } => self.change(*vol, |v| v.name.clone_from(name)),
             Call::ReadOnly { vol } => self.change(*vol, |v| v.read_only = true),
-            Call::SetParent { vol, parent } => self.change(*vol, |v| {
-                v.given_back.clear();
-                v.parent = Parent::Vol(*parent);
-            }),
-            Call::Rebase { vol, parent } => {
-                let clusters = self.volumes.get(vol).map_or(0, |v| v.clusters);
-                for cluster in 0..clusters {
-                    if self.holder(*vol, cluster) != self.holder(*parent, cluster) {
-                        self.allocate(*vol, cluster);
-                    }
-                }
-                self.change(*vol, |v| v.parent = Parent::Vol(*parent));
-            }
+            Call::SetParent { vol, parent } => self.set_parent(*vol, *parent),
+            Call::Rebase { vol, parent } => self.rebase(*vol, Some(*parent)),
+            Call::Flatten { vol } => self.rebase(*vol, None),
             Call::Attribute { vol, name, number } => {
                 self.change(*vol, |v| {
                     v.attributes.insert(name.clone(), *number);
@@ -551,11 +599,11 @@ impl Model {
     /// A flush ended: everything acknowledged before it began is durable.
     pub fn flush_ends(&mut self, began: u64) {
         for volume in self.volumes.values_mut() {
-            let clusters = volume.own.values_mut().chain(volume.given_back.values_mut());
-            for cell in clusters.flat_map(BTreeMap::values_mut) {
+            let units = volume.own.values_mut().chain(volume.given_back.values_mut());
+            for cell in units.flat_map(BTreeMap::values_mut) {
                 cell.flushed(began);
             }
-            volume.given_back.retain(|_, cluster| cluster.values().any(|cell| *cell != Cell::default()));
+            volume.given_back.retain(|_, unit| unit.values().any(|cell| *cell != Cell::default()));
         }
     }
 
@@ -569,27 +617,29 @@ impl Model {
         }
     }
 
-    /// Adopts an lvol's actual allocation. The store decides when to fill a hole and when to free a zeroed cluster.
+    /// Adopts the units that an lvol actually defines. The store decides when to fill a hole and when to free zeroes.
     ///
     /// # Errors
     /// If that would change the visible content.
     pub fn take_allocation(&mut self, vol: VolId, own: &BTreeSet<u64>) -> Result<(), String> {
-        for cluster in own {
-            self.allocate(vol, *cluster);
+        if self.volumes.get(&vol).is_some_and(|volume| volume.own.keys().eq(own)) {
+            return Ok(());
+        }
+        for unit in own {
+            self.allocate(vol, *unit);
         }
         let Some(volume) = self.volumes.get(&vol) else { return Ok(()) };
-        let missing: Vec<u64> = volume.own.keys().copied().filter(|cluster| !own.contains(cluster)).collect();
+        let missing: Vec<u64> = volume.own.keys().copied().filter(|unit| !own.contains(unit)).collect();
         let thick = !volume.thin;
-        for cluster in missing {
+        for unit in missing {
             let mut was = None;
-            self.change(vol, |v| was = v.own.remove(&cluster));
-            let blocks = cluster * self.blocks_per_cluster..(cluster + 1) * self.blocks_per_cluster;
+            self.change(vol, |v| was = v.own.remove(&unit));
             let was = was.unwrap_or_default();
             let before = |block: u64| was.get(&block).map_or(0, Cell::latest);
-            if thick || blocks.clone().any(|block| before(block) != self.cell(vol, block).latest()) {
-                return Err(format!("cluster {cluster} of lvol {vol} is missing from its map"));
+            if thick || self.blocks_of(unit).any(|block| before(block) != self.cell(vol, block).latest()) {
+                return Err(format!("unit {unit} of lvol {vol} is missing from its map"));
             }
-            self.change(vol, |v| drop(v.given_back.insert(cluster, was)));
+            self.change(vol, |v| drop(v.given_back.insert(unit, was)));
         }
         Ok(())
     }
@@ -600,19 +650,18 @@ impl Model {
         }
     }
 
-    /// The content of a cluster after copy-on-write.
-    fn copied(&self, vol: VolId, cluster: u64) -> Cluster {
-        let blocks = cluster * self.blocks_per_cluster..(cluster + 1) * self.blocks_per_cluster;
-        let cells = blocks.map(|block| (block, self.cell(vol, block)));
+    /// The content of a unit after copy-on-write.
+    fn copied(&self, vol: VolId, unit: u64) -> Unit {
+        let cells = self.blocks_of(unit).map(|block| (block, self.cell(vol, block)));
         cells.filter(|(_, cell)| *cell != Cell::default()).collect()
     }
 
-    fn allocate(&mut self, vol: VolId, cluster: u64) {
-        if self.volumes.get(&vol).is_some_and(|v| !v.own.contains_key(&cluster)) {
-            let content = self.copied(vol, cluster);
+    fn allocate(&mut self, vol: VolId, unit: u64) {
+        if self.volumes.get(&vol).is_some_and(|v| !v.own.contains_key(&unit)) {
+            let content = self.copied(vol, unit);
             self.change(vol, |v| {
-                v.given_back.remove(&cluster);
-                v.own.insert(cluster, content);
+                v.given_back.remove(&unit);
+                v.own.insert(unit, content);
             });
         }
     }
@@ -620,10 +669,10 @@ impl Model {
     fn write(&mut self, vol: VolId, first: u64, count: u64, tag: Tag) {
         let number = self.acknowledged;
         for block in first..first + count {
-            let cluster = block / self.blocks_per_cluster;
-            self.allocate(vol, cluster);
+            let unit = block / self.blocks_per_unit();
+            self.allocate(vol, unit);
             self.change(vol, |v| {
-                if let Some(own) = v.own.get_mut(&cluster) {
+                if let Some(own) = v.own.get_mut(&unit) {
                     own.entry(block).or_default().later.push((number, tag));
                 }
             });
@@ -634,22 +683,42 @@ impl Model {
         let Some(volume) = self.volumes.get(&vol) else { return };
         let keeps_parent = volume.parent != Parent::None && !self.clone_unmap_zeroes;
         let releases = volume.thin && volume.parent == Parent::None;
-        let size = self.blocks_per_cluster;
-        for cluster in first / size..(first + count).div_ceil(size) {
-            let from = first.max(cluster * size);
-            let to = (first + count).min((cluster + 1) * size);
-            let owned = self.volumes.get(&vol).is_some_and(|v| v.own.contains_key(&cluster));
+        let size = self.blocks_per_unit();
+        for unit in first / size..(first + count).div_ceil(size) {
+            let from = first.max(unit * size);
+            let to = (first + count).min((unit + 1) * size);
+            let owned = self.volumes.get(&vol).is_some_and(|v| v.own.contains_key(&unit));
             if owned || !(keeps_parent || releases) {
                 self.write(vol, from, to - from, 0);
             }
             if releases && to - from == size {
                 self.change(vol, |v| {
-                    if let Some(was) = v.own.remove(&cluster) {
-                        v.given_back.insert(cluster, was);
+                    if let Some(was) = v.own.remove(&unit) {
+                        v.given_back.insert(unit, was);
                     }
                 });
             }
         }
+    }
+
+    /// Only clusters that are holes as a whole follow the new parent.
+    fn set_parent(&mut self, vol: VolId, parent: VolId) {
+        let Some(volume) = self.volumes.get(&vol) else { return };
+        let count = self.units_per_cluster;
+        let clusters: BTreeSet<u64> = volume.own.keys().map(|unit| unit / count).collect();
+        for unit in clusters.into_iter().flat_map(|cluster| cluster * count..(cluster + 1) * count) {
+            self.allocate(vol, unit);
+        }
+        self.change(vol, |v| v.parent = Parent::Vol(parent));
+    }
+
+    fn rebase(&mut self, vol: VolId, parent: Option<VolId>) {
+        for unit in 0..self.units(vol) {
+            if self.holder(vol, unit) != parent.and_then(|parent| self.holder(parent, unit)) {
+                self.allocate(vol, unit);
+            }
+        }
+        self.change(vol, |v| v.parent = parent.map_or(Parent::None, Parent::Vol));
     }
 
     fn snapshot(&mut self, vol: VolId, id: VolId, name: &str) {
@@ -669,15 +738,10 @@ impl Model {
         let clones = self.clones(vol);
         let Some(removed) = self.volumes.remove(&vol) else { return };
         if let Some(clone) = clones.first() {
+            let kept = self.units(*clone);
             self.change(*clone, |v| {
-                let kept = v.clusters;
-                for (cluster, content) in removed.own.into_iter().filter(|(cluster, _)| *cluster < kept) {
-                    v.own.entry(cluster).or_insert(content);
-                }
-                for (cluster, content) in removed.given_back.into_iter().filter(|(cluster, _)| *cluster < kept) {
-                    if !v.own.contains_key(&cluster) {
-                        v.given_back.entry(cluster).or_insert(content);
-                    }
+                for (unit, content) in removed.own.into_iter().filter(|(unit, _)| *unit < kept) {
+                    v.own.entry(unit).or_insert(content);
                 }
                 v.parent = removed.parent;
             });
@@ -685,22 +749,21 @@ impl Model {
     }
 
     fn resize(&mut self, vol: VolId, clusters: u64) {
+        let old = self.units(vol);
+        let new = clusters * self.units_per_cluster;
         self.change(vol, |v| {
             if !v.thin {
-                for cluster in v.clusters..clusters {
-                    v.own.insert(cluster, Cluster::new());
-                }
+                v.own.extend((old..new).map(|unit| (unit, Unit::new())));
             }
-            v.own.split_off(&clusters);
-            v.given_back.split_off(&clusters);
+            v.own.split_off(&new);
+            v.given_back.split_off(&new);
             v.clusters = clusters;
         });
     }
 
     fn inflate(&mut self, vol: VolId) {
-        let clusters = self.volumes.get(&vol).map_or(0, |v| v.clusters);
-        for cluster in 0..clusters {
-            self.allocate(vol, cluster);
+        for unit in 0..self.units(vol) {
+            self.allocate(vol, unit);
         }
         self.change(vol, |v| {
             v.thin = false;
@@ -710,24 +773,15 @@ impl Model {
 
     fn decouple(&mut self, vol: VolId) {
         let Some(volume) = self.volumes.get(&vol) else { return };
-        let clusters = volume.clusters;
         match volume.parent {
             Parent::None => {}
-            Parent::External => {
-                for cluster in 0..clusters {
-                    self.allocate(vol, cluster);
-                }
-                self.change(vol, |v| {
-                    v.thin = false;
-                    v.parent = Parent::None;
-                });
-            }
+            Parent::External => self.inflate(vol),
             Parent::Vol(parent) => {
                 let Some(parent) = self.volumes.get(&parent) else { return };
-                let held: BTreeSet<u64> = parent.own.keys().copied().filter(|c| *c < clusters).collect();
+                let held: Vec<u64> = parent.own.range(..self.units(vol)).map(|(unit, _)| *unit).collect();
                 let grandparent = parent.parent;
-                for cluster in held {
-                    self.allocate(vol, cluster);
+                for unit in held {
+                    self.allocate(vol, unit);
                 }
                 self.change(vol, |v| v.parent = grandparent);
             }

@@ -181,6 +181,7 @@ struct State {
     rng: Rng,
     counts: Counts,
     failures: Vec<DiskFailure>,
+    flush_fails: bool,
     gone: bool,
     log: Option<Vec<DiskOp>>,
 }
@@ -269,6 +270,7 @@ impl PowerDisk {
             rng,
             counts: Counts::default(),
             failures: Vec::new(),
+            flush_fails: false,
             gone: false,
             log: None,
         })))
@@ -312,6 +314,11 @@ impl PowerDisk {
         self.0.borrow_mut().failures.push(failure);
     }
 
+    /// Makes the next flush fail without making anything durable.
+    pub fn fail_next_flush(&self) {
+        self.0.borrow_mut().flush_fails = true;
+    }
+
     /// Removes the disk: all pending and future operations fail.
     pub fn pull(&self) {
         self.0.borrow_mut().gone = true;
@@ -351,6 +358,24 @@ impl PowerDisk {
             waker.wake();
         }
         Some(waiting.op)
+    }
+
+    /// Returns the disk as a new process finds it after a crash at this moment. The cache is intact and still volatile.
+    /// `seed` selects which of the pending operations were executed.
+    pub fn after_process_crash(&self, seed: u64) -> Self {
+        let state = self.0.borrow();
+        let disk = Self::with_image(PowerOptions { seed, ..state.options.clone() }, state.durable.clone());
+        let mut new = disk.0.borrow_mut();
+        new.current = state.current.clone();
+        new.volatile = state.volatile.clone();
+        new.counts = state.counts;
+        for waiting in &state.waiting {
+            if new.rng.percent(50) {
+                let _ = new.execute(waiting);
+            }
+        }
+        drop(new);
+        disk
     }
 
     /// Returns a possible image after a power loss at this moment. `seed` selects which volatile writes survive.
@@ -422,6 +447,9 @@ impl State {
                 return Ok(self.current.read_vec(*offset, usize::try_from(*len).unwrap_or(usize::MAX)));
             }
             DiskOp::Flush => {
+                if std::mem::take(&mut self.flush_fails) {
+                    return Err(DiskFailure::Io);
+                }
                 self.counts.flushes += 1;
                 self.make_durable(waiting.after);
                 return Ok(Vec::new());

@@ -51,6 +51,12 @@ pub enum Kind {
     Attribute,
     ReopenClean,
     ReopenDirty,
+    WriteSubclusters,
+    UnmapSubclusters,
+    Flatten,
+    PrepareDelete,
+    Maintain,
+    Convert,
 }
 
 use Kind::*;
@@ -87,6 +93,25 @@ const WEIGHTS: [(Kind, u64); 24] = [
 const CONCURRENT_WEIGHTS: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
+/// Weights that are added for a journaled store.
+const JOURNAL_WEIGHTS: [(Kind, u64); 7] = [
+    (WriteSubclusters, 30),
+    (UnmapSubclusters, 8),
+    (Flush, 8),
+    (Delete, 3),
+    (Flatten, 3),
+    (PrepareDelete, 4),
+    (Maintain, 2),
+];
+
+/// Weights that are added to the concurrent I/O of a journaled store.
+const JOURNAL_CONCURRENT_WEIGHTS: [(Kind, u64); 4] =
+    [(WriteSubclusters, 16), (UnmapSubclusters, 4), (Flush, 1), (Maintain, 3)];
+
+/// Weights of [`Workload::FirstWrites`], and of its concurrent I/O.
+const FIRST_WRITE_WEIGHTS: [(Kind, u64); 5] =
+    [(WriteSubclusters, 40), (UnmapSubclusters, 4), (UnmapCluster, 3), (Flush, 1), (Read, 2)];
+
 fn draw(rng: &mut Rng, weights: &[(Kind, u64)]) -> Kind {
     let mut at = rng.below(weights.iter().map(|(_, weight)| weight).sum());
     for (kind, weight) in weights {
@@ -98,11 +123,31 @@ fn draw(rng: &mut Rng, weights: &[(Kind, u64)]) -> Kind {
     Flush
 }
 
+impl Kind {
+    fn changes_blocks(self) -> bool {
+        matches!(
+            self,
+            Write | WriteCluster | WriteSubclusters | Zero | ZeroCluster | Unmap | UnmapCluster | UnmapSubclusters
+        )
+    }
+}
+
 impl Op {
     fn drawn(rng: &mut Rng, weights: &[(Kind, u64)]) -> Self {
         let kind = draw(rng, weights);
         Self { kind, vol: rng.draw(), place: rng.draw(), len: rng.draw(), beside: Vec::new() }
     }
+}
+
+/// The mix of operations in a sequence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    /// All operations of SPDK's format.
+    Spdk,
+    /// All operations of a journaled store.
+    Journaled,
+    /// Mostly first writes to a clone, without operations that make a checkpoint, so that the journal fills and wraps.
+    FirstWrites,
 }
 
 /// Parameters for generating operation sequences.
@@ -114,11 +159,13 @@ pub struct Shape {
     pub beside: usize,
     /// Maximum number of clusters per lvol.
     pub clusters: u64,
+    /// The mix of operations.
+    pub workload: Workload,
 }
 
 impl Default for Shape {
     fn default() -> Self {
-        Self { ops: 60, beside: 4, clusters: 24 }
+        Self { ops: 60, beside: 4, clusters: 24, workload: Workload::Spdk }
     }
 }
 
@@ -126,13 +173,36 @@ impl Default for Shape {
 pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
     let mut rng = Rng::new(seed);
     let mut program = vec![Op { kind: CreateThin, ..Op::drawn(&mut rng, &WEIGHTS) }];
+    let (weights, concurrent) = match shape.workload {
+        Workload::Spdk => (WEIGHTS.to_vec(), CONCURRENT_WEIGHTS.to_vec()),
+        Workload::Journaled => {
+            ([&WEIGHTS[..], &JOURNAL_WEIGHTS].concat(), [&CONCURRENT_WEIGHTS[..], &JOURNAL_CONCURRENT_WEIGHTS].concat())
+        }
+        Workload::FirstWrites => {
+            let op = |kind, place| Op { kind, vol: 0, place, len: 2, beside: Vec::new() };
+            program = vec![op(CreateThin, shape.clusters - 1), op(WriteCluster, 0), op(Snapshot, 0)];
+            (FIRST_WRITE_WEIGHTS.to_vec(), FIRST_WRITE_WEIGHTS.to_vec())
+        }
+    };
     while program.len() < shape.ops {
-        let mut op = Op::drawn(&mut rng, &WEIGHTS);
-        if rng.percent(50) {
+        let mut op = Op::drawn(&mut rng, &weights);
+        if shape.workload == Workload::FirstWrites || rng.percent(50) {
             let beside = rng.below(shape.beside as u64 + 1);
-            op.beside = (0..beside).map(|_| Op::drawn(&mut rng, &CONCURRENT_WEIGHTS)).collect();
+            op.beside = (0..beside).map(|_| Op::drawn(&mut rng, &concurrent)).collect();
+        }
+        // Return to a recent write, whose record is probably not settled.
+        if shape.workload != Workload::Spdk
+            && op.kind.changes_blocks()
+            && rng.percent(30)
+            && let Some(recent) = program.iter().rfind(|op| op.kind == WriteSubclusters)
+        {
+            op.vol = recent.vol;
+            op.place = recent.place;
         }
         program.push(op);
+    }
+    if shape.workload != Workload::Spdk && rng.percent(30) {
+        program.push(Op { kind: Convert, ..Op::drawn(&mut rng, &WEIGHTS) });
     }
     program
 }
@@ -206,10 +276,10 @@ impl Op {
         let volume = model.volumes.get(&vol)?;
         let (first, count) = self.range(model, volume.clusters);
         match self.kind {
-            Write | WriteCluster | Zero | ZeroCluster | Unmap | UnmapCluster if count == 0 => None,
-            Write | WriteCluster => Some(Call::Write { vol, first, count, tag: numbers.tag() }),
+            _ if self.kind.changes_blocks() && count == 0 => None,
+            Write | WriteCluster | WriteSubclusters => Some(Call::Write { vol, first, count, tag: numbers.tag() }),
             Zero | ZeroCluster => Some(Call::Zero { vol, first, count }),
-            Unmap | UnmapCluster => Some(Call::Unmap { vol, first, count }),
+            Unmap | UnmapCluster | UnmapSubclusters => Some(Call::Unmap { vol, first, count }),
             Flush => Some(Call::Flush { vol }),
             Snapshot | Clone if model.volumes.len() >= 16 => None,
             Snapshot => {
@@ -227,6 +297,7 @@ impl Op {
                 Some(Call::Resize { vol, clusters: 1 + self.place % most })
             }
             Inflate => Some(Call::Inflate { vol }),
+            Flatten => Some(Call::Flatten { vol }),
             Decouple => {
                 let clones = model.volumes.iter().filter(|(_, v)| v.parent != Parent::None).map(|(id, _)| *id);
                 let vol = if self.len.is_multiple_of(8) { vol } else { pick(&clones.collect::<Vec<_>>(), self.vol)? };
@@ -262,12 +333,14 @@ impl Op {
         }
     }
 
-    fn snapshot_mostly(&self, model: &Model, otherwise: VolId) -> VolId {
+    /// Selects a read-only lvol. Occasionally returns `otherwise`.
+    pub fn snapshot_mostly(&self, model: &Model, otherwise: VolId) -> VolId {
         let snapshots: Vec<VolId> = model.volumes.iter().filter(|(_, v)| v.read_only).map(|(id, _)| *id).collect();
         if self.len.is_multiple_of(12) { otherwise } else { pick(&snapshots, self.vol).unwrap_or(otherwise) }
     }
 
-    /// First block and number of blocks: whole clusters for the `...Cluster` kinds, else up to three clusters long.
+    /// First block and number of blocks: whole clusters for the `...Cluster` kinds, whole units for the
+    /// `...Subclusters` kinds, else up to three clusters long.
     pub fn range(&self, model: &Model, clusters: u64) -> (u64, u64) {
         let size = model.blocks_per_cluster;
         let blocks = clusters * size;
@@ -282,7 +355,9 @@ impl Op {
         let first = self.place % blocks;
         let most = if self.len.is_multiple_of(5) { size * 3 } else { 6 };
         let count = 1 + (self.len >> 8) % most;
-        (first, count.min(blocks - first))
+        let unit = if matches!(self.kind, WriteSubclusters | UnmapSubclusters) { model.blocks_per_unit() } else { 1 };
+        let first = first / unit * unit;
+        (first, count.next_multiple_of(unit).min(blocks - first))
     }
 }
 

@@ -3,7 +3,7 @@
 //! Half of the I/O uses the store's data path, and half uses the cluster maps directly, as the engine's reactors do.
 //! The tree, allocation and space are compared after every operation. [`World::check_contents`] compares the data.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -17,8 +17,9 @@ use super::pattern::{self, Found, Tag};
 use super::power::PowerDisk;
 use super::program::{Kind, Numbers, Op, Shape};
 use crate::device::{Device, LocalFuture};
+use crate::entry::{SUBCLUSTERS, mask_of, runs_of};
 use crate::map::Place;
-use crate::{ClearMethod, CreateOptions, Error, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
+use crate::{ClearMethod, CopyPart, CreateOptions, Error, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
 
 /// The UUID of the external device.
 pub const EXTERNAL_ID: &str = "1f0bd2a4-7c43-4d7c-9c37-5a1b3b1c0e55";
@@ -35,6 +36,10 @@ pub struct Layout {
     pub md_page_size: u32,
     /// Metadata pages for each 100 clusters.
     pub md_pages_per_cluster_ratio: u32,
+    /// Length of the journal in pages; 0 for SPDK's format.
+    pub journal_pages: u32,
+    /// Whether the store is maintained after each I/O, as in the engine. Otherwise its journal fills up.
+    pub is_maintained: bool,
     /// Size of the external device in clusters. Without one, no external clones are created.
     pub external_clusters: Option<u64>,
     /// The programs.
@@ -74,7 +79,10 @@ impl World {
     pub fn new(layout: Layout, disk: PowerDisk, external: Option<PowerDisk>) -> Rc<Self> {
         let blocks = u64::from(layout.cluster_size / disk.options().block_size);
         let external_clusters = layout.external_clusters.map(|clusters| (clusters, EXTERNAL_TAG));
-        let model = Model::new(blocks, external_clusters, Rules { clone_unmap: CloneUnmap::Zeroes });
+        let mut model = Model::new(blocks, external_clusters, Rules { clone_unmap: CloneUnmap::Zeroes });
+        if layout.journal_pages != 0 {
+            model.use_subclusters();
+        }
         Self::with_model(layout, disk, external, model, Numbers::default())
     }
 
@@ -155,6 +163,7 @@ impl World {
         options.cluster_size = self.layout.cluster_size;
         options.md_page_size = self.layout.md_page_size;
         options.md_pages_per_cluster_ratio = self.layout.md_pages_per_cluster_ratio;
+        options.journal_pages = self.layout.journal_pages;
         let store = Store::format(Rc::new(self.disk.clone()), self.gates.clone(), options).await;
         *self.store.borrow_mut() = Some(store.map_err(|error| format!("the store is not made: {error}"))?);
         Ok(())
@@ -213,13 +222,18 @@ impl World {
                 self.drop_store();
                 self.load_again(true).await?;
             }
+            Kind::Convert => self.convert().await?,
             _ => {
                 let call = self.resolve(op);
                 let beside = self.beside(op, call.as_ref());
+                let is_alone = beside.is_empty();
                 let main = async {
                     match &call {
+                        Some(call) if call.is_io() && is_alone => self.io_with_exact_space(call).await,
                         Some(call) if call.is_io() => self.io(call.clone()).await,
                         Some(call) => self.call(call).await,
+                        None if op.kind == Kind::Maintain => self.maintain(op).await,
+                        None if op.kind == Kind::PrepareDelete => self.prepare_delete(op).await,
                         None => Ok(()),
                     }
                 };
@@ -229,6 +243,43 @@ impl World {
             }
         }
         self.check_tree()
+    }
+
+    /// Converts the store to SPDK's format and loads it again.
+    async fn convert(&self) -> Result<(), String> {
+        let (free, _) = self.free()?;
+        let needed: u64 = self.ledger.borrow().model().volumes.values().map(|volume| volume.clusters).sum();
+        let result = self.store()?.convert_to_spdk(&|_| {}).await;
+        self.load_again(false).await?;
+        match (result, self.store()?.info().journaled) {
+            (Ok(()), false) => Ok(()),
+            (Err(Error::NoSpace(_)), true) if needed > free => Ok(()),
+            (result, journaled) => Err(format!("the conversion ends with {result:?} (journaled: {journaled})")),
+        }
+    }
+
+    /// Makes a checkpoint or settles the records, although neither may be due.
+    async fn maintain(&self, op: &Op) -> Result<(), String> {
+        let inner = self.store()?.inner;
+        let Some(journal) = &inner.journal else { return Ok(()) };
+        let result = match op.len % 3 {
+            0 => inner.settle(journal, journal.head()).await,
+            _ => inner.checkpoint().await,
+        };
+        result.map_err(|error| format!("maintenance fails: {error}"))
+    }
+
+    /// Runs one step of the preparation for a deletion, which must not change any content.
+    async fn prepare_delete(&self, op: &Op) -> Result<(), String> {
+        let model = || Ref::map(self.ledger.borrow(), Ledger::model);
+        let Some(any) = op.picked(&model()) else { return Ok(()) };
+        let vol = op.snapshot_mostly(&model(), any);
+        let clones = model().clones(vol).len();
+        match self.lvol(vol)?.prepare_delete(CopyPart { first: 0, most: 1 + op.len % 4 }).await {
+            Ok(_) if clones < 2 => Ok(()),
+            Err(Error::NotPermitted(_)) if clones >= 2 => Ok(()),
+            other => Err(format!("preparing to delete lvol {vol} with {clones} clones ends with {other:?}")),
+        }
     }
 
     async fn load_again(&self, dirty: bool) -> Result<(), String> {
@@ -243,13 +294,17 @@ impl World {
     }
 
     /// The I/O to run concurrently with a call, excluding I/O that conflicts with the call or overlaps other I/O.
-    fn beside<'a>(self: &'a Rc<Self>, op: &Op, call: Option<&Call>) -> Vec<LocalFuture<'a, Result<(), String>>> {
+    fn beside<'a>(self: &'a Rc<Self>, op: &'a Op, call: Option<&Call>) -> Vec<LocalFuture<'a, Result<(), String>>> {
         let mut taken: Vec<(VolId, u64, u64)> =
             call.and_then(Call::blocks).map(|(v, f, c, _)| (v, f, c)).into_iter().collect();
         let mut running: Vec<LocalFuture<'a, Result<(), String>>> = Vec::new();
         for io in &op.beside {
+            if io.kind == Kind::Maintain {
+                running.push(Box::pin(self.maintain(io)));
+                continue;
+            }
             let picked = io.picked(self.ledger.borrow().model());
-            if picked.is_none_or(|vol| conflicts_with_io(call, vol)) {
+            if picked.is_none_or(|vol| conflicts_with_io(self.ledger.borrow().model(), call, vol)) {
                 continue;
             }
             if io.kind == Kind::Read {
@@ -304,10 +359,12 @@ impl World {
         }
     }
 
-    /// Free clusters and metadata pages.
+    /// Free clusters, and free metadata pages that no checkpoint can need.
     fn free(&self) -> Result<(u64, u32), String> {
         let info = self.store()?.info();
-        Ok((info.free_clusters, info.free_md_pages))
+        let volumes = self.ledger.borrow().model().volumes.len() as u32;
+        let set_aside = if info.journaled { volumes * PAGES_SET_ASIDE } else { 0 };
+        Ok((info.free_clusters, info.free_md_pages.saturating_sub(set_aside)))
     }
 
     fn slack(&self) -> u64 {
@@ -340,6 +397,13 @@ impl World {
             Call::Resize { vol, clusters } => lvol(vol)?.resize(clusters * cluster).await,
             Call::Inflate { vol } => lvol(vol)?.inflate(&|_| {}).await,
             Call::Decouple { vol } => lvol(vol)?.decouple_parent(&|_| {}).await,
+            Call::Flatten { vol } => {
+                let mut next = Some(0);
+                while let Some(first) = next {
+                    next = lvol(vol)?.flatten(CopyPart { first, most: 1 + self.layout.shape.clusters / 4 }).await?;
+                }
+                Ok(())
+            }
             Call::Rename { vol, name } => lvol(vol)?.rename(name).await,
             Call::ReadOnly { vol } => lvol(vol)?.set_read_only().await,
             Call::SetParent { vol, parent } => lvol(vol)?.set_parent(&lvol(parent)?).await,
@@ -349,8 +413,55 @@ impl World {
         }
     }
 
-    /// Writes, zeroes, unmaps or flushes and enters it in the ledger.
+    /// Runs an I/O without concurrent ones, and checks which clusters it allocates and frees in a journaled store.
+    async fn io_with_exact_space(&self, call: &Call) -> Result<(), String> {
+        let Some((vol, first, count, tag)) = call.blocks() else { return self.io(call.clone()).await };
+        let lvol = self.lvol(vol)?;
+        let (per_cluster, per_unit) = {
+            let ledger = self.ledger.borrow();
+            (ledger.model().blocks_per_cluster, ledger.model().blocks_per_unit())
+        };
+        let mut view = lvol.map().view();
+        let before: Vec<u32> = (0..view.clusters()).map(|cluster| view.entry(cluster).cluster()).collect();
+        let (free, pages) = self.free()?;
+        self.io(call.clone()).await?;
+        let info = lvol.info();
+        if !self.store()?.info().journaled || info.read_only || pages < FEW_PAGES {
+            return Ok(());
+        }
+        let end = first + count;
+        let is_aligned = first.is_multiple_of(per_unit) && count.is_multiple_of(per_unit);
+        for (cluster, old) in (0..).zip(before) {
+            let new = view.entry(cluster).cluster();
+            let blocks = cluster * per_cluster..(cluster + 1) * per_cluster;
+            let is_untouched = blocks.end <= first || end <= blocks.start;
+            let is_right = if is_untouched || !info.thin || (tag != 0 && old != 0) {
+                new == old
+            } else if tag != 0 {
+                new != 0 || free < count.div_ceil(per_cluster) + 1
+            } else if first <= blocks.start && blocks.end <= end {
+                new == 0
+            } else {
+                new == 0 || new == old || (old == 0 && !is_aligned)
+            };
+            if !is_right {
+                return Err(format!("cluster {cluster} of the lvol has moved from {old} to {new}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs an I/O, and then the maintenance that it has made due.
     async fn io(&self, call: Call) -> Result<(), String> {
+        self.recorded_io(call).await?;
+        if self.layout.is_maintained {
+            self.store()?.maintain().await.map_err(|error| format!("maintenance fails: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// Writes, zeroes, unmaps or flushes and enters it in the ledger.
+    async fn recorded_io(&self, call: Call) -> Result<(), String> {
         let verdict = self.ledger.borrow().model().verdict(&call);
         let needed = self.ledger.borrow().model().clusters_needed(&call);
         let vol = match call {
@@ -361,7 +472,10 @@ impl World {
         let inside = self.gates.enter(lvol.id()).await;
         let io = self.ledger.borrow_mut().begin_io(call.clone());
         let result = self.transfer(&lvol, &call).await;
-        self.ledger.borrow_mut().end_io(io, result.is_ok());
+        // A part of an I/O that ran out of space may have succeeded, so it stays in flight until it is settled.
+        if !matches!(result, Err(Error::NoSpace(_))) {
+            self.ledger.borrow_mut().end_io(io, result.is_ok());
+        }
         let failed = match (verdict, result) {
             (Verdict::Refused(_), Err(Error::NotPermitted(_))) => return Ok(()),
             (Verdict::Refused(why), other) => return Err(format!("{call:?} ended with {other:?}, although {why:?}")),
@@ -377,6 +491,7 @@ impl World {
             return Err(format!("{call:?} finds no space while {free} clusters are free"));
         }
         self.settle(&lvol, vol, &call).await?;
+        self.ledger.borrow_mut().end_io(io, false);
         drop(inside);
         Ok(())
     }
@@ -406,15 +521,41 @@ impl World {
             Call::Write { first, count, tag, .. } => {
                 let bytes = pattern::blocks(self.block_size(), *first, *count, *tag);
                 self.turn.set(self.turn.get() + 1);
-                if self.turn.get().is_multiple_of(2) && !lvol.info().read_only {
-                    return self.fast_write(lvol, first * size, &bytes).await;
+                if !self.turn.get().is_multiple_of(2) || lvol.info().read_only {
+                    lvol.write(first * size, &bytes).await
+                } else if lvol.store().info().journaled {
+                    self.fast_write_subclusters(lvol, first * size, &bytes).await
+                } else {
+                    self.fast_write(lvol, first * size, &bytes).await
                 }
-                lvol.write(first * size, &bytes).await
             }
             Call::Zero { first, count, .. } => lvol.write_zeroes(first * size, count * size).await,
             Call::Unmap { first, count, .. } => lvol.unmap(first * size, count * size).await,
             _ => lvol.flush().await,
         }
+    }
+
+    /// Writes through the map of a journaled store, as a reactor does: directly if all of the range allows that.
+    async fn fast_write_subclusters(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        let cluster_size = u64::from(self.layout.cluster_size);
+        let size = cluster_size / u64::from(SUBCLUSTERS);
+        let mut view = lvol.map().view();
+        let guard = self.gates.look_up();
+        let mut pieces = Vec::new();
+        let mut done = 0;
+        while done < bytes.len() {
+            let at = offset + done as u64;
+            let within = at % cluster_size;
+            let len = (cluster_size - within).min((bytes.len() - done) as u64);
+            let touched = mask_of((within / size) as u32..(within + len).div_ceil(size) as u32);
+            let Some(own) = view.writable(at / cluster_size, touched) else {
+                drop(guard);
+                return lvol.write(offset, bytes).await;
+            };
+            pieces.push(self.disk.write(u64::from(own) * cluster_size + within, &bytes[done..][..len as usize]));
+            done += len as usize;
+        }
+        Ok(join_all(pieces).await.into_iter().collect::<Result<(), _>>()?)
     }
 
     /// Writes through the map, as a reactor does.
@@ -477,10 +618,12 @@ impl World {
         while at < end {
             let cluster = at / cluster_size;
             let within = at % cluster_size;
-            let piece = (cluster_size - within).min(end - at);
-            let take = usize::try_from(piece).unwrap_or(usize::MAX);
             let _guard = self.gates.look_up();
-            match view.locate(cluster, 0).0 {
+            let size = cluster_size / u64::from(SUBCLUSTERS);
+            let (place, count) = view.locate(cluster, (within / size) as u32);
+            let piece = ((within / size + u64::from(count)) * size - within).min(end - at);
+            let take = usize::try_from(piece).unwrap_or(usize::MAX);
+            match place {
                 Place::Own(own) | Place::Ancestor(own) => {
                     bytes.extend(self.disk.read(u64::from(own) * cluster_size + within, take).await?);
                 }
@@ -547,7 +690,7 @@ impl World {
         let mut contents = Vec::new();
         let mut view = lvol.map().view();
         for cluster in 0..clusters {
-            if clusters > WIDE && view.locate(cluster, 0).0 == Place::Zeroes {
+            if clusters > WIDE && view.locate(cluster, 0) == (Place::Zeroes, SUBCLUSTERS) {
                 contents.resize(contents.len() + usize::try_from(per_cluster).unwrap_or(0), Found::Tag(0));
                 continue;
             }
@@ -565,12 +708,20 @@ impl World {
 /// Below this many free metadata pages, any call may run out of space.
 const FEW_PAGES: u32 = 8;
 
+/// The number of metadata pages that a checkpoint is expected to need for each lvol at most.
+const PAGES_SET_ASIDE: u32 = 4;
+
 /// For lvols with more clusters than this, holes are not read.
 const WIDE: u64 = 100;
 
 /// Whether I/O to an lvol during this call would be a caller error.
-fn conflicts_with_io(call: Option<&Call>, vol: VolId) -> bool {
+fn conflicts_with_io(model: &Model, call: Option<&Call>, vol: VolId) -> bool {
     match call {
+        Some(call) if model.changes_inherited(call, vol) => true,
+        // An expansion of a journaled store's lvol has to pause its I/O.
+        Some(Call::Resize { vol: of, clusters }) if model.units_per_cluster > 1 => {
+            *of == vol && model.volumes.get(of).is_some_and(|volume| *clusters < volume.clusters)
+        }
         Some(Call::Delete { vol: of } | Call::Resize { vol: of, .. } | Call::ReadOnly { vol: of }) => *of == vol,
         Some(Call::SetParent { vol: of, parent }) => *of == vol || *parent == vol,
         _ => false,
@@ -616,6 +767,16 @@ pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the units of the model that an lvol does not inherit.
+pub fn defined_units(lvol: &Lvol, model: &Model) -> BTreeSet<u64> {
+    let count = model.units_per_cluster;
+    let of_cluster = |(cluster, entry): (u64, crate::Entry)| {
+        let defined = !entry.inherited() & mask_of(0..count as u32);
+        runs_of(defined).flatten().map(move |unit| cluster * count + u64::from(unit))
+    };
+    lvol.map().table().entries(0).flat_map(of_cluster).collect()
+}
+
 /// Copies each lvol's allocation into the model and checks that no cluster is owned twice, leaked, or both owned
 /// and free.
 ///
@@ -627,19 +788,14 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
     for lvol in store.lvols() {
         let vol = lvol.info().uuid.map_or(0, vol_of);
         let mut view = lvol.map().view();
-        let mut own = BTreeSet::new();
-        for cluster in 0..view.clusters() {
-            if let Some(at) = view.plain(cluster) {
-                own.insert(cluster);
-                if !owned.insert(at) {
-                    return Err(format!("cluster {at} of the disk is in lvol {vol} and in another"));
-                }
-            }
+        let own: Vec<u32> = (0..view.clusters()).map(|n| view.entry(n).cluster()).filter(|at| *at != 0).collect();
+        if let Some(at) = own.iter().find(|at| !owned.insert(**at)) {
+            return Err(format!("cluster {at} of the disk is in lvol {vol} and in another"));
         }
         if lvol.info().allocated_clusters != own.len() as u64 {
             return Err(format!("lvol {vol} says {} clusters and has {own:?}", lvol.info().allocated_clusters));
         }
-        model.take_allocation(vol, &own)?;
+        model.take_allocation(vol, &defined_units(&lvol, model))?;
     }
     store.inner.state.borrow().clusters.check_invariants(owned.iter().copied())?;
     let used = info.total_data_clusters - info.free_clusters;

@@ -74,6 +74,8 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 pub(super) async fn assert_no_leak(device: &Rc<MemoryDevice>, store: &Store) {
     let copy = Rc::new(device.fork());
     let recovered = load(&copy).await;
+    // The recovery has written the extent pages of the journal's records.
+    store.inner.checkpoint().await.unwrap();
     let a = store.info();
     let b = recovered.info();
     assert_eq!((a.free_clusters, a.free_md_pages), (b.free_clusters, b.free_md_pages));

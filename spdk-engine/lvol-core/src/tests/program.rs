@@ -24,7 +24,7 @@ enum Step {
 }
 
 const UNIT: u64 = 512;
-/// Clusters of 4 KiB, so that programs cross extent pages and fill their store.
+/// Clusters of 4 KiB, so that programs cross extent pages and fill their store. Those of a journaled store are larger.
 const SMALL: u64 = 4096;
 
 fn step() -> impl Strategy<Value = Step> {
@@ -59,6 +59,7 @@ struct Model {
 struct Program {
     device: Rc<MemoryDevice>,
     store: Store,
+    cluster_size: u64,
     lvols: BTreeMap<String, Model>,
     next: u32,
 }
@@ -88,17 +89,17 @@ impl Program {
             Step::Write(n, offset, len, byte) => {
                 let Some((name, lvol)) = self.pick(n) else { return };
                 let Some((at, len)) = self.range(&name, offset, len) else { return };
-                self.change(&name, at, len, byte, lvol.write(at, &vec![byte; len]).await);
+                self.change(&name, at, len, byte, lvol.write(at, &vec![byte; len]).await).await;
             }
             Step::Unmap(n, offset, len) => {
                 let Some((name, lvol)) = self.pick(n) else { return };
                 let Some((at, len)) = self.range(&name, offset, len * 16) else { return };
-                self.change(&name, at, len, 0, lvol.unmap(at, len as u64).await);
+                self.change(&name, at, len, 0, lvol.unmap(at, len as u64).await).await;
             }
             Step::Zeroes(n, offset, len) => {
                 let Some((name, lvol)) = self.pick(n) else { return };
                 let Some((at, len)) = self.range(&name, offset, len * 16) else { return };
-                self.change(&name, at, len, 0, lvol.write_zeroes(at, len as u64).await);
+                self.change(&name, at, len, 0, lvol.write_zeroes(at, len as u64).await).await;
             }
             Step::Snapshot(n) => {
                 let Some((name, lvol)) = self.pick(n) else { return };
@@ -117,6 +118,9 @@ impl Program {
             Step::Delete(n) => {
                 let Some((name, lvol)) = self.pick(n) else { return };
                 let clones = lvol.info().clones.len();
+                if clones == 1 && self.hides_data(lvol.id()) {
+                    return;
+                }
                 let gone = lvol.delete().await;
                 assert_eq!(gone.is_ok(), clones < 2, "{gone:?}");
                 if gone.is_ok() {
@@ -135,7 +139,9 @@ impl Program {
             }
             Step::Decouple(n) => {
                 let Some((_, lvol)) = self.pick(n) else { return };
-                let _ = lvol.decouple_parent(&|_| ()).await;
+                if !lvol.info().parent.is_some_and(|parent| self.hides_data(parent)) {
+                    let _ = lvol.decouple_parent(&|_| ()).await;
+                }
             }
             Step::SetParent(a, b) => self.set_parent(a, b).await,
             Step::Rebase(a, b) => {
@@ -161,6 +167,17 @@ impl Program {
         }
     }
 
+    /// Whether a snapshot is shorter than its parent. As in SPDK, removing it from the chain then reveals that data.
+    fn hides_data(&self, snapshot: BlobId) -> bool {
+        let info = self.store.lvol(snapshot).unwrap().info();
+        info.parent.is_some_and(|parent| self.store.lvol(parent).unwrap().info().num_clusters > info.num_clusters)
+    }
+
+    /// The size in bytes of a volume that was asked to have `clusters` clusters of [`SMALL`] bytes.
+    fn size(&self, clusters: u64) -> usize {
+        (clusters * SMALL).next_multiple_of(self.cluster_size) as usize
+    }
+
     async fn create(&mut self, clusters: u64, thin: bool) {
         if self.lvols.len() > 12 {
             return;
@@ -174,7 +191,7 @@ impl Program {
             clear_method: [ClearMethod::Default, ClearMethod::None, ClearMethod::WriteZeroes][clusters as usize % 3],
         };
         let made = self.store.create(options).await;
-        self.made(name, Model { content: vec![0; (clusters * SMALL) as usize], read_only: false }, made);
+        self.made(name, Model { content: vec![0; self.size(clusters)], read_only: false }, made);
     }
 
     fn made(&mut self, name: String, model: Model, made: Result<Lvol, Error>) {
@@ -184,12 +201,19 @@ impl Program {
         }
     }
 
-    fn change(&mut self, name: &str, at: u64, len: usize, byte: u8, result: Result<(), Error>) {
+    async fn change(&mut self, name: &str, at: u64, len: usize, byte: u8, result: Result<(), Error>) {
         let model = self.lvols.get_mut(name).unwrap();
         match result {
             Ok(()) => {
                 assert!(!model.read_only);
                 model.content[at as usize..at as usize + len].fill(byte);
+            }
+            // In a journaled store, the clusters of a request succeed or fail independently.
+            Err(Error::NoSpace(_)) if self.store.info().journaled => {
+                let found = self.store.lvol_by_name(name).unwrap().read(at, len).await.unwrap();
+                let expected = &mut model.content[at as usize..at as usize + len];
+                assert!(found.iter().zip(&*expected).all(|(new, old)| new == old || *new == byte));
+                expected.copy_from_slice(&found);
             }
             // A request rejected for lack of space has no visible effect.
             Err(error) => assert!([1, 28].contains(&error.errno()), "{error}"),
@@ -198,9 +222,9 @@ impl Program {
 
     /// After a resize, the model adopts the actual content of the range that a clone reads from its parent.
     async fn resized(&mut self, name: &str, lvol: &Lvol, clusters: u64) {
+        let new = self.size(clusters);
         let model = self.lvols.get_mut(name).unwrap();
         let old = model.content.len();
-        let new = (clusters * SMALL) as usize;
         model.content.resize(new, 0);
         if new > old && lvol.info().parent.is_some() {
             let tail = lvol.read(old as u64, new - old).await.unwrap();
@@ -233,7 +257,7 @@ impl Program {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn like_the_model(steps in prop::collection::vec(step(), 1..60), kind in 0..3) {
+    fn like_the_model(steps in prop::collection::vec(step(), 1..60), kind in 0..3, journaled: bool) {
         run(async {
             let device = match kind {
                 0 => MemoryDevice::new(8 << 20),
@@ -242,9 +266,16 @@ proptest! {
             };
             device.fill(0, 8 << 20, 0xaa);
             let device = Rc::new(device);
-            let options = FormatOptions { cluster_size: SMALL as u32, md_pages_per_cluster_ratio: 5, ..format_options() };
+            let scale = if journaled { 4 } else { 1 };
+            let cluster_size = SMALL * u64::from(scale);
+            let options = FormatOptions {
+                cluster_size: cluster_size as u32,
+                md_pages_per_cluster_ratio: 5 * scale,
+                journal_pages: if journaled { 4 } else { 0 },
+                ..format_options()
+            };
             let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
-            let mut program = Program { device, store, lvols: BTreeMap::new(), next: 0 };
+            let mut program = Program { device, store, cluster_size, lvols: BTreeMap::new(), next: 0 };
             for step in steps {
                 let reopened = matches!(step, Step::Unload | Step::Crash);
                 program.step(step).await;

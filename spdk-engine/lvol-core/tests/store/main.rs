@@ -1,13 +1,14 @@
 //! The store as a whole, on disks whose power can be cut.
 //!
 //! By default a share of it runs, in less than a minute; `LVOL_TESTS=full` runs all of it.
-//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs.
+//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs. Odd seeds use a journaled store.
 #![allow(clippy::unwrap_used)]
 
 mod crash;
 mod golden;
 mod holes;
 mod injected;
+mod journal;
 mod property;
 mod scale;
 mod space;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use blobstore_format::check::{Finding, Kind, Severity};
-use lvol_core::testing::crash::{Setup, setup};
+use lvol_core::testing::crash::{Setup, journaled_setup, setup};
 use lvol_core::testing::program::{self, shrink};
 use lvol_core::testing::{Exec, Image, Op, PowerDisk};
 use lvol_core::{LoadOptions, LocalFuture, NoHooks, Store};
@@ -34,9 +34,13 @@ pub fn check_image(image: &Image) -> Result<(), String> {
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
 }
 
-/// The setup and the program of a seed.
+/// The setup and the program of a seed. Odd seeds use a journaled store.
 pub fn drawn(seed: u64) -> (Setup, Vec<Op>) {
-    let setup = setup(seed);
+    with_program(seed, if seed.is_multiple_of(2) { setup(seed) } else { journaled_setup(seed) })
+}
+
+/// Adds the program of a seed to its setup.
+pub fn with_program(seed: u64, setup: Setup) -> (Setup, Vec<Op>) {
     let program = program::generate(seed, setup.layout.shape);
     (setup, program)
 }

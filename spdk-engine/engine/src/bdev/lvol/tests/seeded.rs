@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use nvme_wire::Status;
 use serde_json::{Value, json};
@@ -11,11 +12,15 @@ use serde_json::{Value, json};
 use crate::bdev::{Bufs, IoOp, examine};
 use crate::rpc::RpcError;
 use crate::testing::disk::Medium;
+use crate::testing::io::bufs;
 use crate::testing::{Handle, Pending, World, uuid};
 
 const BLOCK: u32 = 4096;
 /// Cluster size in bytes: four blocks.
 const CLUSTER: u64 = 4 * BLOCK as u64;
+/// Cluster size of a journaled lvstore in bytes: one block for each subcluster.
+const JOURNALED_CLUSTER: u64 = 32 * BLOCK as u64;
+const FUA: IoOp = IoOp::Write { fua: true };
 const DISK_BLOCKS: u64 = 8192;
 /// Size in blocks of the volume under test.
 const BLOCKS: u64 = 128;
@@ -64,6 +69,7 @@ type Call = Rc<Cell<Option<Result<Value, RpcError>>>>;
 
 struct Scenario {
     seed: u64,
+    is_journaled: bool,
     random: Random,
     world: World,
     handles: Vec<Handle>,
@@ -79,18 +85,23 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn new(seed: u64, medium: &std::sync::Arc<Medium>, thin: bool) -> Self {
+    fn new(seed: u64, medium: &std::sync::Arc<Medium>, thin: bool, is_journaled: bool) -> Self {
         let mut world = world();
         world.add_disk("D", medium);
-        let store = json!({ "bdev_name": "D", "lvs_name": "s", "cluster_sz": CLUSTER });
+        let mut store = json!({ "bdev_name": "D", "lvs_name": "s", "cluster_sz": CLUSTER });
+        if is_journaled {
+            store["cluster_sz"] = json!(JOURNALED_CLUSTER);
+            store["addax_journal_pages"] = json!(4);
+        }
         world.ok("bdev_lvol_create_lvstore", store);
         let params = json!({ "lvs_name": "s", "lvol_name": "v", "size_in_mib": 1, "thin_provision": thin });
         world.ok("bdev_lvol_create", params);
         let handles = (1..=CORES).map(|core| world.open("s/v", core)).collect();
-        medium.late_ns.store(3_000_000, std::sync::atomic::Ordering::Relaxed);
+        medium.late_ns.store(3_000_000, Ordering::Relaxed);
         let model = vec![0; BLOCKS as usize];
         Self {
             seed,
+            is_journaled,
             random: Random(seed),
             world,
             handles,
@@ -120,6 +131,10 @@ impl Scenario {
             _ if is_read => (None, handle.read(lba, blocks)),
             0 => (Some(0), handle.begin(IoOp::Unmap, lba, blocks, Bufs::new())),
             1 => (Some(0), handle.begin(IoOp::WriteZeroes, lba, blocks, Bufs::new())),
+            2 if self.is_journaled => {
+                let byte = (self.count % 251 + 1) as u8;
+                (Some(byte), handle.begin(FUA, lba, blocks, bufs(&vec![byte; blocks as usize * BLOCK as usize])))
+            }
             _ => {
                 let byte = (self.count % 251 + 1) as u8;
                 (Some(byte), handle.write(lba, blocks, byte))
@@ -257,10 +272,22 @@ fn everything_is_as_written(program: &mut Scenario) {
 
 #[test]
 fn reads_return_written_data_under_concurrent_operations() {
+    let calls = run_seeds(20, false);
+    assert!(calls > 100, "{calls} calls in all runs: too few to meet I/O");
+}
+
+#[test]
+fn reads_of_a_journaled_lvstore_return_written_data_under_concurrent_operations() {
+    let calls = run_seeds(12, true);
+    assert!(calls > 24, "{calls} calls in all runs: too few to meet I/O");
+}
+
+/// Runs scenarios that end with a crash, and returns the number of successful calls.
+fn run_seeds(seeds: u64, is_journaled: bool) -> u64 {
     let mut calls = 0;
-    for seed in 1..=20 {
+    for seed in 1..=seeds {
         let medium = Medium::new(uuid(seed.into()), BLOCK, DISK_BLOCKS);
-        let mut program = Scenario::new(seed, &medium, seed % 3 != 0);
+        let mut program = Scenario::new(seed, &medium, seed % 3 != 0, is_journaled);
         for _ in 0..4 {
             program.run(120);
         }
@@ -271,7 +298,7 @@ fn reads_return_written_data_under_concurrent_operations() {
         drop(program);
 
         // Crash the machine. After a restart, all data must be intact.
-        medium.late_ns.store(0, std::sync::atomic::Ordering::Relaxed);
+        medium.late_ns.store(0, Ordering::Relaxed);
         let mut again = world();
         again.add_disk("D", &medium);
         let held = snapshots.iter().map(|s| (s.name.as_str(), s.held.as_deref().unwrap()));
@@ -290,13 +317,45 @@ fn reads_return_written_data_under_concurrent_operations() {
         let taken = store["total_data_clusters"].as_u64().unwrap() - store["free_clusters"].as_u64().unwrap();
         assert_eq!(used, taken, "seed {seed}: clusters are lost");
     }
-    assert!(calls > 100, "{calls} calls in all runs: too few to meet I/O");
+    calls
+}
+
+/// Runs an I/O, and returns the number of requests that the disk has received for it.
+fn disk_requests(program: &mut Scenario, medium: &Medium, op: IoOp, lba: u64, blocks: u64) -> u64 {
+    let before = medium.count.load(Ordering::Relaxed);
+    let data = if blocks == 0 { Bufs::new() } else { bufs(&vec![1; blocks as usize * BLOCK as usize]) };
+    let io = program.handles[0].begin(op, lba, blocks, data);
+    program.world.until(|| io.status().is_some());
+    assert_eq!(io.status(), Some(Status::SUCCESS));
+    medium.count.load(Ordering::Relaxed) - before
+}
+
+#[test]
+fn forced_unit_access_flushes_the_metadata_that_it_depends_on() {
+    for is_journaled in [false, true] {
+        let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
+        let mut program = Scenario::new(7, &medium, true, is_journaled);
+        disk_requests(&mut program, &medium, FUA, 0, 64);
+        program.world.ok("bdev_lvol_snapshot", json!({ "lvol_name": "s/v", "snapshot_name": "t" }));
+        if is_journaled {
+            assert_eq!(disk_requests(&mut program, &medium, FUA, 100, 1), 3, "data, record and flush");
+        }
+        disk_requests(&mut program, &medium, IoOp::Flush, 0, 0);
+        // The copy of the first cluster is in the map, but its entry is not durable.
+        program.world.ok("addax_lvol_flatten", json!({ "lvol_name": "s/v", "first_cluster": 0, "max_clusters": 1 }));
+        assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 2, "data and flush");
+        assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 1, "only data");
+    }
 }
 
 #[test]
 fn a_disk_that_fails_fails_io_and_nothing_hangs() {
+    [false, true].into_iter().for_each(fail_disk);
+}
+
+fn fail_disk(is_journaled: bool) {
     let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
-    let mut program = Scenario::new(7, &medium, true);
+    let mut program = Scenario::new(7, &medium, true, is_journaled);
     program.run(60);
     medium.fail_writes();
     let write = program.handles[0].write(0, 64, 9);
@@ -304,7 +363,7 @@ fn a_disk_that_fails_fails_io_and_nothing_hangs() {
     program.world.until(|| watched.status().is_some());
     assert!(!write.status().unwrap().is_success());
     medium.heal();
-    medium.dead.store(true, std::sync::atomic::Ordering::Relaxed);
+    medium.dead.store(true, Ordering::Relaxed);
     let writes: Vec<_> = (0..8).map(|n| program.handles[n % 2].write(n as u64 * 16, 8, 1)).collect();
     program.world.until(|| writes.iter().all(|w| w.status().is_some()));
     program.handles.clear();
