@@ -62,6 +62,8 @@ pub const CONDITION_REDUNDANT: &str = "Redundant";
 pub const CONDITION_REBUILDING: &str = "Rebuilding";
 /// Condition: why a replica that is evicted, deleted or surplus is still part of the volume; absent if there is none.
 pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
+/// Condition: which in-sync replicas lack snapshots, and why copying them is blocked; absent if none does.
+pub const CONDITION_SNAPSHOTS_MISSING: &str = "SnapshotsMissing";
 /// Condition: which replicas are persistently slower than their peers; absent if there is none.
 pub const CONDITION_SLOW_REPLICA: &str = "SlowReplica";
 /// Reason of [`CONDITION_SLOW_REPLICA`]: every slow replica is out of sync, so none delays hosts.

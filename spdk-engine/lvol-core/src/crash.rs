@@ -55,6 +55,7 @@
 //! | delete with a clone | snapshot chain with SNAPRM; pause the clone's I/O; new merged extent pages; F; clone chain with inherited clusters and new parent; resume I/O; snapshot root page zeroed, F; grace; clear and free the rest | before the second chain: mark removed. After it: the snapshot is not the clone's parent, so its root is zeroed |
 //! | inflate, decouple, flatten | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
 //! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | content unchanged |
+//! | deduplicate | block writes to a batch; grace; compare with the parent; extent page; allow writes; grace; F; clear; free | content unchanged |
 //! | expand the store | super block with the new size, F | old or new size |
 //! | unload | masks, F; super block "clean", F | recovered, or clean |
 //! | destroy | super block zeroed, F; clear | intact or deleted |

@@ -309,6 +309,16 @@ impl Lvol {
         inner.rebase(blob, parent, most).await
     }
 
+    /// Frees the clusters whose content equals that of the parent snapshot. Compares at most `part.most` of the volume's
+    /// own clusters, and returns the cluster at which to continue, or `None` at the end. No content changes. Concurrent
+    /// writes are allowed: those to the batch wait for the comparison, and clusters that are being allocated are skipped.
+    ///
+    /// Errors: [`Error::Invalid`] unless the volume is thin and its parent is read-only; [`Error::Busy`].
+    pub async fn deduplicate(&self, part: CopyPart) -> Result<Option<u64>, Error> {
+        let (inner, blob) = self.parts()?;
+        inner.deduplicate(blob, part).await
+    }
+
     /// Returns one batch of the clusters in which this volume may differ from `base`, or from zeroes. Both must be
     /// read-only.
     ///

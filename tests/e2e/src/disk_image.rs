@@ -15,6 +15,9 @@ use blobstore_format::image::{Image, Mode};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
+/// Number of times that a disk is read again because its cluster maps changed meanwhile.
+const REREADS_MAX: usize = 5;
+
 struct DiskFile {
     file: File,
     size: u64,
@@ -58,7 +61,21 @@ pub fn store(path: &Path) -> Result<(String, String)> {
 /// # Errors
 /// When there is no lvstore, or an lvol cannot be read.
 pub fn lvols(path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    let image = open(path)?;
+    // A data plane frees duplicate clusters in the background, possibly after their map has been read.
+    let maps = |image: &Image<DiskFile>| Vec::from_iter(image.lvols().map(|lvol| format!("{:?}", lvol.map)));
+    let mut image = open(path)?;
+    for _ in 0..REREADS_MAX {
+        let all = contents(&image)?;
+        let later = open(path)?;
+        if maps(&later) == maps(&image) {
+            return Ok(all);
+        }
+        image = later;
+    }
+    contents(&image)
+}
+
+fn contents(image: &Image<DiskFile>) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut all = BTreeMap::new();
     for lvol in image.lvols() {
         let mut bytes = vec![0; usize::try_from(image.size(lvol))?];

@@ -2,7 +2,7 @@
 //!
 //! These are the owner's steps around a copy (see `copies`): creating the destination lvol, recording progress, and
 //! completing it. A missed snapshot is copied into a clone of its parent, separately from the data that the replica
-//! serves. Once complete, it is inserted into the chain by rebasing the parent's other children onto it.
+//! serves. Once it is complete, `tree` inserts it into the chain.
 //!
 //! *Invariants.*
 //! - The served data is not touched, so no later write can end up in an older snapshot (rule 19).
@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use addax_api::backing_image::image_of_copy;
 use addax_proto::engine_v1 as pb;
@@ -26,27 +26,14 @@ use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
 use super::owner::Owner;
-use crate::disk::{Claim, MIB, ReadyDisk};
+use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
-use crate::state::{
-    Part, ReplicaRecord, head_of_lvol, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
-};
+use crate::state::{Part, ReplicaRecord, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
 
 /// Number of bytes copied between progress records.
 const SAVE_PROGRESS_BYTES: u64 = 256 << 20;
-/// Number of clusters copied per rebase step. The owner does nothing else during a step.
-const REBASE_CLUSTERS: u64 = 16;
-/// Pause between rebase steps.
-pub(super) const REBASE_PAUSE: Duration = Duration::from_millis(50);
 /// A transfer's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
 const STEPS: u64 = 20;
-
-/// A pending rebase of an lvol onto a snapshot, both given by name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Rebase {
-    lvol: String,
-    snapshot: String,
-}
 
 /// The lvols of a snapshot and its base.
 #[derive(Debug)]
@@ -208,65 +195,11 @@ impl Owner {
         self.save(ReplicaRecord { part: None, ..record }).await?;
         tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");
         client.bdev_lvol_delete(&part.lvol.to_string()).await?;
-        if let Some(base) = &part.base {
-            self.queue_rebases(disk, &self.snapshot_or_image(base), Some(&name)).await?;
+        if part.base.is_some() {
+            self.reshaping.copied(name);
         }
         self.measure_disk();
         Ok(())
-    }
-
-    /// Queues a rebase of the other children of `base` onto the copied snapshot. This makes the chain linear again,
-    /// which matters because the space of a deleted snapshot is freed only when it has at most one child.
-    async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
-        let record = self.known_record()?;
-        let is_own = |lvol: &String| {
-            let other = snapshot_of_lvol(&self.name, lvol).is_some() || head_of_lvol(&self.name, lvol).is_some();
-            other || lvol == record.data_name() || *lvol == self.name
-        };
-        let is_copy = |lvol: &String| match copy {
-            Some(copy) => lvol == copy,
-            None => snapshot_of_lvol(&self.name, lvol).is_some_and(|of| record.copied.contains(&of)),
-        };
-        let mut children = disk.plane.client.relatives_of(&disk.lvol_alias(base)).await?.clones;
-        children.retain(is_own);
-        let Some(copy) = children.iter().position(is_copy).map(|index| children.swap_remove(index)) else {
-            return Ok(());
-        };
-        let over = |lvol: String| Rebase { lvol, snapshot: copy.clone() };
-        self.over.extend(children.into_iter().map(over));
-        Ok(())
-    }
-
-    /// Performs one rebase step.
-    pub(super) async fn rebase_step(&mut self) {
-        let (Some(next), Ok(disk)) = (self.over.first().cloned(), self.require_disk()) else { return };
-        let lvol = disk.lvol_alias(&next.lvol);
-        let snapshot = disk.lvol_alias(&next.snapshot);
-        if self.copy_failed.as_ref().is_some_and(|(at, _)| at.elapsed() < PAUSE) {
-            return;
-        }
-        // Rebasing a snapshot needs a grant, because it copies clusters into the snapshot. Rebasing a head needs none,
-        // because the head's full size is already reserved.
-        let cluster = disk.cluster_bytes.max(1);
-        let grant = match snapshot_of_lvol(&self.name, &next.lvol) {
-            None => None,
-            Some(_) => match self.ledger().admit(&disk, Claim::Copy(REBASE_CLUSTERS * cluster)).await {
-                Ok(grant) => Some(grant),
-                Err(error) => return self.copy_failed = Some((Instant::now(), error.to_string())),
-            },
-        };
-        let clusters = grant.as_ref().map_or(REBASE_CLUSTERS, |grant| grant.bytes() / cluster);
-        match disk.plane.client.addax_lvol_rebase(&lvol, &snapshot, clusters).await {
-            Ok(left) if left > 0 => return,
-            Ok(_) => tracing::info!(replica = %self.name, lvol, over = snapshot, "rebased"),
-            Err(error) if error.is_busy() => return,
-            // Skip this rebase. That is safe, because a rebase does not change the lvol's data.
-            Err(error) => tracing::warn!(replica = %self.name, lvol, %error, "cannot rebase the lvol"),
-        }
-        self.over.remove(0);
-        if let Err(error) = self.queue_rebases(&disk, &next.snapshot, None).await {
-            tracing::debug!(replica = %self.name, %error, "the snapshot chain will be checked when the disk is next opened");
-        }
     }
 
     /// Finishes copies that a crash interrupted. Runs once each time the disk is opened.
@@ -279,13 +212,13 @@ impl Owner {
             self.name_copy(disk, part).await?;
         }
         if record.part.is_some() || !record.copied.is_empty() {
-            self.repair_chain(disk).await?;
+            self.remove_leftovers(disk).await?;
         }
         self.copies_checked = Some(disk.opening);
         Ok(())
     }
 
-    async fn repair_chain(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
+    async fn remove_leftovers(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         let lvols = client.lvols_of(&disk.store).await?;
         let mut record = self.known_record()?.clone();
@@ -298,15 +231,7 @@ impl Owner {
         let existing: BTreeSet<Uuid> = lvols.iter().filter_map(|l| snapshot_of_lvol(&self.name, &l.name)).collect();
         if !record.copied.is_subset(&existing) {
             record.copied.retain(|snapshot| existing.contains(snapshot));
-            self.save(record.clone()).await?;
-        }
-        let mut bases = BTreeSet::new();
-        for copy in &record.copied {
-            let relatives = client.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, copy))).await?;
-            bases.extend(relatives.base_snapshot);
-        }
-        for base in bases {
-            self.queue_rebases(disk, &base, None).await?;
+            self.save(record).await?;
         }
         Ok(())
     }

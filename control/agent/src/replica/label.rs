@@ -112,6 +112,7 @@ impl Owner {
 
     /// Makes a record durable. After a failure the disk is read again, because it may hold either version.
     pub(super) async fn save(&mut self, mut record: ReplicaRecord) -> Result<(), AgentError> {
+        self.reshaping.invalidate();
         // The `running` and `deleted` flags are local to this node, so a change to them alone needs no label write.
         let is_local_change = self.record.as_ref().is_some_and(|old| {
             old.labeled && *old == ReplicaRecord { running: old.running, deleted: old.deleted, ..record.clone() }

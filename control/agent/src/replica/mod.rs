@@ -26,6 +26,7 @@ mod restore;
 mod retained;
 mod rollback;
 mod snapshots;
+mod tree;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -425,17 +426,27 @@ impl Replicas {
         // Copy outside the owner task, so that it stays responsive.
         let Located { disk, lvol, base } =
             call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let Some(verifier) = self.shared_verifier(name, snapshot).await? else {
+            return copies::send(&disk, lvol, base, request).await;
+        };
         // Verify first, because the next source may not overwrite the same clusters of the target.
-        if let Some(verifier) = self.shared_verifier(name, snapshot).await? {
-            let cluster = disk.cluster_bytes.max(1);
-            let batch = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), request.first / cluster);
-            let mut clusters = batch.await?.differing_clusters;
-            request.most = request.most.min(copies::PART_MAX);
-            clusters.truncate(request.most.div_ceil(cluster).max(1) as usize);
-            let extents = clusters.into_iter().map(|index| index * cluster..(index + 1) * cluster).collect();
-            self.verify_extents(&verifier, snapshot, extents).await?;
+        let cluster = disk.cluster_bytes.max(1);
+        let first = request.first / cluster;
+        let mut batch = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first).await?;
+        let most = request.most.min(copies::PART_MAX).div_ceil(cluster).max(1) as usize;
+        let window = first..batch.next_cluster;
+        let checked = verifier.widen_part(&batch.differing_clusters, request.base, (window, cluster), most).await;
+        let end = checked.get(most - 1).map_or(batch.next_cluster, |last| last + 1);
+        let extents = checked.into_iter().map(|index| index * cluster..(index + 1) * cluster).collect();
+        self.verify_extents(&verifier, snapshot, extents).await?;
+        batch.differing_clusters.retain(|index| *index < end);
+        if batch.differing_clusters.is_empty() {
+            let size_bytes = batch.clusters * cluster;
+            return Ok(pb::SendSnapshotResponse { next_byte: end * cluster, size_bytes, copied_bytes: 0 });
         }
-        copies::send(&disk, lvol, base, request).await
+        request.most = batch.differing_clusters.len() as u64 * cluster;
+        let sent = copies::send(&disk, lvol, base, request).await?;
+        Ok(pb::SendSnapshotResponse { next_byte: sent.next_byte.min(end * cluster), ..sent })
     }
 
     /// Lists the clusters in which a snapshot may differ from a base snapshot or from zeroes. Returns one batch,

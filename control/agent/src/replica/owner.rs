@@ -40,7 +40,7 @@ use pb::event::Object;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use uuid::Uuid;
 
-use super::chains::{Located, REBASE_PAUSE, Rebase};
+use super::chains::Located;
 use super::clones::SourceCheck;
 use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
@@ -50,6 +50,7 @@ use super::merge::Merge;
 use super::permit::{Permit, read_superblock};
 use super::retained::RETAINED_CHECK_INTERVAL;
 use super::snapshots::Listing;
+use super::tree::Reshaping;
 use super::{
     DesiredReplica, HeadRequest, Promotion, ReplicaContext, Replicas, SnapshotRequest, export, foreign, host_nqn,
     rollback,
@@ -131,8 +132,8 @@ pub(super) struct Owner {
     pub(super) copying: Option<Copying>,
     /// Time and reason of the last failure to complete a copy.
     pub(super) copy_failed: Option<(Instant, String)>,
-    /// Pending rebases onto copied snapshots.
-    pub(super) over: Vec<Rebase>,
+    /// The rebases and deduplications that follow a snapshot copy.
+    pub(super) reshaping: Reshaping,
     /// The value of [`ReadyDisk::opening`] when interrupted copies were last finished.
     pub(super) copies_checked: Option<Uuid>,
     /// The running or completed request to flatten the replica.
@@ -180,7 +181,7 @@ impl Owner {
             listing: Listing::default(),
             copying: None,
             copy_failed: None,
-            over: Vec::new(),
+            reshaping: Reshaping::default(),
             copies_checked: None,
             flattening: None,
             merges: VecDeque::new(),
@@ -195,7 +196,7 @@ impl Owner {
         self.disk_state.mark_unchanged();
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
-        let [mut retry_timer, mut cleanup_timer, mut rebase_timer, mut flatten_timer] = [const { Timer(None) }; 4];
+        let [mut retry_timer, mut cleanup_timer, mut tree_timer, mut flatten_timer] = [const { Timer(None) }; 4];
         let mut retained_timer = Timer(None);
         let mut merge_timer = Timer(None);
         loop {
@@ -208,6 +209,7 @@ impl Owner {
             let has_spares = ready && self.record.as_ref().is_some_and(|record| !record.heads.is_empty());
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
+            let tree_pause = self.reshaping.pause().filter(|_| ready && self.opening().is_some());
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
             let has_retained = ready && self.has_retained();
             let merge_pause = self.merges.front().map(|merge| merge.pause);
@@ -234,7 +236,7 @@ impl Owner {
                 }
                 () = retained_timer.fire(has_retained, RETAINED_CHECK_INTERVAL) => self.free_retained().await,
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
-                () = rebase_timer.fire(ready && !self.over.is_empty(), REBASE_PAUSE) => self.rebase_step().await,
+                () = tree_timer.fire(tree_pause.is_some(), tree_pause.unwrap_or_default()) => self.reshape_step().await,
                 () = flatten_timer.fire(pause.is_some(), pause.unwrap_or_default()) => self.flatten_step().await,
                 () = merge_timer.fire(merge_pause.is_some(), merge_pause.unwrap_or_default()) => self.merge_step().await,
             }

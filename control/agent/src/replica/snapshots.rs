@@ -48,6 +48,7 @@ impl Owner {
     /// Refreshes the snapshot list while the replica is exported. A failure is retried soon.
     pub(super) async fn list(&mut self) {
         let Some(opening) = self.opening() else { return };
+        self.reshaping.invalidate();
         if let Ok(disk) = self.require_disk()
             && let Err(error) = self.finish_interrupted_copies(&disk).await
         {

@@ -136,6 +136,16 @@ impl Client {
         self.call_as::<Rebased>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
     }
 
+    /// Compares at most `max` of an lvol's own clusters with its parent, and frees those that are equal. Returns the
+    /// cluster at which to continue, or `None` at the end.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_deduplicate(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
+        let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
+        self.call_as::<Flattened>("addax_lvol_deduplicate", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+    }
+
     /// Returns the number of clusters that an lvol reads from its ancestors.
     ///
     /// # Errors

@@ -192,6 +192,15 @@ pub struct Part {
     pub whole: bool,
 }
 
+/// A change of an lvol's parent that preserves its content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebase {
+    /// Name of the lvol.
+    pub lvol: String,
+    /// Name of its new parent.
+    pub parent: String,
+}
+
 /// A snapshot from which a replica is initialized. If `replica` is set, the snapshot is cloned from that replica on the
 /// same disk. If `replica` is empty, the snapshot is copied from another disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -277,6 +286,9 @@ pub struct ReplicaRecord {
     /// Deleted snapshots whose lvols remain because they have several children.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retained: BTreeSet<Uuid>,
+    /// The latest rebase, until the clusters that it made unnecessary have been freed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebase: Option<Rebase>,
     /// The description of its volume as JSON; see [`addax_api::description`].
     #[serde(default)]
     pub description: String,

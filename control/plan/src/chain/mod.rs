@@ -31,7 +31,7 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
     if let Some(failure) = agent.failures.get(&target).filter(|failure| now < failure.retry_at) {
         return vec![Action::RequeueAt(failure.retry_at)];
     }
-    let Some((base, holders)) = sources(observed, replica, status) else { return Vec::new() };
+    let Some((base, holders)) = sources(observed, replica, seen, status) else { return Vec::new() };
     let encrypted = observed.settings_in_force().replica_traffic_encryption;
     let copy = SnapshotCopying {
         replica: name,
@@ -85,7 +85,12 @@ fn serving(volume: &Volume) -> Option<&VolumeConfig> {
 }
 
 /// Returns a base snapshot that the replica shares with the sources (empty if none), and the sources.
-fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> Option<(String, Vec<(String, String)>)> {
+fn sources(
+    observed: &Observed,
+    replica: &Replica,
+    seen: &AgentReplica,
+    status: &SnapshotStatus,
+) -> Option<(String, Vec<(String, String)>)> {
     let own = replica.name_any();
     let address = |name: &String| {
         // A replica that is being deleted keeps running while it holds the last copy of a snapshot.
@@ -96,13 +101,17 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
     };
     let holders: Vec<(String, String)> =
         status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect();
-    let parent = observed.snapshots.get(&status.parent).and_then(usable).map(|(_, parent)| parent);
-    let sibling = crate::snapshot::deleted::sibling(observed, &replica.spec.volume_name, status);
-    let bases = sibling.into_iter().chain(parent);
-    for parent in bases.filter(|parent| replica.spec.full_clone_of.is_empty() && has(parent, &own)) {
-        let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(parent, name)).cloned().collect();
+    // The agent reports a snapshot before the Snapshot object does, and the next copy is requested at that moment.
+    let is_here = |base: &&SnapshotStatus| {
+        let is_listed = seen.snapshots.as_ref().is_some_and(|lvols| lvols.contains_key(&base.uuid));
+        has(base, &own) || seen.copied.contains(&base.uuid) || (is_listed && base.replicas.contains_key(&own))
+    };
+    let volume = &replica.spec.volume_name;
+    let sibling = crate::snapshot::deleted::sibling(observed, volume, status);
+    for base in sibling.into_iter().chain(bases(observed, volume, status)).filter(is_here) {
+        let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(base, name)).cloned().collect();
         if !both.is_empty() {
-            return Some((parent.uuid.clone(), both));
+            return Some((base.uuid.clone(), both));
         }
     }
     // Replicas that are clones of the same backing image need not transfer its data.
@@ -114,6 +123,43 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
         }
     }
     (!holders.is_empty()).then_some((String::new(), holders))
+}
+
+/// The possible bases for copying a snapshot, best first: the ancestors, and then all older snapshots. Any base is
+/// likely to share more data with the snapshot than no base does.
+fn bases<'a>(
+    observed: &'a Observed,
+    volume: &str,
+    status: &SnapshotStatus,
+) -> impl Iterator<Item = &'a SnapshotStatus> {
+    let parent = |child: &SnapshotStatus| {
+        let parent = observed.snapshots.get(&child.parent)?;
+        parent.status.as_ref().is_some_and(|status| status.tree_version < child.tree_version).then_some(parent)
+    };
+    let mut found: Vec<&Snapshot> =
+        std::iter::successors(parent(status), |last| parent(last.status.as_ref()?)).collect();
+    let ancestors = found.len();
+    let version = |snapshot: &Snapshot| snapshot.status.as_ref().map_or(0, |status| status.tree_version);
+    found.extend(observed.snapshots.of_volume(volume).filter(|other| version(other) < status.tree_version));
+    found[ancestors..].sort_by_key(|other| std::cmp::Reverse(version(other)));
+    found.into_iter().filter_map(usable).map(|(_, status)| status)
+}
+
+/// Describes the snapshots that the in-sync replicas of a volume lack. Returns `None` if they lack none.
+pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig) -> Option<String> {
+    let snapshots: Vec<_> = observed.snapshots.of_volume(volume).filter_map(usable).collect();
+    let describe = |name: &String| {
+        let missing = snapshots.iter().filter(|(_, status)| !status.replicas.contains_key(name)).count();
+        let replica = observed.replicas.get(name).filter(|_| missing > 0)?;
+        let why = match replica.status.as_ref().and_then(|status| status.copying.as_ref()) {
+            Some(progress) if !progress.message.is_empty() => format!(" ({})", progress.message),
+            _ => String::new(),
+        };
+        Some(format!("{} lacks {missing} of {} snapshots{why}", health::named(replica), snapshots.len()))
+    };
+    let findings: Vec<String> = config.in_sync.iter().filter_map(describe).collect();
+    let advice = format!("they are copied in the background, and `addax snapshot list {volume}` shows the progress");
+    (!findings.is_empty()).then(|| format!("{}; {advice}", findings.join("; ")))
 }
 
 /// Whether the replica's agent has reported that it holds the snapshot.

@@ -55,9 +55,9 @@ fn missed_snapshots_are_copied_oldest_first_from_a_common_base() {
     assert_eq!(asked(&seen, "a"), None, "it has all");
     assert_eq!(asked(&seen, "b"), copy("uuid-3", "uuid-2", &["a"]));
     assert_eq!(asked(&seen, "c"), copy("uuid-2", "uuid-1", &["a", "b"]));
-    // The agent has reported the snapshot, but it cannot serve as a base until the Snapshot object lists the replica.
+    // The agent has reported the snapshot, so it is the base even before the Snapshot object lists the replica.
     seen.agents.get_mut("n3").unwrap().replicas.get_mut("c").unwrap().copied.insert("uuid-2".to_owned());
-    assert_eq!(asked(&seen, "c"), copy("uuid-3", "", &["a"]));
+    assert_eq!(asked(&seen, "c"), copy("uuid-3", "uuid-2", &["a"]));
     let progress = addax_api::replica::SnapshotProgress { snapshot: "uuid-3".to_owned(), ..Default::default() };
     seen.agents.get_mut("n3").unwrap().replicas.get_mut("c").unwrap().copying = Some(progress);
     assert_eq!(asked(&seen, "c"), None, "one at a time");
@@ -80,10 +80,20 @@ fn redundancy_comes_first_and_only_confirmed_holders_are_sources() {
     assert_eq!(asked(&down, "b"), None, "nobody can give it");
     assert_eq!(asked(&down, "c"), copy("uuid-2", "uuid-1", &["b"]));
     let deleting = seen().with(snapshot("s2", "v").taken(2, &["a", "b"]).deleting());
-    assert_eq!(asked(&deleting, "c"), copy("uuid-3", "", &["a"]));
+    assert_eq!(asked(&deleting, "c"), copy("uuid-3", "uuid-1", &["a"]));
     let target = CallTarget::SnapshotCopy("c".to_owned(), "uuid-2".to_owned());
     let failed = seen().with(failure("n3", target, "no", 9));
     assert_eq!(actions(&failed, "c"), [Action::RequeueAt(at(9))]);
+}
+
+#[test]
+fn a_volume_reports_the_snapshots_that_its_in_sync_replicas_lack() {
+    let seen = seen();
+    let mut config = seen.config_of("v").unwrap().clone();
+    let message = shortfall(&seen, "v", &config).unwrap();
+    assert!(message.contains("lacks 1 of 3 snapshots") && message.contains("lacks 2 of 3 snapshots"), "{message}");
+    config.in_sync.retain(|name| name == "a");
+    assert_eq!(shortfall(&seen, "v", &config), None);
 }
 
 #[test]

@@ -195,6 +195,7 @@ impl<'a> Pass<'a> {
                 // `replenish` measures its wait from the `Redundant` condition that this step sets.
                 report::health(self, &config);
                 slow::report(self, &config);
+                report::snapshots(self, &config);
                 if !self.old.is_being_erased() {
                     replenish::step(self, &config);
                 }

@@ -8,7 +8,7 @@
 use addax_api::setting::{CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT, REPLICA_REPLENISHMENT_WAIT_INTERVAL};
 use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
-    CONDITION_SCHEDULED, DisplaySizes, Robustness, VolumeConfig,
+    CONDITION_SCHEDULED, CONDITION_SNAPSHOTS_MISSING, DisplaySizes, Robustness, VolumeConfig,
 };
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
@@ -53,6 +53,15 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     status.used_bytes = used.unwrap_or(status.used_bytes);
     status.retained_bytes = retained.unwrap_or(status.retained_bytes);
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
+}
+
+/// Sets the condition `SnapshotsMissing`.
+pub(super) fn snapshots(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    if let Some(message) = crate::chain::shortfall(pass.observed, pass.name, config) {
+        pass.set_condition(CONDITION_SNAPSHOTS_MISSING, true, "Copying", &message);
+    } else {
+        condition::remove(&mut pass.status().conditions, CONDITION_SNAPSHOTS_MISSING);
+    }
 }
 
 /// A size in the notation of `kubectl`, such as `1.5Gi`.

@@ -47,7 +47,7 @@ pub(super) struct Queue(RefCell<Vec<(Change, Rc<Ticket>)>>);
 struct Ticket(RefCell<Option<Result<(), Failed>>>);
 
 /// Marks clusters of a blob as busy until dropped.
-struct Busy<'a> {
+pub(super) struct Busy<'a> {
     busy: &'a RefCell<BTreeSet<u64>>,
     ended: &'a WaitList,
     clusters: Vec<u64>,
@@ -80,7 +80,7 @@ impl Blob {
         self.busy_ended.until(|| (!self.is_busy(cluster)).then_some(())).await;
     }
 
-    fn make_busy(&self, clusters: Vec<u64>) -> Busy<'_> {
+    pub(super) fn make_busy(&self, clusters: Vec<u64>) -> Busy<'_> {
         self.busy.borrow_mut().extend(&clusters);
         Busy { busy: &self.busy, ended: &self.busy_ended, clusters }
     }
@@ -200,7 +200,7 @@ impl Inner {
     }
 
     /// Writes entries to disk and then into the map, batched with the entries of concurrent callers.
-    async fn write_entries(&self, blob: &Blob, entries: &[Change]) -> Result<(), Failed> {
+    pub(super) async fn write_entries(&self, blob: &Blob, entries: &[Change]) -> Result<(), Failed> {
         let ticket = Rc::new(Ticket::default());
         blob.queue.0.borrow_mut().extend(entries.iter().map(|entry| (*entry, ticket.clone())));
         let _md = blob.md.lock().await;

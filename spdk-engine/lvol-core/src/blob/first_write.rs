@@ -130,9 +130,19 @@ impl Inner {
     ) -> Result<(), Error> {
         let mut released = Vec::new();
         let published = self.publish_trims(journal, blob, clusters, &mut released).await;
-        let mut removed = self.sync_journal(journal).await;
+        let removed = self.sync_journal(journal).await;
+        published.and(self.free_released(blob, released, removed).await)
+    }
+
+    /// Frees disk clusters that have left the blob's map. `removed` is the result of writing their entries.
+    pub(super) async fn free_released(
+        &self,
+        blob: &Blob,
+        released: Vec<u32>,
+        mut removed: Result<(), Error>,
+    ) -> Result<(), Error> {
         if released.is_empty() {
-            return published.and(removed);
+            return removed;
         }
         // I/O that looked the clusters up before their entries changed may still be using them.
         self.grace().await;
@@ -143,7 +153,7 @@ impl Inner {
             Ok(()) => self.retire_clusters(released, blob.clear_method()).await,
             Err(_) => self.set_uncertain(),
         }
-        published.and(removed)
+        removed
     }
 
     async fn publish_trims(

@@ -177,9 +177,7 @@ impl Inner {
         };
         // The slow steps are boxed, because every first write would otherwise allocate room for them.
         loop {
-            if self.journal.is_some() {
-                blob.busy_ended.until(|| (!must_wait()).then_some(())).await;
-            }
+            blob.busy_ended.until(|| (!must_wait()).then_some(())).await;
             let entry = blob.map.table().entry(cluster);
             let missing = touched & !entry.valid();
             let guard = self.journal.as_ref().and_then(|journal| Some((journal, journal.guard(blob, cluster)?)));

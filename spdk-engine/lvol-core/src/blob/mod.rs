@@ -2,6 +2,7 @@
 
 mod clear;
 mod commit;
+mod duplicates;
 mod extents;
 mod fill;
 mod first_write;

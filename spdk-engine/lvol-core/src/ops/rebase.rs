@@ -2,16 +2,17 @@
 //!
 //! This inserts a snapshot that was created late into an existing chain. Holes that would read differently under the
 //! new parent are first copied into the volume's own clusters. Holes that map to the same disk cluster under both
-//! parents are left alone.
+//! parents are left alone. [`crate::Lvol::deduplicate`] then frees the clusters that the new parent makes unnecessary.
 
 use super::inflate::Keep;
 use crate::{
     blob::{Blob, Fill},
     error::Error,
+    map::{Backing, CHUNK, Map},
     store::Inner,
 };
 use blobstore_format::metadata::Parent;
-use std::rc::Rc;
+use std::{rc::Rc, sync::Arc};
 
 impl Inner {
     /// Makes a snapshot the parent of a thin blob, preserving its content, if that requires copying at most `most`
@@ -26,7 +27,7 @@ impl Inner {
                 // Check again: other blobs may have changed parents, and a cluster release may have been in flight at
                 // the start.
                 self.may_rebase(blob, snapshot)?;
-                let needed = self.differing(blob, snapshot);
+                let needed = differing(blob, snapshot);
                 if needed.is_empty() {
                     self.repoint(blob, Parent::Snapshot(snapshot.id), false).await?;
                     return Ok(0);
@@ -66,15 +67,46 @@ impl Inner {
         }
         Ok(())
     }
+}
 
-    /// Returns the clusters of a blob that would read differently with the snapshot as its parent.
-    fn differing(&self, blob: &Blob, snapshot: &Blob) -> Vec<u64> {
-        let mut now = blob.map.view();
-        let mut then = snapshot.map.view();
-        let differs = |n: &u64| {
-            let inherited = now.entry(*n).inherited();
-            inherited != 0 && now.differences(&mut then, *n) & inherited != 0
-        };
-        self.near_data(vec![blob.map.view(), snapshot.map.view()], 0..blob.num_clusters()).filter(differs).collect()
+/// Returns a map and those of its ancestors, oldest last.
+fn chain(map: &Arc<Map>) -> Vec<Arc<Map>> {
+    let parent = |map: &Arc<Map>| match map.table().backing() {
+        Backing::Parent(parent) => Some(parent.clone()),
+        Backing::Zeroes | Backing::External(_) => None,
+    };
+    std::iter::successors(Some(map.clone()), parent).collect()
+}
+
+/// Returns the clusters of a blob that would read differently with the snapshot as its parent.
+///
+/// Only the maps that are not in both chains can cause a difference. Their entries select the clusters to look up, which
+/// keeps the search short for a large volume with many snapshots.
+fn differing(blob: &Blob, snapshot: &Blob) -> Vec<u64> {
+    let mut old = chain(&blob.map).split_off(1);
+    let mut new = chain(&snapshot.map);
+    let mut common_clusters = 0;
+    while let Some(common) = old.pop_if(|mine| new.last().is_some_and(|theirs| Arc::ptr_eq(mine, theirs))) {
+        common_clusters = common.table().clusters();
+        new.pop();
     }
+    let tables: Vec<_> = old.iter().chain(&new).map(|map| map.table()).collect();
+    // A map that is shorter than the common ancestor hides its data without having an entry.
+    let hides = tables.iter().any(|table| table.clusters() < common_clusters);
+    let mut now = blob.map.view();
+    let mut then = snapshot.map.view();
+    let mut found = Vec::new();
+    let clusters = blob.num_clusters();
+    for start in (0..clusters).step_by(CHUNK as usize) {
+        let near: Vec<_> = tables.iter().filter(|table| !table.chunk_is_empty((start / CHUNK) as usize)).collect();
+        if near.is_empty() && !hides {
+            continue;
+        }
+        found.extend((start..clusters.min(start + CHUNK)).filter(|n| {
+            let inherited = now.entry(*n).inherited();
+            let may_differ = inherited != 0 && (hides || near.iter().any(|table| !table.entry(*n).is_hole()));
+            may_differ && now.differences(&mut then, *n) & inherited != 0
+        }));
+    }
+    found
 }

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod crash;
+mod duplicates;
 mod golden;
 mod holes;
 mod injected;

@@ -180,6 +180,41 @@ fn a_snapshot_with_several_children_is_deleted_and_its_space_is_freed_with_the_o
 }
 
 #[test]
+fn a_new_replica_is_no_larger_than_its_source() {
+    let cluster = LocalCluster::up(2).unwrap();
+    cluster.cli(&["volume", "create", VOLUME, "--size", "16MiB", "--replicas", "1"]).unwrap();
+    let log = cluster.dir().join("writes.log");
+    let overwrite = |target: &Target, size: &str| {
+        let args = ["--phase", "write", "--rw", "write", "--bs", "128k", "--qd", "4", "--size", size];
+        let done = target.verify(&log, &args).unwrap().finish().unwrap();
+        assert_eq!(done.code, Some(0), "{done:#?}");
+    };
+    // The tree has two branches: first, second; and first, third, fourth.
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    overwrite(&target, "16M");
+    take(&cluster, "first");
+    let reverted = fs::read(&log).unwrap();
+    overwrite(&target, "4M");
+    take(&cluster, "second");
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["snapshot", "revert", VOLUME, "first", "--yes"]).unwrap();
+    fs::write(&log, reverted).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    overwrite(&target, "2M");
+    take(&cluster, "third");
+
+    // This snapshot takes over the rebuilt head, usually before the missed ones have arrived.
+    cluster.cli(&["volume", "set", VOLUME, "--replicas", "2"]).unwrap();
+    cluster.wait_healthy(VOLUME, 2).unwrap();
+    take(&cluster, "fourth");
+    let usage = |node| e2e::disks::allocated(&cluster, node, |_| true);
+    wait(|| [usage("node-1"), usage("node-2")], |[one, other]| one == other);
+    let is_complete = |found: &Value| !found["status"]["conditions"].to_string().contains("SnapshotsMissing");
+    cluster.wait(VOLUME, "complete", is_complete).unwrap();
+    target.check(&log, &[]).unwrap();
+}
+
+#[test]
 fn a_full_clone_is_a_volume_of_its_own() {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create(VOLUME, 64).unwrap();

@@ -19,7 +19,7 @@ mod page;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -100,6 +100,8 @@ pub(crate) struct Verifier {
     repaired: Vec<(String, Range<u64>)>,
     /// End of the wait for unsettled pages, which begins at the first one.
     settle_deadline: OnceLock<Instant>,
+    /// A base, and the ranges that the other holders list for it. The parts of a snapshot copy share them.
+    listed: Mutex<Option<(Option<Uuid>, Arc<[Range<u64>]>)>>,
 }
 
 fn checksums_of(data: &[u8]) -> Vec<u32> {
@@ -124,6 +126,29 @@ impl Verifier {
             }
         }
         normalize(extents)
+    }
+
+    /// Like [`Self::widen`], for one part of a snapshot copy. Returns the first `most` clusters that this replica (`own`) or
+    /// another holder lists in a window of clusters of `cluster_bytes` each.
+    pub(super) async fn widen_part(
+        &self,
+        own: &[u64],
+        base: Option<Uuid>,
+        (window, cluster_bytes): (Range<u64>, u64),
+        most: usize,
+    ) -> Vec<u64> {
+        let cached = locked(&self.listed).clone().filter(|(of, _)| *of == base);
+        let theirs: Arc<[Range<u64>]> = match cached {
+            Some((_, theirs)) => theirs,
+            None => self.widen(Vec::new(), base).await.into(),
+        };
+        *locked(&self.listed) = Some((base, theirs.clone()));
+        let mut clusters: BTreeSet<u64> = own.iter().copied().collect();
+        for range in theirs.iter() {
+            let end = window.end.min(range.end.div_ceil(cluster_bytes));
+            clusters.extend(window.start.max(range.start / cluster_bytes)..end);
+        }
+        clusters.into_iter().take(most).collect()
     }
 
     /// Verifies data that was read from the snapshot at `offset`, which must be a multiple of 4096.
@@ -306,7 +331,15 @@ impl Replicas {
         let replica = name.to_owned();
         let local = LocalSnapshot { replicas: self.clone(), peers, replica: replica.clone(), snapshot, disk, area };
         let evidence = Box::new(local);
-        Ok(Some(Verifier { evidence, volume, replica, holders, repaired, settle_deadline: OnceLock::new() }))
+        Ok(Some(Verifier {
+            evidence,
+            volume,
+            replica,
+            holders,
+            repaired,
+            settle_deadline: OnceLock::new(),
+            listed: Mutex::default(),
+        }))
     }
 
     /// Like [`Self::verifier`], for a transfer that consists of many requests. They would otherwise each query the API and

@@ -51,6 +51,7 @@ fn verifier(pages: &[Page], head: u8, other: Option<u8>) -> Verifier {
         holders: vec![(Holder { replica: "b".to_owned(), agent: String::new() }, Mutex::default())],
         repaired: Vec::new(),
         settle_deadline: OnceLock::new(),
+        listed: Mutex::default(),
     }
 }
 
@@ -108,6 +109,9 @@ async fn rule_31_a_cluster_whose_allocation_was_lost_is_read_and_rejected() {
     let pages = [page(Validity::Current, Some(WRITTEN))];
     let compared = verifier(&pages, 0, Some(WRITTEN));
     assert_eq!(compared.widen(own(), None).await, [0..CHUNK_BYTES, 2 * CHUNK_BYTES..3 * CHUNK_BYTES]);
+    let half = CHUNK_BYTES / 2;
+    assert_eq!(compared.widen_part(&[4, 5], None, (0..6, half), 3).await, [0, 1, 4]);
+    assert_eq!(compared.widen_part(&[4, 5], None, (1..6, half), 9).await, [1, 4, 5]);
     assert!(!accepts(&compared, 0).await);
     assert_eq!(verifier(&pages, 0, None).widen(own(), None).await, own());
 }

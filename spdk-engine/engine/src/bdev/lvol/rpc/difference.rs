@@ -14,6 +14,9 @@
 //! `addax_lvol_flatten` removes the parent of a volume in the same way, and returns the cluster at which to continue, or
 //! null when done. `addax_lvol_get_shared_clusters` returns the number of clusters that remain to be copied.
 //!
+//! `addax_lvol_deduplicate` compares one batch of a volume's own clusters with its parent, and frees those that are equal.
+//! It has the parameters and the result of `addax_lvol_flatten`.
+//!
 //! `addax_lvol_prepare_delete` copies one batch of what the deletion of a snapshot would have to copy. It has the
 //! parameters and the result of `addax_lvol_flatten`.
 
@@ -38,6 +41,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_get_difference", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_lvol_copy_difference", When::Runtime, |app, p| async move { copy(&app, p).await });
     m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
+    m.add("addax_lvol_deduplicate", When::Runtime, |app, p| async move { deduplicate(&app, p).await });
     m.add("addax_lvol_get_shared_clusters", When::Runtime, |app, p| async move { get_shared(&app, p).await });
     m.add("addax_lvol_flatten", When::Runtime, |app, p| async move { flatten(&app, p).await });
     m.add("addax_lvol_prepare_delete", When::Runtime, |app, p| async move { prepare_delete(&app, p).await });
@@ -105,6 +109,16 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     apply_volumes(&lvols, &store, changed);
     lvols.release_unused(&store);
     Ok(json!(Rebased { clusters_left: left }))
+}
+
+async fn deduplicate(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Flatten = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let blob = volume.blob();
+    let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
+    let next = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.deduplicate(part).await });
+    Ok(json!(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? }))
 }
 
 async fn get_shared(app: &App, params: Option<Value>) -> RpcResult {

@@ -1,0 +1,210 @@
+//! Gives the lvols of a replica the shape of the volume's snapshot tree, so that shared blocks are stored once (ADR 21).
+//!
+//! A rebuilt head has no parent, or the wrong one, and a copied snapshot has no child. The owner therefore rebases one lvol
+//! at a time onto its proper parent, and then frees the clusters that equal that parent's. [`plan`] chooses the next task
+//! from the lvols and the volume description.
+//!
+//! *Invariants.*
+//! - No step changes the content of an lvol, so an outdated description can cost only space and time.
+//! - A rebase is recorded before it starts, and stays in the record until the duplicates have been freed.
+//! - Each step is bounded, and is followed by a pause of at least the same length.
+//!
+//! *Failures.* A task that the data plane rejects is skipped until the disk is reopened. Others are retried after [`PAUSE`].
+
+mod plan;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use addax_api::description::VolumeDescription;
+use uuid::Uuid;
+
+use self::plan::{Parents, Task, Tree};
+use super::copies::PAUSE;
+use super::owner::Owner;
+use super::permit::read_superblock;
+use crate::disk::{Claim, Grant, ReadyDisk};
+use crate::error::AgentError;
+use crate::rpc::RpcError;
+use crate::state::{Rebase, ReplicaRecord, snapshot_of_lvol};
+
+/// Size of a step. It is small because a snapshot request waits for the step while host I/O is paused.
+const STEP_BYTES: u64 = 8 << 20;
+/// Minimum pause between steps.
+const STEP_PAUSE: Duration = Duration::from_millis(20);
+
+/// The progress of the work on a replica's tree.
+#[derive(Debug, Default)]
+pub(super) struct Reshaping {
+    /// Whether the lvols or the record have changed since the task was chosen.
+    is_outdated: bool,
+    task: Option<Task>,
+    /// The cluster at which a deduplication continues.
+    next: u64,
+    pause: Duration,
+    /// Copied snapshots that have not been compared with their parents. They contain duplicates only if their source did.
+    unchecked: BTreeSet<String>,
+    /// The lvols whose tasks the data plane has rejected under this [`ReadyDisk::opening`].
+    rejected: BTreeSet<String>,
+    opening: Option<Uuid>,
+}
+
+impl Reshaping {
+    /// Notes that the lvols or the record may have changed.
+    pub(super) fn invalidate(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Notes a snapshot that was copied on top of a base.
+    pub(super) fn copied(&mut self, lvol: String) {
+        self.unchecked.insert(lvol);
+    }
+
+    /// Returns the delay before the next step, or `None` if there is nothing to do.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        (self.is_outdated || self.task.is_some()).then(|| self.pause.max(STEP_PAUSE))
+    }
+
+    fn end_task(&mut self) {
+        self.task = None;
+        self.is_outdated = true;
+    }
+}
+
+/// Whether repeating the call is pointless.
+fn is_rejection(error: &RpcError) -> bool {
+    error.code().is_some() && !error.is_busy() && !error.is_out_of_space() && !error.is_not_found()
+}
+
+impl Owner {
+    /// Performs one step and schedules the next.
+    pub(super) async fn reshape_step(&mut self) {
+        let began = Instant::now();
+        self.reshaping.pause = match self.try_reshape_step().await {
+            Ok(()) => began.elapsed().min(PAUSE),
+            Err(error) => {
+                tracing::debug!(replica = %self.name, %error, "cannot rebase or deduplicate an lvol yet");
+                self.reshaping.invalidate();
+                PAUSE
+            }
+        };
+    }
+
+    async fn try_reshape_step(&mut self) -> Result<(), AgentError> {
+        let disk = self.require_disk()?;
+        if self.reshaping.opening.replace(disk.opening) != Some(disk.opening) {
+            self.reshaping.rejected.clear();
+            self.reshaping.end_task();
+        }
+        if self.reshaping.is_outdated {
+            let task = self.choose_task(&disk).await?;
+            if task != self.reshaping.task {
+                self.reshaping.task = task;
+                self.reshaping.next = 0;
+            }
+            self.reshaping.is_outdated = false;
+            return Ok(());
+        }
+        match self.reshaping.task.clone() {
+            Some(Task::Rebase(rebase)) => self.rebase_step(&disk, rebase).await,
+            Some(Task::Deduplicate { lvol, ends_rebase }) => self.deduplicate_step(&disk, lvol, ends_rebase).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn choose_task(&mut self, disk: &ReadyDisk) -> Result<Option<Task>, AgentError> {
+        // Unless a snapshot was copied or the volume was reverted, the lvols have the right shape by construction.
+        let may_differ =
+            |record: &&ReplicaRecord| !record.copied.is_empty() || !record.head.is_empty() || record.rebase.is_some();
+        let Some(record) = self.record.as_ref().filter(|record| !record.deleted).filter(may_differ) else {
+            return Ok(None);
+        };
+        let description = VolumeDescription::parse(&record.description);
+        if description.snapshots.is_empty() {
+            return Ok(None);
+        }
+        let client = &disk.plane.client;
+        let mut parents = Parents::new();
+        for lvol in client.lvols_of(&disk.store).await? {
+            if lvol.name == record.data_name() || snapshot_of_lvol(&self.name, &lvol.name).is_some() {
+                let relatives = client.relatives_of(&disk.lvol_alias(&lvol.name)).await?;
+                parents.insert(lvol.name, relatives.base_snapshot);
+            }
+        }
+        self.reshaping.unchecked.retain(|lvol| parents.contains_key(lvol));
+        let tree = Tree::new(record, &description, &parents);
+        Ok(tree.next_task(&self.reshaping.unchecked, &self.reshaping.rejected))
+    }
+
+    async fn rebase_step(&mut self, disk: &ReadyDisk, rebase: Rebase) -> Result<(), AgentError> {
+        let record = self.known_record()?.clone();
+        if record.rebase.as_ref() != Some(&rebase) {
+            require_rebuilt(disk, &record).await?;
+            self.save(ReplicaRecord { rebase: Some(rebase.clone()), ..record }).await?;
+        }
+        // The head's full size is reserved already. A snapshot needs a grant for the clusters that it copies, but often
+        // copies none, and its rebase frees space.
+        let grant = match snapshot_of_lvol(&self.name, &rebase.lvol) {
+            Some(_) => Some(self.ledger().admit(disk, Claim::Copy(STEP_BYTES)).await),
+            None => None,
+        };
+        let bytes = grant.as_ref().map_or(STEP_BYTES, |grant| grant.as_ref().map_or(0, Grant::bytes));
+        let lvol = disk.lvol_alias(&rebase.lvol);
+        let parent = disk.lvol_alias(&rebase.parent);
+        match disk.plane.client.addax_lvol_rebase(&lvol, &parent, bytes.div_ceil(disk.cluster_bytes.max(1))).await {
+            Ok(0) => {
+                tracing::info!(replica = %self.name, lvol, parent, "rebased");
+                self.reshaping.end_task();
+                self.free_retained().await;
+                Ok(())
+            }
+            Ok(_) => grant.transpose().map(drop),
+            Err(error) => self.task_failed(rebase.lvol, error),
+        }
+    }
+
+    async fn deduplicate_step(&mut self, disk: &ReadyDisk, lvol: String, ends_rebase: bool) -> Result<(), AgentError> {
+        let clusters = STEP_BYTES.div_ceil(disk.cluster_bytes.max(1));
+        match disk.plane.client.addax_lvol_deduplicate(&disk.lvol_alias(&lvol), self.reshaping.next, clusters).await {
+            Ok(Some(next)) => self.reshaping.next = next,
+            Ok(None) => {
+                if ends_rebase {
+                    let record = self.known_record()?.clone();
+                    self.save(ReplicaRecord { rebase: None, ..record }).await?;
+                }
+                tracing::debug!(replica = %self.name, lvol, "freed the clusters that equal the parent's");
+                self.reshaping.unchecked.remove(&lvol);
+                self.reshaping.end_task();
+                self.refresh_snapshots().await;
+            }
+            Err(error) => return self.task_failed(lvol, error),
+        }
+        Ok(())
+    }
+
+    fn task_failed(&mut self, lvol: String, error: RpcError) -> Result<(), AgentError> {
+        if error.is_busy() {
+            return Ok(());
+        }
+        if !is_rejection(&error) {
+            return Err(error.into());
+        }
+        tracing::warn!(replica = %self.name, lvol, %error, "cannot store the lvol's shared blocks only once");
+        self.reshaping.rejected.insert(lvol);
+        self.reshaping.end_task();
+        Ok(())
+    }
+}
+
+/// Fails while a replica that missed a revert is being rebuilt. Its head does not have the content to compare yet.
+async fn require_rebuilt(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<(), AgentError> {
+    if record.head.is_empty() {
+        return Ok(());
+    }
+    let Some(superblock) = read_superblock(disk, record).await? else { return Ok(()) };
+    let has_head = superblock.record.tree.head.as_ref().is_some_and(|head| head.id.to_string() == record.head);
+    if has_head && !superblock.record.rebuilding.contains(&superblock.replica) {
+        return Ok(());
+    }
+    Err(AgentError::Unavailable(format!("replica '{}' has not been rebuilt yet", record.replica)))
+}

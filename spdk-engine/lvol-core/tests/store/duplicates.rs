@@ -1,0 +1,215 @@
+//! Freeing the clusters that equal the parent's, while a host writes and the power fails, in both formats.
+
+use std::cell::{Cell, RefCell};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use futures::join;
+use lvol_core::store::no_external;
+use lvol_core::testing::exec::pause;
+use lvol_core::testing::gates::Gates;
+use lvol_core::testing::{Exec, Fill, Image, PowerDisk, PowerOptions, Rng, Tear, Unmapped};
+use lvol_core::{ClearMethod, CopyPart, CreateOptions, Device, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
+use uuid::Uuid;
+
+const BLOCK: u64 = 512;
+const BLOCKS_PER_CLUSTER: u64 = 32;
+const CLUSTER: u64 = BLOCK * BLOCKS_PER_CLUSTER;
+const CLUSTERS: u64 = 12;
+/// Clusters per step.
+const STEP: u64 = 2;
+/// The byte that fills the parent, and initially the head.
+const SHARED: u8 = 1;
+
+/// For each block of the head, the bytes that may fill it after a power cut. The last one is the current content.
+type Allowed = Vec<Vec<u8>>;
+
+async fn create(store: &Store, name: &str, id: u128) -> Lvol {
+    let options = CreateOptions {
+        name: name.into(),
+        uuid: Uuid::from_u128(id),
+        size_bytes: CLUSTERS * CLUSTER,
+        thin: true,
+        clear_method: ClearMethod::Default,
+    };
+    store.create(options).await.unwrap()
+}
+
+async fn assert_content(lvol: &Lvol, allowed: &Allowed) {
+    let found = lvol.read(0, lvol.size_bytes() as usize).await.unwrap();
+    for (n, (block, allowed)) in found.chunks(BLOCK as usize).zip(allowed).enumerate() {
+        assert!(
+            allowed.iter().any(|byte| block == [*byte; BLOCK as usize]),
+            "block {n} is {}, not {allowed:?}",
+            block[0]
+        );
+    }
+}
+
+/// A head that stores the same data as its new parent, like that of a rebuilt replica.
+struct Scene {
+    disk: PowerDisk,
+    gates: Rc<Gates>,
+    store: Store,
+    head: Lvol,
+    allowed: RefCell<Allowed>,
+    /// The next cluster to examine, or `None` at the end.
+    next: Cell<Option<u64>>,
+}
+
+impl Scene {
+    fn new(seed: u64, journal_pages: u32) -> Self {
+        let disk = PowerDisk::new(PowerOptions {
+            size: 2 << 20,
+            block_size: BLOCK as u32,
+            write_cache: true,
+            unmapped: Unmapped::Junk,
+            fill: Fill::Junk(seed),
+            tear: Tear { coarse: 4096, coarse_until: 0, fine: 4096 },
+            seed,
+        });
+        let gates = Gates::new(|_| ());
+        let setup = async {
+            let options = FormatOptions {
+                cluster_size: CLUSTER as u32,
+                md_pages_per_cluster_ratio: 25,
+                journal_pages,
+                ..FormatOptions::new("lvs", Uuid::from_u128(9))
+            };
+            let store = Store::format(Rc::new(disk.clone()), gates.clone(), options).await.unwrap();
+            let parent = create(&store, "parent", 1).await;
+            let head = create(&store, "head", 2).await;
+            let data = vec![SHARED; (CLUSTERS * CLUSTER) as usize];
+            parent.write(0, &data).await.unwrap();
+            parent.set_read_only().await.unwrap();
+            head.write(0, &data).await.unwrap();
+            assert_eq!(head.rebase(&parent, 0).await.unwrap(), 0);
+            (store, head)
+        };
+        let (store, head) = Exec::new(seed, &[&disk]).run(setup).unwrap();
+        let allowed = RefCell::new(vec![vec![SHARED]; (CLUSTERS * BLOCKS_PER_CLUSTER) as usize]);
+        Self { disk, gates, store, head, allowed, next: Cell::new(Some(0)) }
+    }
+
+    async fn deduplicate(&self, lvol: &Lvol) {
+        while let Some(first) = self.next.get() {
+            self.next.set(lvol.deduplicate(CopyPart { first, most: STEP }).await.unwrap());
+        }
+    }
+
+    /// Writes a block as a reactor does: directly to the disk if the map allows it.
+    async fn write(&self, block: u64, byte: u8, delay: u64) {
+        let data = [byte; BLOCK as usize];
+        let within = block % BLOCKS_PER_CLUSTER;
+        let Some(at) = self.head.map().view().writable(block / BLOCKS_PER_CLUSTER, 1 << within) else {
+            return self.head.write(block * BLOCK, &data).await.unwrap();
+        };
+        let _lookup = self.gates.look_up();
+        for _ in 0..delay {
+            pause().await;
+        }
+        self.disk.write(u64::from(at) * CLUSTER + within * BLOCK, &data).await.unwrap();
+    }
+
+    /// Changes blocks near the clusters that are being examined.
+    async fn host(&self, mut rng: Rng) {
+        while let Some(next) = self.next.get() {
+            for _ in 0..rng.below(20) {
+                pause().await;
+            }
+            let cluster = (next + rng.below(STEP + 1)) % CLUSTERS;
+            let block = cluster * BLOCKS_PER_CLUSTER + rng.below(2);
+            let byte = [0, SHARED, SHARED, 2 + rng.below(200) as u8][rng.index(4)];
+            self.allowed.borrow_mut()[block as usize].push(byte);
+            match byte {
+                0 => self.head.write_zeroes(block * BLOCK, BLOCK).await.unwrap(),
+                _ => self.write(block, byte, rng.below(30)).await,
+            }
+            assert_eq!(self.head.read(block * BLOCK, BLOCK as usize).await.unwrap(), [byte; BLOCK as usize]);
+            if rng.percent(20) {
+                self.head.flush().await.unwrap();
+                self.forget_old_content();
+            }
+        }
+    }
+
+    fn forget_old_content(&self) {
+        self.allowed.borrow_mut().iter_mut().for_each(|bytes| drop(bytes.drain(..bytes.len() - 1)));
+    }
+
+    /// Runs the host and the deduplication concurrently, and calls `executed` after each operation of the disk.
+    fn race(&self, seed: u64, mut executed: impl FnMut()) {
+        let both = async {
+            join!(self.deduplicate(&self.head), self.host(Rng::new(seed)));
+        };
+        let mut exec = Exec::new(seed, &[&self.disk]);
+        exec.run_with(both, |_, _| {
+            executed();
+            ControlFlow::Continue(())
+        })
+        .unwrap();
+        self.forget_old_content();
+        exec.run(assert_content(&self.head, &self.allowed.take())).unwrap();
+    }
+
+    fn assert_recovers(&self, image: Image, allowed: &Allowed) {
+        let disk = PowerDisk::with_image(self.disk.options(), image);
+        let check = async {
+            let loading =
+                Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| ());
+            let (store, report) = loading.await.unwrap();
+            assert_eq!(report.damaged, []);
+            assert_content(&store.lvol_by_name("head").unwrap(), allowed).await;
+        };
+        Exec::new(0, &[&disk]).run(check).unwrap();
+    }
+}
+
+#[test]
+fn only_clusters_that_equal_the_parent_are_freed_also_in_a_snapshot() {
+    for (journal_pages, in_snapshot) in [(0, false), (0, true), (4, false), (4, true)] {
+        let scene = Scene::new(1, journal_pages);
+        let test = async {
+            let last = 4 * BLOCKS_PER_CLUSTER - 1;
+            scene.write(last, 7, 0).await;
+            let mut allowed = scene.allowed.take();
+            allowed[last as usize] = vec![7];
+            let lvol = match in_snapshot {
+                true => scene.head.snapshot("later", Uuid::from_u128(3)).await.unwrap(),
+                false => scene.head.clone(),
+            };
+            let free = scene.store.info().free_clusters;
+            scene.deduplicate(&lvol).await;
+            assert_eq!(lvol.info().allocated_clusters, 1);
+            assert_eq!(scene.store.info().free_clusters, free + CLUSTERS - 1);
+            assert_content(&scene.head, &allowed).await;
+            scene.head.flush().await.unwrap();
+            allowed
+        };
+        let allowed = Exec::new(1, &[&scene.disk]).run(test).unwrap();
+        scene.assert_recovers(scene.disk.cut(0), &allowed);
+    }
+}
+
+#[test]
+fn no_concurrent_write_is_lost() {
+    for journal_pages in [0, 4] {
+        let mut freed = 0;
+        for seed in 0..30 {
+            let scene = Scene::new(seed, journal_pages);
+            scene.race(seed, || ());
+            freed += CLUSTERS - scene.head.info().allocated_clusters;
+        }
+        assert!(freed > 30, "only {freed} clusters were freed");
+    }
+}
+
+#[test]
+fn a_power_cut_after_any_operation_loses_nothing_that_was_flushed() {
+    for (journal_pages, seed) in [(0, 1), (0, 2), (4, 1), (4, 2)] {
+        let scene = Scene::new(seed, journal_pages);
+        let mut cuts = Vec::new();
+        scene.race(seed, || cuts.push((scene.disk.cut(cuts.len() as u64), scene.allowed.borrow().clone())));
+        cuts.into_iter().for_each(|(image, allowed)| scene.assert_recovers(image, &allowed));
+    }
+}
