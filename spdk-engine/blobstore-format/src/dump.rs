@@ -1,5 +1,5 @@
-//! Dumps an image as JSON data or as text: the super block, the masks, and every blob with its flags, xattrs and
-//! clusters. Unreadable parts are shown as such. For validation, see [`check`](crate::check).
+//! Dumps an image as JSON data or as text: the super block, the masks, the journal, and every blob with its flags, xattrs
+//! and clusters. Unreadable parts are shown as such. For validation, see [`check`](crate::check).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -47,6 +47,31 @@ pub struct MaskDump {
     pub problem: Option<String>,
 }
 
+/// The journal. The records of a dirty store are applied to the clusters that its blobs list.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs)]
+pub struct JournalDump {
+    pub start: u32,
+    pub len: u32,
+    /// Number of the first record.
+    pub tail: u64,
+    pub records: usize,
+    /// Records whose data must be verified.
+    pub unsettled: usize,
+    /// Records whose data failed the verification.
+    pub lost: usize,
+    pub problem: Option<String>,
+}
+
+/// A cluster of a blob that has several kinds of subclusters, or only zeroes. Bit 0 of a mask is the first subcluster.
+#[derive(Clone, Debug, Serialize)]
+#[allow(missing_docs)]
+pub struct PartialDump {
+    pub at: u64,
+    pub valid: u32,
+    pub zeroes: u32,
+}
+
 /// An xattr, its value as text: bytes that are not ASCII text are escaped.
 #[derive(Clone, Debug, Serialize)]
 #[allow(missing_docs)]
@@ -87,6 +112,7 @@ pub struct BlobDump {
     pub num_clusters: u64,
     pub allocated_clusters: u64,
     pub runs: Vec<RunDump>,
+    pub partial_clusters: Vec<PartialDump>,
     pub problems: Vec<String>,
 }
 
@@ -96,6 +122,7 @@ pub struct BlobDump {
 pub struct Dump {
     pub super_block: SuperDump,
     pub masks: Vec<MaskDump>,
+    pub journal: Option<JournalDump>,
     pub blobs: Vec<BlobDump>,
 }
 
@@ -122,7 +149,20 @@ pub fn dump(src: &(impl ReadAt + ?Sized)) -> Result<Dump, ImageError> {
     let mut blobs = examine(&scan, ids.into_iter());
     check_parents(&mut blobs);
     let blobs = blobs.values().map(|blob| blob_dump(blob, &blobs)).collect();
-    Ok(Dump { super_block: super_dump(&scan), masks, blobs })
+    Ok(Dump { super_block: super_dump(&scan), masks, journal: journal_dump(&scan), blobs })
+}
+
+fn journal_dump(scan: &Scan) -> Option<JournalDump> {
+    let contents = &scan.journal.contents;
+    scan.geometry.is_journaled().then(|| JournalDump {
+        start: scan.geometry.journal.start,
+        len: scan.geometry.journal.len,
+        tail: contents.tail,
+        records: contents.records.len(),
+        unsettled: contents.unsettled().count(),
+        lost: scan.journal.lost.len(),
+        problem: contents.damage.as_ref().map(ToString::to_string),
+    })
 }
 
 fn super_dump(scan: &Scan) -> SuperDump {
@@ -209,6 +249,11 @@ fn blob_dump(blob: &Blob, all: &Blobs) -> BlobDump {
         num_clusters: blob.map.len(),
         allocated_clusters: blob.map.num_allocated(),
         runs: blob.map.allocated().map(|(at, run)| RunDump { at, cluster: run.cluster, length: run.length }).collect(),
+        partial_clusters: blob
+            .map
+            .partial()
+            .map(|(at, entry)| PartialDump { at, valid: entry.valid(), zeroes: entry.zeroes() })
+            .collect(),
         problems: blob.problems.iter().map(ToString::to_string).collect(),
     }
 }
@@ -241,6 +286,11 @@ impl fmt::Display for Dump {
                 (Some((set, all)), _) => writeln!(f, "{set} of {all} used")?,
                 (None, problem) => writeln!(f, "{}", problem.as_deref().unwrap_or("not read"))?,
             }
+        }
+        if let Some(JournalDump { start, len, tail, records, unsettled, lost, problem }) = &self.journal {
+            write!(f, "journal at page {start}, {len} pages: ")?;
+            writeln!(f, "{records} records from number {tail}, {unsettled} unsettled, {lost} lost")?;
+            problem.iter().try_for_each(|problem| writeln!(f, "  problem: {problem}"))?;
         }
         self.blobs.iter().try_for_each(|blob| write!(f, "{blob}"))
     }
@@ -278,6 +328,9 @@ impl fmt::Display for BlobDump {
             let first = u64::from(run.cluster);
             let last = u64::from(run.length) - 1;
             writeln!(f, "    {at}..={} at {first}..={}", at + last, first + last)?;
+        }
+        for PartialDump { at, valid, zeroes } in &self.partial_clusters {
+            writeln!(f, "  cluster {at}: subclusters {valid:#010x} valid, {zeroes:#010x} zero")?;
         }
         self.problems.iter().try_for_each(|problem| writeln!(f, "  problem: {problem}"))
     }

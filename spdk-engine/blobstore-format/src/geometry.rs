@@ -177,9 +177,14 @@ impl Geometry {
     }
 
     /// The same new store, with subclusters and a journal of `pages` pages. Call this after [`Self::growable_to`].
+    ///
+    /// At least one unused page lies between the metadata and the first data cluster. The agent's health check writes to it.
     pub fn with_journal(self, pages: u32) -> Result<Self, GeometryError> {
         let journal = Region { start: self.md_start, len: pages };
-        let geometry = Self { journal, md_start: self.md_start.saturating_add(pages), ..self };
+        let mut geometry = Self { journal, md_start: self.md_start.saturating_add(pages), ..self };
+        if geometry.page_offset(geometry.md_len).is_multiple_of(self.cluster_size.into()) {
+            geometry.md_start = geometry.md_start.saturating_add(1);
+        }
         geometry.check_journal()?;
         geometry.check_metadata_fits()?;
         Ok(geometry)

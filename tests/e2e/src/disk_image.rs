@@ -85,7 +85,7 @@ fn contents(image: &Image<DiskFile>) -> Result<BTreeMap<String, Vec<u8>>> {
     Ok(all)
 }
 
-/// The file offset of a byte of an lvol, or `None` if the lvol has no cluster allocated there.
+/// The file offset of a byte of an lvol, or `None` if the lvol does not store that byte itself.
 ///
 /// # Errors
 /// There is no lvstore, or no such lvol.
@@ -93,6 +93,8 @@ pub fn place(path: &Path, lvol: &str, offset: u64) -> Result<Option<u64>> {
     let image = open(path)?;
     let found = image.find(lvol).with_context(|| format!("{}: no lvol {lvol}", path.display()))?;
     let cluster = u64::from(image.geometry.cluster_size);
-    let own = found.map.get(offset / cluster);
-    Ok(own.map(|at| image.geometry.cluster_offset(at) + offset % cluster))
+    let entry = found.map.entry(offset / cluster);
+    let subcluster = offset % cluster / u64::from(image.geometry.subcluster_size());
+    let is_stored = entry.valid() & (1 << subcluster) != 0;
+    Ok(is_stored.then(|| image.geometry.cluster_offset(entry.cluster()) + offset % cluster))
 }

@@ -2,19 +2,20 @@
 //! fuzzer is needed for basic coverage. Each returns whether its input was accepted.
 #![allow(dead_code)]
 
-mod base;
+pub mod base;
 
 use blobstore_format::check::{Outcome, Severity, check};
 use blobstore_format::dump::dump;
 use blobstore_format::extent::ExtentPage;
 use blobstore_format::image::{Image, Mode};
+use blobstore_format::journal::{self, Contents};
 use blobstore_format::metadata::Reading;
 use blobstore_format::raid::{self, RaidSuperblock};
-use blobstore_format::{Geometry, MaskKind, MdPage, Metadata, SuperBlock, crc};
+use blobstore_format::{Entry, Geometry, MaskKind, MdPage, Metadata, SuperBlock, crc};
 
 thread_local! {
-    /// The base store, clean and dirty.
-    static BASES: [Vec<u8>; 2] = [base::store(true), base::store(false)];
+    /// The base store, clean and dirty, in SPDK's format and with a journal.
+    static BASES: [[Vec<u8>; 2]; 2] = [false, true].map(|journaled| [true, false].map(|clean| base::store(clean, journaled)));
 }
 /// Bytes of the device that super blocks are read for.
 const DEVICE: u64 = 64 << 20;
@@ -47,15 +48,27 @@ pub fn super_block(bytes: &[u8]) -> bool {
         let (offset, len) = g.region_bytes(g.mask(kind));
         assert!(g.mask(kind).len == 0 || offset + len <= g.size);
     }
+    let (offset, len) = g.region_bytes(g.journal);
+    assert!(offset + len <= g.page_offset(0));
     if let Ok(grown) = g.grown(DEVICE * 3) {
         assert!(grown.used_cluster_mask.len <= g.cluster_mask_room);
     }
     true
 }
 
-/// A metadata page, as a blob's only one and as an extent page.
+/// A metadata page, as a blob's only one and as an extent page, or a page of the journal.
 pub fn page(bytes: &[u8]) -> bool {
     let bytes = page_of(bytes);
+    if let Some(page) = journal::Page::parse(&bytes) {
+        assert_eq!(journal::Page::parse(&page.emit()).as_ref(), Some(&page));
+        let mut region = vec![0; 4 * 4096];
+        region[(page.number % 4) as usize * 4096..][..4096].copy_from_slice(&bytes);
+        let contents = Contents::parse(&region, 4096);
+        assert!(page.records.ends_with(&contents.records));
+        for entry in contents.replay(|index| index % 2 == 0).into_values() {
+            assert_eq!(Entry::parse(entry.to_bits()), Some(entry));
+        }
+    }
     let Ok(page) = MdPage::parse(&bytes) else { return false };
     assert_eq!(page.emit(), bytes);
     let _ = format!("{page:?}");
@@ -73,7 +86,7 @@ pub fn page(bytes: &[u8]) -> bool {
 /// place (two bytes, times 4), length (one byte), contents.
 pub fn image(input: &[u8]) -> bool {
     let Some((options, mut rest)) = input.split_first() else { return false };
-    let mut image = BASES.with(|bases| bases[usize::from(options & 1)].clone());
+    let mut image = BASES.with(|bases| bases[usize::from(options & 4 != 0)][usize::from(options & 1)].clone());
     while let Some((head, tail)) = rest.split_at_checked(3) {
         let at = usize::from(u16::from_le_bytes([head[0], head[1]])) * 4 % base::METADATA;
         let (part, more) = tail.split_at(usize::from(head[2]).min(tail.len()));
@@ -125,8 +138,8 @@ fn whole(image: &Image<&[u8]>) {
             }
         }
         let size = image.size(lvol);
-        let mut buf = [0; 512];
-        for offset in [0, size / 2, size.saturating_sub(512)] {
+        let mut buf = [0; 8192];
+        for offset in [0, size / 2, size.saturating_sub(8192)] {
             let _ = image.read(lvol.id, offset, &mut buf, &());
         }
     }

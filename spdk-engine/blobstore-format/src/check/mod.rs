@@ -1,9 +1,9 @@
 //! Read-only consistency checker for a blobstore.
 //!
 //! It checks the whole store, whether clean or dirty: the super block, the geometry, the masks (if the store is clean),
-//! every metadata page, each blob, and the relations between blobs. A corrupt part does not stop the other checks. Like
-//! the [reader](crate::image), it terminates on any input and uses memory in proportion to the written metadata. The
-//! number of listed findings is also bounded.
+//! the journal, every metadata page, each blob, and the relations between blobs. A corrupt part does not stop the other
+//! checks. Like the [reader](crate::image), it terminates on any input and uses memory in proportion to the written
+//! metadata. The number of listed findings is also bounded.
 //!
 //! | Severity | Meaning |
 //! |---|---|
@@ -62,6 +62,10 @@ pub enum Kind {
     NotClean,
     /// The device is larger than the store.
     DeviceLarger,
+    /// The journal is damaged, or contradicts the store.
+    Journal,
+    /// Data does not match the checksum in its record of the journal, as after a power loss without a flush.
+    WriteLost,
     /// A mask's header.
     Mask,
     /// A metadata page is used, but not marked so.
@@ -159,6 +163,8 @@ pub enum Place {
     ClusterMask,
     /// The used-blobid mask.
     BlobidMask,
+    /// The journal.
+    Journal,
     /// A metadata page, by its index in the metadata region.
     Page(u32),
     /// Clusters of the device: the first, and how many.
@@ -175,6 +181,7 @@ impl fmt::Display for Place {
             Self::PageMask => f.write_str("used-page mask"),
             Self::ClusterMask => f.write_str("used-cluster mask"),
             Self::BlobidMask => f.write_str("used-blobid mask"),
+            Self::Journal => f.write_str("journal"),
             Self::Page(index) => write!(f, "page {index}"),
             Self::Clusters(first, 1) => write!(f, "cluster {first}"),
             Self::Clusters(first, count) => write!(f, "clusters {first} to {}", u64::from(*first) + count - 1),

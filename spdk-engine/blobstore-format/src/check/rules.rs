@@ -27,6 +27,7 @@ pub(super) fn run(src: &(impl ReadAt + ?Sized)) -> Result<Findings, CheckError> 
     let ids: BTreeSet<BlobId> = scan.roots().chain(marked).collect();
     let mut blobs = examine(&scan, ids.into_iter());
     checker.learn_names(&blobs);
+    checker.journal(&scan);
     // Determine the lost blobs across the whole store first, so that each problem is reported once, with its blob.
     let (removed, _) = decide_marks(&mut blobs);
     check_parents(&mut blobs);
@@ -135,6 +136,26 @@ impl Checker {
             clusters: read(MaskKind::Clusters)?,
             blobids: read(MaskKind::BlobIds)?,
         })
+    }
+
+    fn journal(&mut self, scan: &Scan) {
+        let contents = &scan.journal.contents;
+        let mut add = |severity, message: String| self.add(severity, Kind::Journal, Place::Journal, None, message);
+        if let Some(damage) = scan.journal_damage() {
+            add(Severity::Error, format!("the store cannot be recovered: {damage}"));
+        } else if let Some(damage) = &contents.damage {
+            add(Severity::Warning, format!("{damage}; loading ignores the journal of a clean store"));
+        } else if scan.super_block.clean != 0 && !contents.records.is_empty() {
+            let count = contents.records.len();
+            add(Severity::Warning, format!("the store is marked clean, but has {count} records; loading ignores them"));
+        }
+        for record in scan.journal.lost.iter().filter_map(|index| contents.records.get(*index)) {
+            let message = format!(
+                "subclusters {:#010x} of its cluster {} do not match their checksum; loading restores their previous content",
+                record.written, record.cluster
+            );
+            self.add(Severity::Note, Kind::WriteLost, Place::Blob, Some(record.blob), message);
+        }
     }
 
     fn learn_names(&mut self, blobs: &Blobs) {
@@ -401,8 +422,12 @@ fn kind_of(problem: &Problem) -> Kind {
         Problem::Cycle { .. } => Kind::ChainCycle,
         Problem::Metadata(MetadataError::UnknownFlags(_)) => Kind::UnknownFlags,
         Problem::Metadata(MetadataError::ThickHole(_)) => Kind::ThickHole,
-        Problem::Metadata(_) => Kind::Metadata,
-        Problem::ExtentPageLost { .. } | Problem::ExtentPage { .. } | Problem::ExtentGap { .. } => Kind::ExtentPage,
+        Problem::Metadata(_) | Problem::NoExtentTable => Kind::Metadata,
+        Problem::RecordBeyond { .. } => Kind::Journal,
+        Problem::ExtentPageLost { .. }
+        | Problem::ExtentPage { .. }
+        | Problem::ExtentGap { .. }
+        | Problem::Subclusters { .. } => Kind::ExtentPage,
         Problem::Resized { .. } => Kind::Resized,
         Problem::ClusterBeyond { .. } => Kind::ClusterBeyondDevice,
         Problem::ClusterInMetadata { .. } => Kind::ClusterInMetadata,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::map::ClusterMap;
 use super::problem::Problem;
 use super::scan::Scan;
-use crate::extent::{CLUSTERS_PER_PAGE, ExtentPage, ExtentPageError, ExtentTable};
+use crate::extent::{CLUSTERS_PER_PAGE, ExtentPage, ExtentPageError, ExtentTable, SUBCLUSTER_PAGE};
 use crate::metadata::{Extents, MetadataError, Reading};
 use crate::page::NO_PAGE;
 use crate::{BlobId, Geometry, MdPage, Metadata};
@@ -27,7 +27,7 @@ pub struct Blob {
     pub extent_pages: Vec<u32>,
     /// Its metadata, as far as it could be read.
     pub metadata: Option<Metadata>,
-    /// Its clusters, as far as they could be read.
+    /// Its clusters with the journal's changes, as far as they could be read.
     pub map: ClusterMap,
     /// What is wrong with it.
     pub problems: Vec<Problem>,
@@ -51,7 +51,12 @@ impl Blob {
         blob.interpret(&pages);
         match blob.metadata.as_ref().map(|metadata| metadata.extents.clone()) {
             Some(Extents::Table(table)) => blob.extents(scan, &table),
-            Some(Extents::Runs(runs)) => blob.map = ClusterMap::of_runs(&runs),
+            Some(Extents::Runs(runs)) => {
+                blob.map = ClusterMap::of_runs(&runs);
+                if scan.geometry.is_journaled() && id != scan.super_block.super_blob {
+                    blob.problem(Problem::NoExtentTable);
+                }
+            }
             None => {}
         }
         blob.check_clusters(&scan.geometry);
@@ -126,6 +131,7 @@ impl Blob {
 
     fn extents(&mut self, scan: &Scan, table: &ExtentTable) {
         let mut len = table.num_clusters;
+        let mut ranges = Vec::new();
         let entries: Vec<(u64, u32)> = table.allocated().collect();
         for (position, page) in entries {
             let Some(extents) = self.extent_page(scan, position, page) else { continue };
@@ -144,14 +150,25 @@ impl Blob {
                     self.problem(Problem::Resized { table, listed });
                 }
             }
-            let thin = self.metadata.as_ref().is_some_and(|m| m.flags.thin());
-            if !thin && let Some(hole) = extents.entries.iter().position(|entry| !entry.is_plain()) {
-                self.problem(MetadataError::ThickHole(start + hole as u64).into());
-            }
+            ranges.push(start..start.saturating_add(found as u64));
             self.extent_pages.push(page);
-            self.map.insert_page(start, extents.entries.iter().map(|entry| entry.cluster()).collect());
+            self.map.insert_page(start, extents.entries);
         }
         self.map.set_len(len);
+        for (at, entry) in scan.journal.entries(self.id) {
+            if at < len {
+                self.map.set(at, entry);
+            } else {
+                self.problem(Problem::RecordBeyond { at, len });
+            }
+        }
+        if !self.metadata.as_ref().is_some_and(|m| m.flags.thin()) {
+            for range in ranges {
+                if let Some(hole) = (range.start..range.end.min(len)).find(|at| !self.map.entry(*at).is_plain()) {
+                    self.problem(MetadataError::ThickHole(hole).into());
+                }
+            }
+        }
     }
 
     fn extent_page(&mut self, scan: &Scan, position: u64, page: u32) -> Option<ExtentPage> {
@@ -162,6 +179,9 @@ impl Blob {
                 return None;
             }
         };
+        if !scan.geometry.is_journaled() && found.descriptors()[0] == SUBCLUSTER_PAGE {
+            self.problem(Problem::Subclusters { page });
+        }
         match ExtentPage::parse_at(found, position) {
             Ok(extents) => Some(extents),
             Err(error) => {

@@ -19,6 +19,9 @@ struct Masks {
 
 pub(super) fn open<S: ReadAt>(src: S, mode: Mode) -> Result<Image<S>, ImageError> {
     let scan = Scan::read(&src, Some(BsType::LVOLSTORE))?;
+    if let Some(damage) = scan.journal_damage() {
+        return Err(damage.clone().into());
+    }
     let masks = match mode {
         Mode::AsMarked if scan.super_block.masks_are_valid() => Some(Masks {
             pages: scan.mask(&src, MaskKind::Pages)?,

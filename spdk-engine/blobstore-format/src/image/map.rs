@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use crate::Entry;
 use crate::extent::{CLUSTERS_PER_PAGE, Run};
+
+/// The entries of one extent page that are not holes, each with its position in the page, in ascending order.
+type Chunk = Vec<(u32, Entry)>;
 
 /// A blob's clusters. Memory is bounded by the metadata that lists them, whatever length the blob claims.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     len: u64,
-    /// Extent pages, keyed by their first cluster.
-    pages: BTreeMap<u64, Vec<u32>>,
+    /// Extent pages with the journal's changes, keyed by their first cluster.
+    pages: BTreeMap<u64, Chunk>,
     /// Run-length extents with the cluster each begins with.
     runs: Vec<(u64, Run)>,
 }
@@ -28,8 +32,17 @@ impl ClusterMap {
         self.len = len;
     }
 
-    pub(super) fn insert_page(&mut self, start: u64, clusters: Vec<u32>) {
-        self.pages.insert(start, clusters);
+    pub(super) fn insert_page(&mut self, start: u64, entries: Vec<Entry>) {
+        self.pages.insert(start, (0..).zip(entries).filter(|(_, entry)| !entry.is_hole()).collect());
+    }
+
+    /// Replaces one entry, whether or not an extent page lists it.
+    pub(super) fn set(&mut self, at: u64, entry: Entry) {
+        let (start, position) = split(at);
+        let chunk = self.pages.entry(start).or_default();
+        let first = chunk.partition_point(|(other, _)| *other < position);
+        let end = chunk.partition_point(|(other, _)| *other <= position);
+        chunk.splice(first..end, (!entry.is_hole()).then_some((position, entry)));
     }
 
     /// Length in clusters.
@@ -42,19 +55,31 @@ impl ClusterMap {
         self.len == 0
     }
 
-    /// The device's cluster that holds cluster `at`; none when it is not allocated or beyond the end.
-    pub fn get(&self, at: u64) -> Option<u32> {
+    /// The entry of cluster `at`. It is a hole beyond the end.
+    pub fn entry(&self, at: u64) -> Entry {
         if at >= self.len {
-            return None;
+            return Entry::HOLE;
         }
-        let start = at - at % u64::from(CLUSTERS_PER_PAGE);
-        if let Some(page) = self.pages.get(&start) {
-            return page.get((at - start) as usize).copied().filter(|cluster| *cluster != 0);
+        let (start, position) = split(at);
+        if let Some(chunk) = self.pages.get(&start) {
+            return chunk.binary_search_by_key(&position, |(other, _)| *other).map_or(Entry::HOLE, |i| chunk[i].1);
         }
-        let found = self.runs.partition_point(|(first, _)| *first <= at).checked_sub(1)?;
-        let (first, run) = self.runs[found];
-        // A run that overflows the cluster number is reported when the blob is examined.
-        (run.cluster != 0).then(|| run.cluster.wrapping_add((at - first) as u32))
+        match self.runs[..self.runs.partition_point(|(first, _)| *first <= at)].last() {
+            // A run that overflows the cluster number is reported when the blob is examined.
+            Some((first, run)) if run.cluster != 0 => run.cluster.wrapping_add((at - first) as u32).into(),
+            _ => Entry::HOLE,
+        }
+    }
+
+    /// The device's cluster that holds cluster `at`, or some of its subclusters; none when it is not allocated or beyond
+    /// the end.
+    pub fn get(&self, at: u64) -> Option<u32> {
+        Some(self.entry(at).cluster()).filter(|cluster| *cluster != 0)
+    }
+
+    /// The entries that SPDK's format cannot express, each with its cluster of the blob.
+    pub fn partial(&self) -> impl Iterator<Item = (u64, Entry)> + '_ {
+        self.pages.iter().flat_map(|(start, chunk)| entries(*start, chunk)).filter(|(_, entry)| !entry.fits_spdk())
     }
 
     /// The allocated clusters as runs: cluster of the blob, run on the device.
@@ -68,10 +93,8 @@ impl ClusterMap {
     }
 
     fn listed(&self, end: u64) -> impl Iterator<Item = (u64, Run)> + '_ {
-        let pages = self.pages.iter().flat_map(move |(start, clusters)| {
-            let count = end.saturating_sub(*start).min(clusters.len() as u64) as usize;
-            join(*start, &clusters[..count])
-        });
+        let pages =
+            self.pages.iter().flat_map(move |(start, chunk)| join(entries(*start, chunk).filter(|(at, _)| *at < end)));
         pages.chain(self.runs.iter().filter(|(_, run)| run.cluster != 0).copied())
     }
 
@@ -81,18 +104,27 @@ impl ClusterMap {
     }
 }
 
-/// An extent page's entries as runs, unallocated ones left out.
-fn join(start: u64, clusters: &[u32]) -> Vec<(u64, Run)> {
+/// Returns the first cluster of the extent page that lists cluster `at`, and the position of `at` in that page.
+fn split(at: u64) -> (u64, u32) {
+    let position = at % u64::from(CLUSTERS_PER_PAGE);
+    (at - position, position as u32)
+}
+
+fn entries(start: u64, chunk: &Chunk) -> impl Iterator<Item = (u64, Entry)> + '_ {
+    chunk.iter().map(move |(position, entry)| (start.saturating_add(u64::from(*position)), *entry))
+}
+
+/// Returns the clusters of ascending entries as runs. Entries without a cluster are left out.
+fn join(entries: impl Iterator<Item = (u64, Entry)>) -> Vec<(u64, Run)> {
     let mut out: Vec<(u64, Run)> = Vec::new();
-    for (i, cluster) in clusters.iter().enumerate().filter(|(_, cluster)| **cluster != 0) {
-        let at = start + i as u64;
+    for (at, cluster) in entries.map(|(at, entry)| (at, entry.cluster())).filter(|(_, cluster)| *cluster != 0) {
         if let Some((first, run)) = out.last_mut()
             && *first + u64::from(run.length) == at
-            && u64::from(run.cluster) + u64::from(run.length) == u64::from(*cluster)
+            && u64::from(run.cluster) + u64::from(run.length) == u64::from(cluster)
         {
             run.length += 1;
         } else {
-            out.push((at, Run { cluster: *cluster, length: 1 }));
+            out.push((at, Run { cluster, length: 1 }));
         }
     }
     out

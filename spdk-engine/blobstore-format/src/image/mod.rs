@@ -1,14 +1,17 @@
 //! A read-only reader of a whole lvstore image.
 //!
 //! [`Image::open`] returns what an engine would see after loading the store, without writing anything. It uses the
-//! masks if the store was unloaded cleanly and scans all metadata otherwise, and it resolves unfinished snapshots (see
-//! [`repair`](crate::repair)). An lvol that cannot be opened is listed as lost, with the reason, as are its clones. The
-//! store is rejected if:
+//! masks if the store was unloaded cleanly and scans all metadata otherwise, it replays the [journal](crate::journal)
+//! of a dirty store, and it resolves unfinished snapshots (see [`repair`](crate::repair)). An lvol that cannot be opened is
+//! listed as lost, with the reason, as are its clones. The store is rejected if:
 //! * its super block, its super blob or an lvol's name is unusable,
 //! * it is clean but its masks contradict its metadata, so that trusting them would overwrite lvols, or
-//! * it is dirty and the used clusters cannot be determined.
+//! * it is dirty and its journal is damaged, or the used clusters cannot be determined.
 //!
 //! It is stricter than SPDK where SPDK would serve two lvols from one cluster, or an lvol from the store's metadata.
+//!
+//! A data plane may have the store open. The content of an lvol is then reliable unless that lvol or one of its ancestors
+//! changes while it is being read.
 //!
 //! # Bounds
 //! Time and memory are bounded by the amount of written metadata, regardless of its content: chain cycles are detected,
@@ -19,12 +22,14 @@ mod claims;
 pub(crate) mod load;
 mod map;
 mod problem;
+mod replay;
 mod scan;
 
 pub use blob::Blob;
 pub use claims::{Blobs, Claims, Conflict};
 pub use map::ClusterMap;
 pub use problem::{PageProblem, Problem};
+pub use replay::Replay;
 pub use scan::{Damaged, Scan};
 
 use std::collections::BTreeMap;
@@ -32,7 +37,9 @@ use std::io;
 
 use thiserror::Error;
 
+use crate::entry::ALL;
 use crate::geometry::GeometryError;
+use crate::journal::JournalError;
 use crate::lvs::{LvolNames, LvsError, StoreNames};
 use crate::mask::MaskError;
 use crate::metadata::Parent;
@@ -64,6 +71,9 @@ pub enum ImageError {
     /// The super block's layout is invalid.
     #[error("the super block is wrong: {0}")]
     Geometry(#[from] GeometryError),
+    /// The journal of a dirty store.
+    #[error("the store was not unloaded cleanly and cannot be recovered: {0}")]
+    Journal(#[from] JournalError),
     /// A mask of a clean store.
     #[error(transparent)]
     Mask(#[from] MaskError),
@@ -245,10 +255,9 @@ impl<S: ReadAt> Image<S> {
         while !rest.is_empty() {
             let within = at % cluster_size;
             let n = (cluster_size - within).min(rest.len() as u64) as usize;
-            let (part, more) = rest.split_at_mut(n);
-            self.read_part(lvol, at, part, ext)?;
+            let n = self.read_part(lvol, at, &mut rest[..n], ext)?;
             at += n as u64;
-            rest = more;
+            rest = &mut rest[n..];
         }
         Ok(())
     }
@@ -256,9 +265,15 @@ impl<S: ReadAt> Image<S> {
     /// Whether any byte of cluster `at` may be other than zero, as far as the store knows.
     pub fn may_hold_data(&self, lvol: &Lvol, at: u64) -> bool {
         let mut top = lvol;
+        let mut shown = ALL;
         loop {
-            if top.map.get(at).is_some() {
+            let entry = top.map.entry(at);
+            if entry.valid() & shown != 0 {
                 return true;
+            }
+            shown &= entry.inherited();
+            if shown == 0 {
+                return false;
             }
             match &top.parent {
                 Parent::None => return false,
@@ -271,21 +286,31 @@ impl<S: ReadAt> Image<S> {
         }
     }
 
-    /// Reads within one cluster, from the lvol or the nearest ancestor that has it. The loop terminates because lvols
-    /// with a parent cycle are lost.
-    fn read_part(&self, lvol: &Lvol, at: u64, buf: &mut [u8], ext: &dyn Externals) -> Result<(), ReadError> {
+    /// Reads within one cluster, from the lvol or the nearest ancestor that defines the first byte. Returns the number of
+    /// bytes read, which ends where their source changes. The loop terminates because lvols with a parent cycle are lost.
+    fn read_part(&self, lvol: &Lvol, at: u64, mut buf: &mut [u8], ext: &dyn Externals) -> Result<usize, ReadError> {
         let cluster_size = u64::from(self.geometry.cluster_size);
+        let subcluster_size = u64::from(self.geometry.subcluster_size());
         let cluster = at / cluster_size;
+        let within = at % cluster_size;
+        let first = within / subcluster_size;
         let mut top = lvol;
         loop {
-            if let Some(found) = top.map.get(cluster) {
-                let offset = self.geometry.cluster_offset(found) + at % cluster_size;
-                return self.src.read_at(offset, buf).map_err(|error| ReadError::Io { offset, error });
+            let entry = top.map.entry(cluster);
+            let [valid, zeroes, inherited] =
+                [entry.valid(), entry.zeroes(), entry.inherited()].map(|mask| (mask >> first).trailing_ones());
+            let end = (first + u64::from(valid.max(zeroes).max(inherited))) * subcluster_size;
+            let len = buf.len().min((end - within) as usize);
+            buf = &mut buf[..len];
+            if valid > 0 {
+                let offset = self.geometry.cluster_offset(entry.cluster()) + within;
+                return self.src.read_at(offset, buf).map(|()| len).map_err(|error| ReadError::Io { offset, error });
             }
             match &top.parent {
+                _ if zeroes > 0 => break,
                 Parent::External(id) => {
                     let device = ext.find(id).ok_or_else(|| ReadError::NoExternal(crate::lvs::name_text(id)))?;
-                    return device.read_at(at, buf).map_err(|error| ReadError::Io { offset: at, error });
+                    return device.read_at(at, buf).map(|()| len).map_err(|error| ReadError::Io { offset: at, error });
                 }
                 Parent::Snapshot(id) => match self.lvols.get(id) {
                     Some(parent) if cluster < parent.map.len() => top = parent,
@@ -295,6 +320,6 @@ impl<S: ReadAt> Image<S> {
             }
         }
         buf.fill(0);
-        Ok(())
+        Ok(buf.len())
     }
 }

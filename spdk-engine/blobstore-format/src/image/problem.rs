@@ -73,6 +73,23 @@ pub enum Problem {
         /// Clusters needed.
         expected: u64,
     },
+    /// An extent page with subclusters in a store without a journal.
+    #[error("extent page {page} has subclusters, but the store has SPDK's format")]
+    Subclusters {
+        /// Its index.
+        page: u32,
+    },
+    /// Run-length extents in a journaled store.
+    #[error("it has no extent table, which a store with a journal requires")]
+    NoExtentTable,
+    /// A record of the journal that is beyond the blob's end.
+    #[error("the journal changes its cluster {at}, but it has {len}")]
+    RecordBeyond {
+        /// Cluster of the blob.
+        at: u64,
+        /// Length of the blob in clusters.
+        len: u64,
+    },
     /// The last extent page and the table give different lengths, as after an interrupted resize.
     #[error("its extent table gives {table} clusters, its last extent page {listed}: a resize was interrupted")]
     Resized {
@@ -158,7 +175,7 @@ impl Problem {
     /// Whether a store with this blob cannot be recovered after a crash: it is not known which clusters are used.
     pub fn stops_recovery(&self) -> bool {
         match self {
-            Self::Cycle { .. } | Self::ExtentPageLost { .. } => true,
+            Self::Cycle { .. } | Self::ExtentPageLost { .. } | Self::Subclusters { .. } => true,
             Self::ExtentPage { error, .. } => !matches!(error, ExtentPageError::Start { .. }),
             Self::Metadata(error) => matches!(
                 error,
@@ -175,6 +192,7 @@ impl Problem {
             | Self::ExtentPageLost { page, .. }
             | Self::ExtentPage { page, .. }
             | Self::ExtentGap { page, .. }
+            | Self::Subclusters { page }
             | Self::PageShared { page, .. } => Some(*page),
             Self::Cycle { from, .. } => Some(*from),
             _ => None,

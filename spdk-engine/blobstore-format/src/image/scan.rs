@@ -1,17 +1,21 @@
-//! The raw pages of an image's metadata region.
+//! The raw pages of an image's metadata region, and its journal.
 //!
 //! All-zero pages are not kept, so memory is bounded by the written metadata.
 
 use std::collections::BTreeMap;
 
+use super::replay::{Replay, read_journal};
 use super::{ImageError, PageProblem};
 use crate::bytes::{u32_at, u64_at};
+use crate::journal::JournalError;
 use crate::page::{PAGE_SIZE, PageError};
 use crate::superblock::{BsType, SIZE};
 use crate::{Bits, BlobId, Geometry, MaskKind, MdPage, ReadAt, SuperBlock, mask};
 
 /// Bytes per read.
 const CHUNK: u64 = 1 << 20;
+/// How often the metadata of a store is read while a data plane keeps making checkpoints.
+const ATTEMPTS: usize = 8;
 static ZEROES: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
 /// A corrupt, non-zero page, with its unverified header fields.
@@ -31,11 +35,13 @@ pub struct Scan {
     pub super_block: SuperBlock,
     /// The on-disk layout.
     pub geometry: Geometry,
+    /// The journal.
+    pub journal: Replay,
     pages: BTreeMap<u32, Result<MdPage, Damaged>>,
 }
 
 impl Scan {
-    /// Reads super block and metadata region. The store has to be of type `bstype`, when one is given.
+    /// Reads the super block, the metadata region and the journal. The store has to be of type `bstype`, when one is given.
     pub fn read(src: &(impl ReadAt + ?Sized), bstype: Option<BsType>) -> Result<Self, ImageError> {
         if src.size() < SIZE as u64 {
             return Err(crate::superblock::SuperError::Short(src.size() as usize).into());
@@ -47,12 +53,23 @@ impl Scan {
             return Err(ImageError::Type { found: super_block.bstype, expected });
         }
         let geometry = Geometry::of(&super_block, src.size())?;
-        let mut scan = Self { super_block, geometry, pages: BTreeMap::new() };
-        scan.read_pages(src)?;
+        let mut scan = Self { super_block, geometry, journal: Replay::default(), pages: BTreeMap::new() };
+        // A checkpoint moves changes from the journal to pages that may have been read already. A journal page also looks
+        // corrupt while it is being written.
+        let mut contents = read_journal(src, &geometry)?;
+        for _ in 0..ATTEMPTS {
+            scan.read_pages(src)?;
+            let before = std::mem::replace(&mut contents, read_journal(src, &geometry)?);
+            if before.tail == contents.tail && before.damage == contents.damage {
+                break;
+            }
+        }
+        scan.journal = Replay::new(src, &geometry, contents, scan.super_block.clean != 0)?;
         Ok(scan)
     }
 
     fn read_pages(&mut self, src: &(impl ReadAt + ?Sized)) -> Result<(), ImageError> {
+        self.pages.clear();
         let g = self.geometry;
         let page_size = u64::from(g.md_page_size);
         let at_once = (CHUNK / page_size) as u32;
@@ -76,6 +93,11 @@ impl Scan {
             index += count;
         }
         Ok(())
+    }
+
+    /// Why the journal cannot be applied, if the store needs it.
+    pub fn journal_damage(&self) -> Option<&JournalError> {
+        self.journal.contents.damage.as_ref().filter(|_| self.super_block.clean == 0)
     }
 
     /// A metadata page.

@@ -5,7 +5,7 @@ use std::path::Path;
 use proptest::prelude::*;
 
 #[path = "../../fuzz/bodies/mod.rs"]
-mod bodies;
+pub(crate) mod bodies;
 
 /// A fuzz target. Returns whether its input was accepted.
 type Body = fn(&[u8]) -> bool;

@@ -1,11 +1,13 @@
 //! Round-trip tests for the parsers and emitters.
 
 use blobstore_format::descriptor::{Flags, Xattr};
+use blobstore_format::entry::{ALL, CLUSTER_LIMIT};
 use blobstore_format::extent::{ExtentPage, ExtentTable, Run, TableRun, pages_for, push_run};
+use blobstore_format::journal::{Page, Record};
 use blobstore_format::metadata::{Extents, Reading, UnknownDescriptor, chain};
 use blobstore_format::raid::{Level, Member, MemberState, RaidSuperblock};
-use blobstore_format::superblock::{BsType, Region};
-use blobstore_format::{Bits, BlobId, MaskKind, MdPage, Metadata, SuperBlock, mask};
+use blobstore_format::superblock::{BsType, JOURNALED_VERSION, Region};
+use blobstore_format::{Bits, BlobId, Entry, MaskKind, MdPage, Metadata, SuperBlock, mask};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -33,6 +35,27 @@ fn rle(entries: usize) -> impl Strategy<Value = Extents> {
         all.into_iter().for_each(|(cluster, length)| push_run(&mut runs, Run { cluster, length }));
         Extents::Runs(runs)
     })
+}
+
+fn entry() -> impl Strategy<Value = Entry> {
+    let mask = prop_oneof![Just(0), Just(ALL), any::<u32>()];
+    (1..CLUSTER_LIMIT, mask, 0..3).prop_map(|(cluster, mask, kind)| match kind {
+        0 => Entry::zeroed(mask),
+        _ => Entry::stored(cluster, mask, kind == 1),
+    })
+}
+
+fn record() -> impl Strategy<Value = Record> {
+    (entry(), any::<(u32, u32, u32, u64, bool)>()).prop_map(
+        |(entry, (page, cluster, written, checksum, were_zeroes))| Record {
+            blob: BlobId::from_page(page),
+            cluster,
+            entry,
+            written: written & entry.valid(),
+            checksum,
+            were_zeroes,
+        },
+    )
 }
 
 prop_compose! {
@@ -71,6 +94,31 @@ proptest! {
         let extents = ExtentPage { start_cluster: start, entries: clusters.into_iter().map(Into::into).collect() };
         let page = MdPage::parse(&extents.emit(BlobId(id)).emit()).unwrap();
         prop_assert_eq!(ExtentPage::parse(&page).unwrap(), extents);
+    }
+
+    #[test]
+    fn subcluster_pages_round_trip(
+        start: u32, entries in prop_oneof![prop::collection::vec(entry(), 1..=70), prop::collection::vec(entry(), 512)],
+    ) {
+        let extents = ExtentPage { start_cluster: start, entries };
+        let page = MdPage::parse(&extents.emit(BlobId::from_page(1)).emit()).unwrap();
+        prop_assert_eq!(ExtentPage::parse(&page).unwrap(), extents);
+    }
+
+    #[test]
+    fn journal_pages_round_trip(number in 0..1_u64 << 56, tail: u32, records in prop::collection::vec(record(), 0..=126)) {
+        let page = Page { number, tail: tail.into(), settled: u64::from(tail) + number, records };
+        prop_assert_eq!(Page::parse(&page.emit()), Some(page));
+    }
+
+    #[test]
+    fn journaled_super_blocks_round_trip(start: u32, len: u32) {
+        let mut sb = SuperBlock::new(BsType::LVOLSTORE);
+        sb.version = JOURNALED_VERSION;
+        sb.journal = Region { start, len };
+        let read = SuperBlock::parse(&sb.emit()).unwrap();
+        prop_assert!(!read.reserved_is_used());
+        prop_assert_eq!(read, sb);
     }
 
     #[test]

@@ -6,3 +6,4 @@ mod exact;
 mod fuzzed;
 mod golden;
 mod identity;
+mod journaled;
