@@ -24,7 +24,7 @@ struct Command {
 /// Offline tools.
 #[derive(Subcommand, Debug)]
 enum Tool {
-    /// Inspect a blobstore on a device or in a file without modifying it.
+    /// Inspect or convert a blobstore on a device or in a file.
     #[command(subcommand)]
     Blob(BlobTool),
 }

@@ -1,14 +1,20 @@
-//! Black-box tests of the blob tool: exit codes, both output formats, and that it does not modify the image.
+//! Black-box tests of the blob tool: exit codes, both output formats, and that only a conversion modifies the image.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::rc::Rc;
 
 use blobstore_format::ReadAt;
+use blobstore_format::image::{Image, Mode};
 use blobstore_golden::case;
+use futures::executor::block_on;
+use lvol_core::{ClearMethod, CreateOptions, Device, FormatOptions, MemoryDevice, NoHooks, Store};
 use serde_json::Value;
+use uuid::Uuid;
 
 /// Writes a golden image into a sparse file, at byte offset `start`.
 fn image(directory: &Path, name: &str, start: u64) -> PathBuf {
@@ -108,9 +114,116 @@ fn read_errors_are_distinguished_from_corruption() {
 
 #[test]
 fn help_has_an_example() {
-    for tool in ["check", "dump"] {
+    for tool in ["check", "dump", "convert"] {
         let help = Command::new(env!("CARGO_BIN_EXE_addax-engine")).args(["blob", tool, "--help"]).output().unwrap();
         assert!(help.status.success());
         assert!(String::from_utf8_lossy(&help.stdout).contains(&format!("Example: addax-engine blob {tool}")));
     }
+}
+
+const CLUSTER: usize = 128 << 10;
+
+/// The content of lvols, by name.
+type Lvols = BTreeMap<String, Vec<u8>>;
+
+/// Returns a journaled disk after a crash, and its lvols: a volume with two snapshots, each written and trimmed in part.
+async fn journaled_disk() -> (Vec<u8>, Lvols) {
+    let size = 64 * CLUSTER;
+    let device = Rc::new(MemoryDevice::new(size as u64).with_write_cache().without_unmap());
+    device.fill(0, size as u64, 0xee);
+    let spdk = FormatOptions::new("store", Uuid::from_u128(1));
+    let options = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 4, ..spdk };
+    let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
+    let mut content = vec![0; 8 * CLUSTER];
+    let options = CreateOptions {
+        name: "head".to_owned(),
+        uuid: Uuid::from_u128(2),
+        size_bytes: content.len() as u64,
+        thin: true,
+        clear_method: ClearMethod::Default,
+    };
+    let head = store.create(options).await.unwrap();
+    let mut lvols = Lvols::new();
+    for (round, name) in [(1_usize, "first"), (2, "second"), (3, "head")] {
+        let writes = [(round * 4096, 8192, round as u8), ((2 + round) * CLUSTER, CLUSTER + 4096, 10 + round as u8)];
+        let trims = [((1 + round) * CLUSTER, CLUSTER, 0), (4 * CLUSTER + 8192, 4096, 0)];
+        for (offset, len, byte) in writes.into_iter().chain(trims.into_iter().take(round - 1)) {
+            content[offset..][..len].fill(byte);
+            match byte {
+                0 => head.unmap(offset as u64, len as u64).await.unwrap(),
+                _ => head.write(offset as u64, &content[offset..][..len]).await.unwrap(),
+            }
+        }
+        if name != "head" {
+            head.snapshot(name, Uuid::from_u128(2 + round as u128)).await.unwrap();
+        }
+        lvols.insert(name.to_owned(), content.clone());
+    }
+    (device.read(0, size).await.unwrap(), lvols)
+}
+
+fn lvols(disk: &[u8]) -> Lvols {
+    let image = Image::open(disk, Mode::AsMarked).unwrap();
+    let mut all = Lvols::new();
+    for lvol in image.lvols() {
+        let mut content = vec![0xff; image.size(lvol) as usize];
+        image.read(lvol.id, 0, &mut content, &()).unwrap();
+        all.insert(lvol.names.name.clone(), content);
+    }
+    all
+}
+
+/// Creates a file without opening it in this process, where the child process of another test could inherit it and then
+/// count as a user of the disk.
+fn unused_file(directory: &Path, name: &str, bytes: &[u8]) -> PathBuf {
+    let original = directory.join("original");
+    let path = directory.join(name);
+    std::fs::write(&original, bytes).unwrap();
+    assert!(Command::new("cp").arg(original).arg(&path).status().unwrap().success());
+    path
+}
+
+#[test]
+fn a_conversion_keeps_the_content_of_every_lvol() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, expected) = block_on(journaled_disk());
+    assert!(lvols(&disk) == expected, "before the conversion");
+    let path = unused_file(directory.path(), "disk", &disk);
+    assert_ne!(json(&blob(&["dump", "-o", "json"], &path))["journal"]["records"], 0);
+
+    let converted = blob(&["convert", "-o", "json"], &path);
+    assert_eq!(converted.status.code(), Some(0), "{converted:?}");
+    assert_eq!(json(&converted)["converted"], true);
+    let filled = &json(&converted)["filled_clusters"];
+    assert!(String::from_utf8_lossy(&converted.stderr).contains(&format!("{filled} of {filled}")), "{converted:?}");
+    let again = blob(&["convert"], &path);
+    assert!(again.status.success() && String::from_utf8_lossy(&again.stdout).contains("already"), "{again:?}");
+
+    let checked = blob(&["check"], &path);
+    assert_eq!(checked.status.code(), Some(0), "{checked:?}");
+    let super_block = &json(&blob(&["dump", "-o", "json"], &path))["super_block"];
+    assert!(super_block["version"] == 3 && super_block["clean"] == true, "{super_block}");
+    assert!(lvols(&std::fs::read(&path).unwrap()) == expected, "after the conversion");
+}
+
+#[test]
+fn a_disk_that_is_in_use_or_damaged_is_not_converted() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut disk, _) = block_on(journaled_disk());
+    let assert_rejected = |path: &Path, before: &[u8], reason: &str| {
+        let output = blob(&["convert"], path);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+        assert!(std::fs::read(path).unwrap() == before, "{reason}: the disk was changed");
+    };
+    let path = unused_file(directory.path(), "open", &disk);
+    let open = File::open(&path).unwrap();
+    assert_rejected(&path, &disk, "in use by process");
+    open.lock().unwrap();
+    assert_rejected(&path, &disk, "locked");
+
+    let image = Image::open(&disk[..], Mode::AsMarked).unwrap();
+    let root = image.geometry.page_offset(image.find("first").unwrap().id.page().unwrap());
+    disk[root as usize + 100] ^= 1;
+    assert_rejected(&unused_file(directory.path(), "disk", &disk), &disk, "cannot convert a damaged lvstore");
 }

@@ -144,6 +144,15 @@ impl Plane {
         Ok(())
     }
 
+    /// Creates an lvstore with clusters of 128 KiB, subclusters, and a journal of `pages` pages.
+    ///
+    /// # Errors
+    /// The RPC fails.
+    pub fn format_journaled(&self, pages: u32) -> Result<()> {
+        let params = json!({"bdev_name": BASE, "lvs_name": STORE, "cluster_sz": MIB / 8, "addax_journal_pages": pages});
+        self.rpc("bdev_lvol_create_lvstore", params).map(drop)
+    }
+
     /// Shuts the data plane down cleanly.
     ///
     /// # Errors
@@ -245,9 +254,12 @@ impl Plane {
         Ok(())
     }
 
-    /// Exports an lvol for as long as `code` runs.
-    fn with_namespace<T>(&self, uuid: &str, code: impl FnOnce(&mut Namespace) -> Result<T>) -> Result<T> {
-        let added = self.rpc("nvmf_subsystem_add_ns", json!({"nqn": NQN, "namespace": {"bdev_name": uuid}}))?;
+    /// Exports an lvol, given by its UUID or alias, for as long as `code` runs.
+    ///
+    /// # Errors
+    /// The export, the connection or `code` fails.
+    pub fn with_namespace<T>(&self, lvol: &str, code: impl FnOnce(&mut Namespace) -> Result<T>) -> Result<T> {
+        let added = self.rpc("nvmf_subsystem_add_ns", json!({"nqn": NQN, "namespace": {"bdev_name": lvol}}))?;
         let nsid = u32::try_from(added.as_u64().context("the answer is no namespace")?)?;
         let result = Namespace::connect(self.port, NQN, nsid).and_then(|mut namespace| {
             let result = code(&mut namespace);

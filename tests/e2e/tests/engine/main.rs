@@ -3,6 +3,7 @@
 
 mod attacks;
 mod delta;
+mod journaled;
 mod load;
 mod lvol_rpc;
 mod mirror_rpc;

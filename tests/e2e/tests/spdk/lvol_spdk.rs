@@ -71,7 +71,7 @@ impl Run {
         let (kind, other) = planes(seed);
         let external = Some((EXTERNAL_CLUSTERS, EXTERNAL_TAG));
         let model = Model::new((1 << 20) / block_size as u64, external, kind.rules());
-        let shape = Shape { ops: DRAWN, beside: 0, clusters: 10 };
+        let shape = Shape { ops: DRAWN, beside: 0, clusters: 10, ..Shape::default() };
         let plane = Plane::open(kind, &disk)?;
         plane.format()?;
         let numbers = Numbers::default();

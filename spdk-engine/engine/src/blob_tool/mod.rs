@@ -1,8 +1,10 @@
-//! `addax-engine blob`: offline, read-only inspection of a blobstore on a device or in a file.
+//! `addax-engine blob`: offline inspection and conversion of a blobstore on a device or in a file.
 //!
 //! `check` exits with 0 if the blobstore is consistent, 1 if it is not, and 2 if the image is unreadable or contains no
-//! blobstore. `dump` exits with 0 or 2. Results are unreliable if an engine has the blobstore open, because it can
-//! change while it is being read.
+//! blobstore. `dump` and `convert` exit with 0 or 2. Only `convert` writes. The results of the others are unreliable if an
+//! engine has the blobstore open, because it can change while it is being read.
+
+mod convert;
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -20,10 +22,10 @@ use nix::unistd::{Whence, lseek};
 
 /// Exit code when inconsistencies were found.
 const FINDINGS: u8 = 1;
-/// Exit code when the image cannot be read.
-const UNREADABLE: u8 = 2;
+/// Exit code when the command fails.
+const FAILED: u8 = 2;
 
-/// Blobstore inspection commands.
+/// Blobstore commands.
 #[derive(Subcommand, Debug)]
 pub enum BlobTool {
     /// Report all inconsistencies. Exits with 0 if there are none, 1 if there are any, and 2 if the image cannot be
@@ -33,12 +35,16 @@ pub enum BlobTool {
     /// Print the superblock, the allocation masks and all blobs. Exits with 0, or 2 if the image cannot be read.
     #[command(after_help = "Example: addax-engine blob dump disk.img")]
     Dump(Input),
+    /// Convert an lvstore with subclusters and a journal to SPDK's format, in place. Release the disk from its node first.
+    /// An interrupted conversion can be repeated. Exits with 0, or 2 if the conversion fails.
+    #[command(after_help = "Example: addax-engine blob convert /dev/disk/by-id/nvme-SSD_S1")]
+    Convert(Input),
 }
 
 /// Blobstore location and output format.
 #[derive(Args, Debug)]
 pub struct Input {
-    /// Device or file that contains the blobstore. It is opened read-only and should not be in use.
+    /// Device or file that contains the blobstore. It should not be in use.
     image: PathBuf,
     /// Offset of the blobstore in bytes. For a member of a raid1 array with a superblock, use its data_offset.
     #[arg(long, default_value_t = 0, value_name = "BYTES")]
@@ -56,14 +62,15 @@ enum Output {
 
 /// Runs the tool.
 pub fn run(tool: &BlobTool) -> ExitCode {
-    let (BlobTool::Check(input) | BlobTool::Dump(input)) = tool;
+    let (BlobTool::Check(input) | BlobTool::Dump(input) | BlobTool::Convert(input)) = tool;
     let done = match tool {
         BlobTool::Check(_) => run_check(input),
         BlobTool::Dump(_) => run_dump(input),
+        BlobTool::Convert(_) => run_convert(input),
     };
     done.unwrap_or_else(|error| {
         eprintln!("addax-engine: {}: {error}", input.image.display());
-        ExitCode::from(UNREADABLE)
+        ExitCode::from(FAILED)
     })
 }
 
@@ -76,6 +83,11 @@ fn run_check(input: &Input) -> Result<ExitCode, String> {
 fn run_dump(input: &Input) -> Result<ExitCode, String> {
     let contents = dump(&Image::open(&input.image, input.offset)?).map_err(|e| e.to_string())?;
     print(input.output, &contents)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn run_convert(input: &Input) -> Result<ExitCode, String> {
+    print(input.output, &convert::convert(&input.image, input.offset)?)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -96,7 +108,10 @@ struct Image {
 
 impl Image {
     fn open(path: &Path, start: u64) -> Result<Self, String> {
-        let mut file = File::open(path).map_err(|e| e.to_string())?;
+        Self::of(File::open(path).map_err(|e| e.to_string())?, start)
+    }
+
+    fn of(mut file: File, start: u64) -> Result<Self, String> {
         // File metadata reports a length of 0 for block devices, so seek to the end instead.
         let end = file.seek(SeekFrom::End(0)).map_err(|e| e.to_string())?;
         let size = end
