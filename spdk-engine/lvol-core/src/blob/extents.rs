@@ -258,7 +258,9 @@ impl Inner {
             let old: BTreeMap<_, _> = chunks.keys().map(|chunk| (*chunk, Vec::new())).collect();
             let pages = in_place(&old);
             let restored = async { self.write_pages(&pages).await.and(self.flush().await) }.await;
-            return Err(Failed { error, certain: restored.is_ok() });
+            // A release has punched its holes into the map already, so they have just been written.
+            let has_holes = chunks.values().flatten().any(|(_, entry)| entry.is_hole());
+            return Err(Failed { error, certain: restored.is_ok() && !has_holes });
         }
         chunks.values().for_each(|entries| show(blob, entries));
         Ok(())

@@ -187,3 +187,20 @@ fn disk_errors_fail_only_the_affected_request() {
         });
     }
 }
+
+#[test]
+fn a_write_after_a_failed_unmap_is_kept() {
+    let disk = disk(40, Unmapped::Zeroes, Fill::Zeroes);
+    on(&disk, async {
+        let store = format(&disk).await;
+        let lvol = store.create(options("a", 2, true)).await.unwrap();
+        write(&lvol, 0, 1).await.unwrap();
+        disk.fail_next(DiskFailure::Io);
+        assert_eq!(lvol.unmap(0, CLUSTER).await, Err(Error::Device(DeviceError::Io)));
+        write(&lvol, 0, 2).await.unwrap();
+        store.unload().await.unwrap();
+        let store = load(&disk).await;
+        assert_eq!(read(&store.lvol_by_name("a").unwrap(), 0).await, 2);
+        assert_eq!(store.info().total_data_clusters - store.info().free_clusters, 1);
+    });
+}
