@@ -55,6 +55,7 @@ pub enum Kind {
     UnmapSubclusters,
     Flatten,
     PrepareDelete,
+    Deduplicate,
     Maintain,
     Convert,
 }
@@ -94,13 +95,14 @@ const CONCURRENT_WEIGHTS: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
 /// Weights that are added for a journaled store.
-const JOURNAL_WEIGHTS: [(Kind, u64); 7] = [
+const JOURNAL_WEIGHTS: [(Kind, u64); 8] = [
     (WriteSubclusters, 30),
     (UnmapSubclusters, 8),
     (Flush, 8),
     (Delete, 3),
     (Flatten, 3),
     (PrepareDelete, 4),
+    (Deduplicate, 4),
     (Maintain, 2),
 ];
 

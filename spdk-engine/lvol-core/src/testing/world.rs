@@ -234,6 +234,7 @@ impl World {
                         Some(call) => self.call(call).await,
                         None if op.kind == Kind::Maintain => self.maintain(op).await,
                         None if op.kind == Kind::PrepareDelete => self.prepare_delete(op).await,
+                        None if op.kind == Kind::Deduplicate => self.deduplicate(op).await,
                         None => Ok(()),
                     }
                 };
@@ -280,6 +281,13 @@ impl World {
             Err(Error::NotPermitted(_)) if clones >= 2 => Ok(()),
             other => Err(format!("preparing to delete lvol {vol} with {clones} clones ends with {other:?}")),
         }
+    }
+
+    /// Frees the clusters of an lvol that equal those of its parent, which must not change any content.
+    async fn deduplicate(&self, op: &Op) -> Result<(), String> {
+        let Some(vol) = op.picked(self.ledger.borrow().model()) else { return Ok(()) };
+        let result = self.lvol(vol)?.deduplicate(CopyPart { first: 0, most: 8 }).await;
+        result.map(drop).map_err(|error| format!("the deduplication of lvol {vol} fails: {error}"))
     }
 
     async fn load_again(&self, dirty: bool) -> Result<(), String> {

@@ -2,6 +2,8 @@
 
 use lvol_core::injected::{Bug, plant};
 use lvol_core::testing::crash::{Setup, journaled_setup, setup};
+use lvol_core::testing::program::Workload;
+use lvol_core::testing::{Kind, Op, Shape};
 
 use crate::crash::cut;
 use crate::support::with_program;
@@ -24,12 +26,12 @@ impl Drop for Injected {
     }
 }
 
-/// The first program that shows the bug, and how.
-fn found(bug: Bug, setup_of: fn(u64) -> Setup) -> Option<(u64, String)> {
+/// The first program that shows the bug, and how. One in `every` crash points is tested.
+fn found(bug: Bug, draw: fn(u64) -> (Setup, Vec<Op>), every: u64) -> Option<(u64, String)> {
     let _injected = Injected::new(bug);
     (0..PROGRAMS).find_map(|seed| {
-        let (setup, program) = with_program(seed, setup_of(seed));
-        let quick = std::panic::catch_unwind(|| cut(seed, &setup, &program, 5));
+        let (setup, program) = draw(seed);
+        let quick = std::panic::catch_unwind(|| cut(seed, &setup, &program, every));
         match quick {
             Ok(Ok(_)) => None,
             Ok(Err(error)) => Some((seed, error)),
@@ -38,23 +40,47 @@ fn found(bug: Bug, setup_of: fn(u64) -> Setup) -> Option<(u64, String)> {
     })
 }
 
-#[test]
-fn every_injected_bug_is_found() {
-    assert_all_found(&Bug::ALL, setup);
-}
-
-#[test]
-fn every_injected_bug_of_the_journal_is_found() {
-    assert_all_found(&Bug::OF_JOURNAL, journaled_setup);
-}
-
-fn assert_all_found(bugs: &[Bug], setup_of: fn(u64) -> Setup) {
+fn assert_all_found(bugs: &[Bug], draw: fn(u64) -> (Setup, Vec<Op>), every: u64) {
     let mut missed = Vec::new();
     for &bug in bugs {
-        match found(bug, setup_of) {
+        match found(bug, draw, every) {
             Some((seed, error)) => println!("{bug:?}: program {seed}: {error}"),
             None => missed.push(bug),
         }
     }
     assert!(missed.is_empty(), "not found: {missed:?}");
+}
+
+/// A program on small lvols, whose operations often meet in one cluster and whose content is quickly compared.
+fn small_lvols(seed: u64) -> (Setup, Vec<Op>) {
+    let mut setup = setup(seed);
+    setup.layout.shape.clusters = 3;
+    with_program(seed, setup)
+}
+
+#[test]
+fn every_injected_bug_is_found() {
+    assert_all_found(&Bug::ALL, small_lvols, 5);
+}
+
+/// A short program of writes, flushes and checkpoints. The window of a bug in a checkpoint is a single write, which
+/// samples of long programs rarely hit.
+fn writes_and_checkpoints(seed: u64) -> (Setup, Vec<Op>) {
+    let mut setup = journaled_setup(seed);
+    setup.layout.shape = Shape { ops: 120, beside: 0, clusters: 2, workload: Workload::Journaled };
+    let (setup, long) = with_program(seed, setup);
+    let mut program = vec![long[0].clone()];
+    let io = long.into_iter().filter(|op| matches!(op.kind, Kind::WriteSubclusters | Kind::Flush));
+    for (index, op) in io.take(12).enumerate() {
+        program.push(op);
+        if index % 3 == 0 {
+            program.push(Op { kind: Kind::Maintain, vol: 0, place: 0, len: 1, beside: Vec::new() });
+        }
+    }
+    (setup, program)
+}
+
+#[test]
+fn every_injected_bug_of_the_journal_is_found() {
+    assert_all_found(&Bug::OF_JOURNAL, writes_and_checkpoints, 1);
 }

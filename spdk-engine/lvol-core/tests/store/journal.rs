@@ -2,6 +2,7 @@
 //!
 //! Costs are counted in device requests, clusters and bytes of memory, never in time.
 
+use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
@@ -167,6 +168,33 @@ fn the_parent_is_removed_only_after_concurrent_writes_are_recorded() {
         });
         assert_eq!(ended, Ok(Some((Ok(()), Ok(None)))));
     }
+}
+
+/// The journal holds 378 records, so it fills up and wraps, and writes wait for checkpoints.
+#[test]
+fn flushed_writes_survive_while_an_unmaintained_journal_wraps() {
+    const BLOCKS: usize = 640;
+    let disk = disk(40, 1);
+    let lvol = on(&disk, async { create(&format(&disk, 4).await, "a", BLOCKS as u64 / 32).await.unwrap() });
+    let flushed = Cell::new(0);
+    let work = async {
+        for first in (0..BLOCKS).step_by(40) {
+            let writes = (first..first + 40).map(|block| lvol.write((block * BLOCK) as u64, &[1; BLOCK]));
+            join_all(writes).await.into_iter().for_each(Result::unwrap);
+            lvol.flush().await.unwrap();
+            flushed.set(first + 40);
+        }
+    };
+    let mut requests = 0;
+    let ended = Exec::new(1, &[&disk]).run_with(work, |_, op| {
+        requests += 1;
+        if *op == DiskOp::Flush || requests % 61 == 0 {
+            let found = after_power_loss(&disk, requests, BLOCKS * BLOCK);
+            assert!(found.chunks(BLOCK).take(flushed.get()).all(|block| block == [1; BLOCK]), "request {requests}");
+        }
+        ControlFlow::Continue(())
+    });
+    assert_eq!(ended, Ok(Some(())));
 }
 
 /// A recovery reads metadata from the disk's cache, and reuses the space that this metadata has released.
