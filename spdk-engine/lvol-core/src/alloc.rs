@@ -9,7 +9,7 @@
 //!   cluster, so the content of a disk cannot violate this invariant.
 
 use blobstore_format::Bits;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 /// The clusters of a store.
 #[derive(Clone, Debug)]
@@ -20,6 +20,8 @@ pub(crate) struct Clusters {
     clearing: HashSet<u32>,
     /// Cleared, and covered by a flush that is in progress.
     flushing: HashSet<u32>,
+    /// Free clusters that occupy space on a sparse device.
+    preallocated: BTreeSet<u32>,
     free: u32,
     /// Lowest index that may be free.
     hint: u32,
@@ -52,6 +54,7 @@ impl Clusters {
             zeroed: Bits::new(len),
             clearing: HashSet::new(),
             flushing: HashSet::new(),
+            preallocated: BTreeSet::new(),
             free: len - count,
             hint: 0,
         }
@@ -67,12 +70,35 @@ impl Clusters {
 
     pub(crate) fn take(&mut self) -> Option<Taken> {
         let cluster = self.used.first_clear(self.hint)?;
+        self.hint = cluster + 1;
+        Some(self.mark_used(cluster))
+    }
+
+    pub(crate) fn has_preallocated(&self) -> bool {
+        !self.preallocated.is_empty()
+    }
+
+    /// Like [`Self::take`], but prefers a preallocated cluster.
+    pub(crate) fn take_preallocated(&mut self) -> Option<Taken> {
+        match self.preallocated.first() {
+            Some(cluster) => Some(self.mark_used(*cluster)),
+            None => self.take(),
+        }
+    }
+
+    /// Frees a cluster with unknown content that occupies space on a sparse device.
+    pub(crate) fn give_back_preallocated(&mut self, cluster: u32) {
+        self.give_back(cluster);
+        self.preallocated.insert(cluster);
+    }
+
+    fn mark_used(&mut self, cluster: u32) -> Taken {
         self.used.set(cluster);
         self.free -= 1;
-        self.hint = cluster + 1;
         self.clearing.remove(&cluster);
         self.flushing.remove(&cluster);
-        Some(Taken { cluster, zeroed: self.zeroed.clear(cluster) })
+        self.preallocated.remove(&cluster);
+        Taken { cluster, zeroed: self.zeroed.clear(cluster) }
     }
 
     /// Allocates `count` clusters, or none if too few are free.

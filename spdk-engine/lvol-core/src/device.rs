@@ -102,6 +102,16 @@ pub trait Device {
         Box::pin(async move { Ok(offset) })
     }
 
+    /// Whether the device is a sparse file, in which a write to a hole needs free space of the file system.
+    fn is_sparse(&self) -> bool {
+        false
+    }
+
+    /// Makes a range occupy space without changing its content. Called only if [`Device::is_sparse`].
+    fn preallocate(&self, _offset: u64, _len: u64) -> DeviceFuture<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Allows an implementation to downcast the source in [`Device::copy_from`].
     fn as_any(&self) -> &dyn Any;
 }

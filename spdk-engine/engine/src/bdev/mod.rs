@@ -406,6 +406,14 @@ pub trait Channel {
     fn copy_now(&self, _from: u64, _to: u64, _blocks: u64) -> Option<IoStatus> {
         None
     }
+    /// Whether the device is a file whose holes have no space in their file system.
+    fn is_sparse(&self) -> bool {
+        false
+    }
+    /// Gives the range of `io` space in the file system without changing its content. The operation of `io` is ignored.
+    fn preallocate(&self, core: &Core, io: Io) {
+        core.complete(io, Status::SUCCESS);
+    }
     /// Returns a lower bound on the length of the extent at `lba`, up to `most` blocks, and whether it is a hole (which
     /// reads as zeroes). It is always safe to report a hole as data.
     fn extent(&self, _lba: u64, most: u64) -> (u64, bool) {
@@ -603,6 +611,17 @@ impl Chan {
             return Some(Status::LBA_OUT_OF_RANGE);
         }
         self.channel.copy_now(from, to, blocks)
+    }
+
+    /// See [`Channel::is_sparse`].
+    #[must_use]
+    pub fn is_sparse(&self) -> bool {
+        self.channel.is_sparse()
+    }
+
+    /// See [`Channel::preallocate`].
+    pub fn preallocate(&self, core: &Core, io: Io) {
+        self.channel.preallocate(core, io);
     }
 
     /// See [`Channel::extent`].

@@ -224,6 +224,17 @@ impl Channel for FileChannel {
         let tag = self.0.running.borrow_mut().insert((io, then_flush)) as u64;
         core.submit_disk(op, Rc::clone(&self.0) as Rc<dyn OnDisk>, tag);
     }
+
+    fn is_sparse(&self) -> bool {
+        self.0.file.is_regular()
+    }
+
+    fn preallocate(&self, core: &Core, io: Io) {
+        let size = self.0.block_size;
+        let op = DiskOp::plain(Arc::clone(&self.0.file), DiskOpKind::Preallocate, io.lba * size, io.blocks * size);
+        let tag = self.0.running.borrow_mut().insert((io, false)) as u64;
+        core.submit_disk(op, Rc::clone(&self.0) as Rc<dyn OnDisk>, tag);
+    }
 }
 
 impl Inner {

@@ -92,6 +92,12 @@ impl DiskFile {
         }
     }
 
+    /// Whether this is a regular file of a real file system.
+    #[must_use]
+    pub fn is_regular(&self) -> bool {
+        matches!(self.handle, Handle::Fd(_)) && !self.is_block_device
+    }
+
     /// The descriptor; the simulator's id for a simulated file.
     #[must_use]
     pub fn raw(&self) -> RawFd {
@@ -134,6 +140,8 @@ pub enum DiskOpKind {
     PunchHole,
     /// Make `len` bytes at `offset` read as zeroes, keeping their space.
     ZeroRange,
+    /// Give `len` bytes at `offset` space in the file system, keeping their content.
+    Preallocate,
 }
 
 /// One disk operation with everything the kernel touches while it runs.

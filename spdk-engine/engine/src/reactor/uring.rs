@@ -264,6 +264,9 @@ impl Driver for UringDriver {
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
+            DiskOpKind::Preallocate => {
+                opcode::Fallocate::new(fd, op.len).offset(op.offset).mode(libc::FALLOC_FL_KEEP_SIZE).build()
+            }
             DiskOpKind::ZeroRange => opcode::Fallocate::new(fd, op.len)
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE)

@@ -5,17 +5,25 @@
 //!
 //! Trim: publish an entry without a cluster → write the journal → grace period → flush → clear and free the old cluster.
 //!
+//! In a sparse file, a cluster is preallocated before a part of it is written. Deleting a snapshot may have to fill the
+//! rest, which must work when the file system is full (rule 27).
+//!
 //! *Invariants.* A cluster is never both busy and the target of a first write. A subcluster is valid only after all of it
 //! was written, so the previous content of a disk cluster is never visible.
 
-use super::{Blob, Inner, io::Piece};
+use super::{Blob, Inner, io::Piece, runs};
 use crate::{
     error::Error,
     injected::{self, Bug},
     journal::{Journal, Written},
+    store::IN_FLIGHT,
+    sync::all,
 };
 use blobstore_format::{Entry, entry::ALL, journal::checksum};
 use std::collections::btree_map;
+
+/// Maximum number of clusters that are preallocated at once. A file system pauses all I/O of the file for that.
+const PREALLOCATED_MAX: u32 = 256;
 
 /// The first writes that are in flight to one cluster.
 #[derive(Clone, Copy, Debug)]
@@ -104,13 +112,62 @@ impl Inner {
         Ok(())
     }
 
+    /// Whether a first write of the `missing` subclusters must wait for [`Self::preallocate`].
+    pub(super) fn must_preallocate(&self, blob: &Blob, cluster: u64, entry: Entry, missing: u32) -> bool {
+        entry.cluster() == 0
+            && missing != ALL
+            && self.device.is_sparse()
+            && !self.state.borrow().clusters.has_preallocated()
+            && !blob.writing.borrow().contains_key(&cluster)
+    }
+
+    /// Preallocates at least one free cluster, and at most an eighth as many as are in use.
+    pub(super) async fn preallocate(&self, journal: &Journal) -> Result<(), Error> {
+        let _one_at_a_time = journal.preallocating.lock().await;
+        let count = {
+            let state = self.state.borrow();
+            if state.clusters.has_preallocated() {
+                return Ok(());
+            }
+            // The clusters are unavailable to others meanwhile.
+            let free = state.clusters.free();
+            ((state.geometry.data_clusters() - free) / 8).min(free / 8).clamp(1, PREALLOCATED_MAX)
+        };
+        match self.preallocate_clusters(count).await {
+            Err(_) if count > 1 => self.preallocate_clusters(1).await,
+            result => result,
+        }
+    }
+
+    async fn preallocate_clusters(&self, count: u32) -> Result<(), Error> {
+        let taken =
+            self.state.borrow_mut().clusters.take_many(count.into()).ok_or(Error::NoSpace("no cluster is free"))?;
+        let mut clusters: Vec<u32> = taken.iter().map(|taken| taken.cluster).collect();
+        let offset = |cluster| self.geometry().cluster_offset(cluster);
+        let jobs =
+            runs(&mut clusters).into_iter().map(|(first, count)| self.device.preallocate(offset(first), offset(count)));
+        let result = all(IN_FLIGHT, jobs).await;
+        let allocator = &mut self.state.borrow_mut().clusters;
+        for cluster in clusters {
+            if result.is_ok() { allocator.give_back_preallocated(cluster) } else { allocator.give_back(cluster) }
+        }
+        Ok(result?)
+    }
+
     fn begin_first_write<'a>(&'a self, blob: &'a Blob, cluster: u64, subclusters: u32) -> Result<Writer<'a>, Error> {
         let mut writing = blob.writing.borrow_mut();
         let shared = match writing.entry(cluster) {
             btree_map::Entry::Occupied(others) => others.into_mut(),
             btree_map::Entry::Vacant(none) => {
                 let at = match blob.map.table().get(cluster) {
-                    0 => self.state.borrow_mut().clusters.take().ok_or(Error::NoSpace("no cluster is free"))?.cluster,
+                    0 => {
+                        self.state
+                            .borrow_mut()
+                            .clusters
+                            .take_preallocated()
+                            .ok_or(Error::NoSpace("no cluster is free"))?
+                            .cluster
+                    }
                     at => at,
                 };
                 none.insert(Writing { at, subclusters: 0 })

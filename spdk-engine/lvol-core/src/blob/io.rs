@@ -201,6 +201,10 @@ impl Inner {
             } else if let Some(journal) = &self.journal
                 && blob.takes_first_write(entry, missing, piece.covered(size))
             {
+                if self.must_preallocate(blob, cluster, entry, missing) {
+                    Box::pin(self.preallocate(journal)).await?;
+                    continue;
+                }
                 let data = match payload {
                     Payload::Data(data) => Cow::Borrowed(data),
                     Payload::Zeroes { .. } => Cow::Owned(vec![0; piece.len as usize]),

@@ -66,6 +66,7 @@ pub(crate) struct Journal {
     is_writing: Cell<bool>,
     written: WaitList,
     checkpointing: LocalMutex,
+    pub(crate) preallocating: LocalMutex,
     is_maintained: Cell<bool>,
     /// Grows with the unsettled records, and with the writes that their guards have slowed down.
     pressure: Cell<u64>,
@@ -81,6 +82,7 @@ impl Journal {
             is_writing: Cell::new(false),
             written: WaitList::default(),
             checkpointing: LocalMutex::default(),
+            preallocating: LocalMutex::default(),
             is_maintained: Cell::new(false),
             pressure: Cell::new(0),
         })
@@ -251,6 +253,14 @@ impl Inner {
             }
             is_needed
         });
+    }
+
+    /// Settles all records, if any of them has tentative data.
+    pub(crate) async fn settle_all(&self) -> Result<(), Error> {
+        let Some(journal) = &self.journal else { return Ok(()) };
+        let _operation = self.begin(&[])?;
+        let position = journal.guards.borrow().values().map(|guard| guard.settled_at).max();
+        self.settle(journal, position.unwrap_or(0)).await
     }
 
     /// Whether [`Self::maintain`] has work that nobody is doing.

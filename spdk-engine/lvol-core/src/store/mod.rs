@@ -128,6 +128,12 @@ impl Store {
         self.inner.maintain().await
     }
 
+    /// Makes the first writes so far durable, and independent of their checksums. Call this a few seconds after a write.
+    /// Recovery cannot tell a write that was lost from one that was corrupted later, and discards both.
+    pub async fn settle(&self) -> Result<(), Error> {
+        self.inner.settle_all().await
+    }
+
     /// Closes the store immediately without writing, for example after the device was removed.
     pub fn abandon(&self) {
         self.inner.phase.set(Phase::Ended);

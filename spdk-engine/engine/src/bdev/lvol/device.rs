@@ -74,13 +74,24 @@ impl BaseDevice {
     }
 
     async fn io(&self, op: IoOp, offset: u64, len: u64, bufs: Bufs) -> Result<(), DeviceError> {
+        self.request(Chan::submit, op, offset, len, bufs).await
+    }
+
+    async fn request(
+        &self,
+        submit: fn(&Chan, &Core, Io),
+        op: IoOp,
+        offset: u64,
+        len: u64,
+        bufs: Bufs,
+    ) -> Result<(), DeviceError> {
         if self.gone.get() {
             return Err(DeviceError::Gone);
         }
         let block_size = u64::from(self.block_size);
         let (sender, receiver) = oneshot::channel();
         let sink = Rc::new(CompletionSink(RefCell::new(Some(sender))));
-        self.chan.submit(&self.core, Io::new(op, offset / block_size, len / block_size, bufs, sink, 0));
+        submit(&self.chan, &self.core, Io::new(op, offset / block_size, len / block_size, bufs, sink, 0));
         match receiver.await {
             Ok(status) => to_result(status, self.gone.get()),
             Err(_) => Err(DeviceError::Gone),
@@ -256,6 +267,20 @@ impl Device for BaseDevice {
                 done += now;
             }
             Ok(())
+        })
+    }
+
+    fn is_sparse(&self) -> bool {
+        self.chan.is_sparse()
+    }
+
+    fn preallocate(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()> {
+        Box::pin(async move {
+            match self.request(Chan::preallocate, IoOp::WriteZeroes, offset, len, Bufs::new()).await {
+                // Not every file system can preallocate.
+                Err(DeviceError::Io) => Ok(()),
+                other => other,
+            }
         })
     }
 

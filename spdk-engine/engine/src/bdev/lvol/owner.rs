@@ -29,6 +29,9 @@ use crate::reactor::{CONTROL, Core};
 /// Interval between progress reports within one load stage.
 const PROGRESS_INTERVAL_NS: Nanos = NANOS_PER_S;
 
+/// Time after which first writes are settled, unless their number has caused that earlier.
+const SETTLE_DELAY_NS: Nanos = 5 * NANOS_PER_S;
+
 /// A store on its owner core.
 pub struct Owned {
     pub shared: Arc<StoreShared>,
@@ -36,6 +39,7 @@ pub struct Owned {
     device: Rc<BaseDevice>,
     hooks: Rc<EngineHooks>,
     serving: Rc<Serving>,
+    will_settle: Cell<bool>,
 }
 
 /// The lvstores owned by this core, and the devices of those that are still loading.
@@ -136,7 +140,7 @@ async fn open_on(
     };
     let shared = Arc::new(StoreShared::new(id, core.id(), base, &store.info()));
     *lock(&shared.externals) = externals.into_inner();
-    Ok((Owned { shared, store, device, hooks, serving }, report))
+    Ok((Owned { shared, store, device, hooks, serving, will_settle: Cell::new(false) }, report))
 }
 
 /// Requests an external device from the control core and opens it on this core.
@@ -287,6 +291,16 @@ impl Owned {
     }
 }
 
+/// Settles an lvstore after a delay, during which it may be unloaded.
+async fn settle_later(core: Core, id: StoreId) {
+    core.sleep(SETTLE_DELAY_NS).await;
+    let Some(owned) = find(&core, id) else { return };
+    owned.will_settle.set(false);
+    if let Err(error) = owned.store.settle().await {
+        tracing::debug!(store = id.0, %error, "cannot settle the journal; the next write tries again");
+    }
+}
+
 /// Serves requests from a volume's channel. Each request gets its own response.
 pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     let owned = find(core, key.store);
@@ -304,6 +318,9 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
             let status = owned.run(&lvol, want).await;
             owned.serving.end(key.blob);
             answer(&core_in_task, from, status);
+            if owned.shared.journaled && !owned.will_settle.replace(true) {
+                core_in_task.spawn(settle_later(core_in_task.clone(), key.store));
+            }
             if owned.store.needs_maintenance() {
                 Box::pin(owned.maintain()).await;
             }
