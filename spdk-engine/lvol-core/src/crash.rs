@@ -77,7 +77,7 @@
 //! | first write to whole subclusters | data; record with the data's checksum | recovery verifies the data, so the subclusters have the old or the new content |
 //! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
 //! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
-//! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush | content unchanged |
+//! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush, and an inflate makes a checkpoint | content unchanged |
 //! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
 //! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |
 //! | conversion to SPDK's format | like an inflate of every partial entry; checkpoint; super block, F | either format, with the same content |

@@ -135,6 +135,10 @@ impl Inner {
         if let Some(journal) = &self.journal {
             self.sync_journal(journal).await?;
         }
+        if thick {
+            // The chain of a thick blob must list an extent page for every chunk.
+            self.checkpoint_of(blob).await?;
+        }
         let _md = blob.md.lock().await;
         let (mut md, extent_pages) = {
             let state = blob.state.borrow();

@@ -170,6 +170,16 @@ fn the_parent_is_removed_only_after_concurrent_writes_are_recorded() {
     }
 }
 
+#[test]
+fn an_inflated_lvol_survives_a_power_loss() {
+    let disk = disk(40, 1);
+    on(&disk, async {
+        let (lvol, _) = filled_with_snapshot(&format(&disk, 4).await, 2).await;
+        lvol.inflate(&|_| {}).await.unwrap();
+    });
+    assert!(after_power_loss(&disk, 1, BLOCK) == [1; BLOCK]);
+}
+
 /// The journal holds 378 records, so it fills up and wraps, and writes wait for checkpoints.
 #[test]
 fn flushed_writes_survive_while_an_unmaintained_journal_wraps() {
