@@ -450,6 +450,13 @@ spec:
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
+              retainedBytes:
+                description: >-
+                  Bytes that deleted snapshots occupy on the replica, because several children
+                  still share their data.
+                format: int64
+                minimum: 0.0
+                type: integer
               rollback:
                 description: >-
                   The latest rollback that was detected. It no longer matters once the replica

@@ -861,6 +861,36 @@ spec:
               currentNodeID:
                 description: Node on which the engine runs, or last ran if the volume is not yet detached.
                 type: string
+              deletedSnapshots:
+                additionalProperties:
+                  description: What a volume remembers of a deleted snapshot.
+                  properties:
+                    head:
+                      description: >-
+                        UUID of the volume's head when the snapshot was taken. Empty if the volume had
+                        never been reverted.
+                      maxLength: 63
+                      type: string
+                    parent:
+                      description: UUID of the nearest ancestor that has not been deleted. Empty if there is none.
+                      maxLength: 36
+                      type: string
+                    pending:
+                      description: Whether a replica that was unavailable has yet to delete the snapshot.
+                      type: boolean
+                    treeVersion:
+                      default: 0
+                      description: First version of the volume's snapshot tree that contained the snapshot.
+                      format: int64
+                      maximum: 9007199254740991.0
+                      minimum: 0.0
+                      type: integer
+                  type: object
+                description: >-
+                  Deleted snapshots, by UUID, that an unavailable replica still holds or that the
+                  volume was once reverted to.
+                maxProperties: 512
+                type: object
               display:
                 description: >-
                   Rounded sizes for the columns of `kubectl get`. Programs should read
@@ -1753,6 +1783,13 @@ spec:
                   Whether the volume had all its replicas in sync before maintenance began. Replicas that maintenance left behind are then
                   rebuilt even if offline rebuilding is disabled.
                 type: boolean
+              retainedBytes:
+                description: |-
+                  Bytes of `usedBytes` that belong to deleted snapshots with several children, as after a revert. A replica frees
+                  such a snapshot when only one of its children remains.
+                format: int64
+                minimum: 0.0
+                type: integer
               revert:
                 description: Status of the current or most recent revert.
                 nullable: true
