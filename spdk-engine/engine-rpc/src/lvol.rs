@@ -135,7 +135,7 @@ pub struct Rebased {
     pub clusters_left: u64,
 }
 
-/// Parameters of `addax_lvol_flatten`.
+/// Parameters of `addax_lvol_flatten`, `addax_lvol_deduplicate` and `addax_lvol_prepare_delete`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Flatten {
@@ -146,9 +146,9 @@ pub struct Flatten {
     pub max_clusters: u64,
 }
 
-/// The result of `addax_lvol_flatten`.
+/// The result of the methods that take [`Flatten`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Flattened {
-    /// The cluster at which to continue, or null once the lvol has no parent.
+    /// The cluster at which to continue, or null when the work is done.
     pub next_cluster: Option<u64>,
 }

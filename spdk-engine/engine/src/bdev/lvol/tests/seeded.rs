@@ -82,6 +82,8 @@ struct Scenario {
     count: u64,
     calls: u64,
     size_mib: u64,
+    /// The volume was decoupled, so it and its former parent may be clones of the same snapshot.
+    may_branch: bool,
 }
 
 impl Scenario {
@@ -113,6 +115,7 @@ impl Scenario {
             count: 0,
             calls: 0,
             size_mib: 1,
+            may_branch: false,
         }
     }
 
@@ -192,7 +195,10 @@ impl Scenario {
                 let name = self.snapshots.remove(at).name;
                 ("bdev_lvol_delete", json!({ "name": format!("s/{name}") }))
             }
-            5 if !self.snapshots.is_empty() => ("bdev_lvol_decouple_parent", json!({ "name": "s/v" })),
+            5 if !self.snapshots.is_empty() => {
+                self.may_branch = true;
+                ("bdev_lvol_decouple_parent", json!({ "name": "s/v" }))
+            }
             6 => {
                 self.size_mib = 1 + self.random.below(3);
                 ("bdev_lvol_resize", json!({ "name": "s/v", "size_in_mib": self.size_mib }))
@@ -206,9 +212,11 @@ impl Scenario {
         let Some(answer) = self.call.as_ref().and_then(|call| call.take()) else { return };
         self.call = None;
         self.calls += u64::from(answer.is_ok());
-        // The only call that may fail is decoupling a volume that no longer has a parent.
+        // Only decoupling a volume that no longer has a parent may fail, and deleting a snapshot with two clones.
         if let Err(error) = &answer {
-            assert!(self.taking.is_none() && error.code == -32602, "seed {}: {error:?}", self.seed);
+            let has_two_clones =
+                self.may_branch && *error == crate::rpc::RpcError::new(-32603, "Operation not permitted");
+            assert!(self.taking.is_none() && (error.code == -32602 || has_two_clones), "seed {}: {error:?}", self.seed);
         }
         if let Some(taken) = self.taking.take() {
             self.snapshots.push(taken);
