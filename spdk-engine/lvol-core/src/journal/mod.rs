@@ -263,7 +263,7 @@ impl Inner {
         self.settle(journal, position.unwrap_or(0)).await
     }
 
-    /// Whether [`Self::maintain`] has work that nobody is doing.
+    /// Whether [`Self::maintain`] has work and is not running.
     pub(crate) fn needs_maintenance(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| {
             !journal.is_maintained.get() && (journal.wants_checkpoint() || journal.pressure.get() >= PRESSURE_MAX)
