@@ -59,6 +59,8 @@ pub struct Replica {
     /// Durable state: the epoch and engine instance that last fenced the replica.
     promoted: RefCell<(u64, String)>,
     formatted: Cell<bool>,
+    /// The last process that examined the formatted disk could not open its lvstore.
+    is_store_lost: Cell<bool>,
     one_at_a_time: Mutex<()>,
     broken: Option<Broken>,
 }
@@ -69,13 +71,34 @@ impl Replica {
     pub fn new(machine: usize, mib: u64, broken: Option<Broken>) -> Self {
         let promoted = RefCell::new((0, String::new()));
         let one_at_a_time = Mutex::new(());
-        Self { machine, mib, exported: Cell::new(0), promoted, formatted: Cell::new(false), one_at_a_time, broken }
+        Self {
+            machine,
+            mib,
+            exported: Cell::new(0),
+            promoted,
+            formatted: Cell::new(false),
+            is_store_lost: Cell::new(false),
+            one_at_a_time,
+            broken,
+        }
     }
 
     /// Returns whether the disk has been formatted.
     #[must_use]
     pub fn is_formatted(&self) -> bool {
         self.formatted.get()
+    }
+
+    /// Fails if the lvstore did not open after a crash, which no later step can repair.
+    ///
+    /// # Errors
+    /// Returns a description of the violation.
+    pub fn check_store(&self) -> Result<(), String> {
+        if self.is_store_lost.get() {
+            Err(format!("the lvstore of {} does not open", name(self.machine)))
+        } else {
+            Ok(())
+        }
     }
 
     async fn call(&self, core: &Core, site: &Site, method: &str, params: Value) -> Result<Value, CallError> {
@@ -110,6 +133,8 @@ impl Replica {
             self.format(core, site).await?;
             self.formatted.set(true);
         }
+        let is_running = site.process(self.machine).is_some_and(|now| now.run == process.run);
+        self.is_store_lost.set(is_running && process.app.registry().find("store/data").is_none());
         let subsystem = json!({ "nqn": nqn(self.machine), "serial_number": name(self.machine), "max_namespaces": 2 });
         let namespace = |nsid: u32, lvol: &str| {
             let uuid = Uuid::from_u128((u128::from(nsid) << 64) + self.machine as u128);

@@ -259,6 +259,7 @@ impl Run {
         }
         let until = self.core.now() + FAULTS_NS;
         while self.core.now() < until {
+            self.volume.replicas.values().try_for_each(Replica::check_store)?;
             self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
             // About half of the faults end before any timeout expires.
             let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
@@ -365,6 +366,7 @@ impl Run {
     async fn wait_until_in_sync(&self) -> Result<(), String> {
         let limit = self.core.now() + RECOVERY_TIMEOUT_NS;
         loop {
+            self.volume.replicas.values().try_for_each(Replica::check_store)?;
             let record = self.volume.membership_store.record();
             let serving = self.serving.borrow().clone();
             let mirror = match &serving {
