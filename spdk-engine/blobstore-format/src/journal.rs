@@ -9,7 +9,7 @@
 //! * `tail`: all earlier records are contained in durable extent pages.
 //! * `settled`: the data of all earlier records is durable.
 //!
-//! A record is written without a flush after its data, so a power loss can keep the record and lose the data. A record
+//! A record is written together with its data, so a crash or a power loss can keep the record and lose the data. A record
 //! therefore has a checksum of the subclusters that it makes valid. If it is not settled and the disk does not match the
 //! checksum, these subclusters are not valid. A writer must not overwrite them until the record is durably settled.
 //!
@@ -237,6 +237,8 @@ impl Contents {
                 state.lost = 0;
             }
             state.entry = record.entry;
+            // A record that withdraws a failed write allows its subclusters to be written again.
+            state.lost &= record.entry.valid();
             if is_lost(index) {
                 state.lost |= record.written;
                 state.were_zeroes = record.were_zeroes;

@@ -35,6 +35,19 @@ impl WaitList {
     }
 }
 
+/// Lets the other tasks that are ready run first.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// A mutex that may be held across waits.
 #[derive(Debug, Default)]
 pub(crate) struct LocalMutex {

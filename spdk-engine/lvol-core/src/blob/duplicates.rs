@@ -10,7 +10,7 @@
 //! *Failures.* If a hole cannot be written, it stays in the map, and its cluster stays reserved until the next recovery.
 
 use super::{Blob, Inner};
-use crate::{error::Error, journal::Written, store::IN_FLIGHT, sync::all, types::CopyPart};
+use crate::{error::Error, store::IN_FLIGHT, sync::all, types::CopyPart};
 use blobstore_format::{Entry, metadata::Parent};
 use std::{cell::RefCell, rc::Rc};
 
@@ -104,7 +104,7 @@ impl Inner {
         for n in clusters {
             self.prepare_entry(journal, blob, *n).await?;
             released.push(table.get(*n));
-            self.publish(journal, blob, *n, Entry::HOLE, Written::default());
+            self.publish(journal, blob, *n, Entry::HOLE);
         }
         self.sync_journal(journal).await
     }

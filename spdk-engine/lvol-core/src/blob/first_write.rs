@@ -1,7 +1,8 @@
 //! Writes to subclusters that a blob does not store yet, and trims that only change entries. Both need a journal.
 //!
-//! First write: reserve a cluster if the entry has none → write the data → publish the entry with a checksum → write the
-//! journal. Nothing is copied, zeroed or flushed. First writes to different subclusters of a cluster run concurrently.
+//! First write: reserve a cluster if the entry has none → append a record with a checksum → write the data and the journal
+//! concurrently. The entry is published when the data is written. Nothing is copied, zeroed or flushed. First writes to
+//! different subclusters of a cluster run concurrently.
 //!
 //! Trim: publish an entry without a cluster → write the journal → grace period → flush → clear and free the old cluster.
 //!
@@ -17,9 +18,10 @@ use crate::{
     injected::{self, Bug},
     journal::{Journal, Written},
     store::IN_FLIGHT,
-    sync::all,
+    sync::{all, yield_now},
 };
 use blobstore_format::{Entry, entry::ALL, journal::checksum};
+use futures::future::join;
 use std::collections::btree_map;
 
 /// Maximum number of clusters that are preallocated at once. A file system pauses all I/O of the file for that.
@@ -31,6 +33,8 @@ pub(crate) struct Writing {
     /// The disk cluster. It enters the map with the first write that succeeds.
     at: u32,
     pub(super) subclusters: u32,
+    /// The subclusters whose records are pending.
+    pending: u32,
 }
 
 /// One first write. It excludes others from its subclusters until it is dropped.
@@ -39,6 +43,22 @@ struct Writer<'a> {
     blob: &'a Blob,
     cluster: u64,
     own: Writing,
+}
+
+impl Writer<'_> {
+    /// Returns the published entry with further valid subclusters.
+    fn entry_with(&self, subclusters: u32) -> Entry {
+        let old = self.blob.map.table().entry(self.cluster);
+        Entry::stored(self.own.at, old.valid() | subclusters, old.zeroes() != 0)
+    }
+
+    /// Sets whether this write's record is pending, and returns all pending subclusters of the cluster.
+    fn set_pending(&self, is_pending: bool) -> u32 {
+        let mut writing = self.blob.writing.borrow_mut();
+        let Some(Writing { pending, .. }) = writing.get_mut(&self.cluster) else { return 0 };
+        *pending = if is_pending { *pending | self.own.subclusters } else { *pending & !self.own.subclusters };
+        *pending
+    }
 }
 
 impl Drop for Writer<'_> {
@@ -94,22 +114,61 @@ impl Inner {
     ) -> Result<(), Error> {
         let cluster = piece.cluster;
         let writer = self.begin_first_write(blob, cluster, missing)?;
-        let geometry = self.geometry();
-        self.device.write(geometry.cluster_offset(writer.own.at) + piece.at, data).await?;
-        let mut written = Written::default();
+        let offset = self.geometry().cluster_offset(writer.own.at) + piece.at;
         if self.device.write_cache() && !injected::is(Bug::NoChecksum) {
-            let size = geometry.subcluster_size() as usize;
+            let size = self.subcluster_size() as usize;
             let span = &data[missing.trailing_zeros() as usize * size - piece.at as usize..];
-            written = Written { subclusters: missing, checksum: checksum(missing, size, span) };
+            let written = Written { subclusters: missing, checksum: checksum(missing, size, span) };
+            self.write_with_record(journal, writer, written, offset, data).await?;
+        } else {
+            // Data that is durable before its record is written needs neither a checksum nor settling.
+            self.device.write(offset, data).await?;
+            self.prepare_entry(journal, blob, cluster).await?;
+            self.publish(journal, blob, cluster, writer.entry_with(missing));
+            drop(writer);
+            self.sync_journal(journal).await?;
         }
-        self.prepare_entry(journal, blob, cluster).await?;
-        let old = blob.map.table().entry(cluster);
-        let entry = Entry::stored(writer.own.at, old.valid() | missing, old.zeroes() != 0);
-        self.publish(journal, blob, cluster, entry, written);
-        drop(writer);
-        self.sync_journal(journal).await?;
         self.release_guard(journal, blob, cluster);
         Ok(())
+    }
+
+    /// Writes data and its record concurrently.
+    async fn write_with_record(
+        &self,
+        journal: &Journal,
+        writer: Writer<'_>,
+        written: Written,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), Error> {
+        let Writer { blob, cluster, .. } = writer;
+        let own = written.subclusters;
+        self.prepare_entry(journal, blob, cluster).await?;
+        // Recovery uses the last record of a cluster, so that must include the pending ones.
+        let position = journal.append(blob, cluster, writer.entry_with(writer.set_pending(true)), written);
+        journal.begin_data(position);
+        let write_data = async {
+            let result = self.device.write(offset, data).await;
+            let others = writer.set_pending(false);
+            if result.is_ok() {
+                self.set_entry(journal, blob, cluster, writer.entry_with(own), own, position);
+                journal.end_data(position, true);
+            } else {
+                journal.append(blob, cluster, writer.entry_with(others), Written::default());
+                journal.end_data(position, false);
+                // The writer keeps its disk cluster until the journal no longer names it.
+                self.sync_journal(journal).await?;
+            }
+            drop(writer);
+            Ok::<_, Error>(result?)
+        };
+        let write_record = async {
+            // The first writes that have arrived together share one write of the journal.
+            yield_now().await;
+            self.write_records(journal, position).await
+        };
+        let (data, record) = join(write_data, write_record).await;
+        data.and(record)
     }
 
     /// Whether a first write of the `missing` subclusters must wait for [`Self::preallocate`].
@@ -170,11 +229,11 @@ impl Inner {
                     }
                     at => at,
                 };
-                none.insert(Writing { at, subclusters: 0 })
+                none.insert(Writing { at, subclusters: 0, pending: 0 })
             }
         };
         shared.subclusters |= subclusters;
-        Ok(Writer { inner: self, blob, cluster, own: Writing { at: shared.at, subclusters } })
+        Ok(Writer { inner: self, blob, cluster, own: Writing { subclusters, ..*shared } })
     }
 
     /// Makes whole subclusters of a thin blob read as zeroes wherever a change of the entry achieves that. Each item is a
@@ -238,7 +297,7 @@ impl Inner {
                 if !blob.is_busy(cluster)
                     && let Some((old, new)) = change()
                 {
-                    self.publish(journal, blob, cluster, new, Written::default());
+                    self.publish(journal, blob, cluster, new);
                     released.extend(Some(old.cluster()).filter(|at| *at != 0));
                     break;
                 }

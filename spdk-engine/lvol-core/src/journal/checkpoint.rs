@@ -106,12 +106,13 @@ impl Inner {
         if has_records { self.checkpoint().await } else { Ok(()) }
     }
 
-    /// Removes all records that have been published from the journal. The caller must not hold a blob's `md` mutex.
+    /// Removes all records that have been appended from the journal. The caller must not hold a blob's `md` mutex.
     pub(crate) async fn checkpoint(&self) -> Result<(), Error> {
         let Some(journal) = &self.journal else { return Ok(()) };
         let wanted = journal.log.borrow().head();
         let _one_at_a_time = journal.checkpointing.lock().await;
         if journal.log.borrow().durable.tail < wanted {
+            journal.resolve(wanted).await;
             self.write_checkpoint(journal).await?;
         }
         let tail = journal.log.borrow().durable.tail;
@@ -120,7 +121,8 @@ impl Inner {
     }
 
     async fn write_checkpoint(&self, journal: &Journal) -> Result<(), Error> {
-        let tail = journal.log.borrow().head();
+        // The map lacks the changes of pending records.
+        let tail = journal.log.borrow().first_pending();
         let mut pages: BTreeMap<BlobId, Vec<(usize, MdPage)>> = BTreeMap::new();
         for (id, chunk) in journal.dirty.borrow().chunks.keys() {
             let blob = self.blob(*id).ok_or_else(|| Error::NotFound(format!("the blob {id} of the journal")))?;

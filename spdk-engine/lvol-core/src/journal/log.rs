@@ -2,6 +2,9 @@
 //!
 //! *Invariants.* In each set of [`Marks`], `tail` ≤ `settled` ≤ `head`. Marks never decrease, and the durable ones never
 //! exceed the written ones. The pages from the durable tail to the head, and one more for a new mark, fit into the ring.
+//! So does one more record for each *pending* record, whose data is still being written. No mark passes a pending record.
+
+use std::collections::BTreeMap;
 
 use blobstore_format::journal::{Page, RECORDS_PER_PAGE, Record};
 
@@ -26,6 +29,11 @@ pub(super) struct Log {
     first: u64,
     /// The tail that the next page announces.
     tail: u64,
+    /// The pending records, and those whose data has failed. The latter have the head after the record that corrects them,
+    /// and stay until that is written.
+    pending: BTreeMap<u64, Option<u64>>,
+    /// The `settled` mark that the next page announces.
+    pub(super) flushed: u64,
     /// What the device has accepted, which survives a crash of the process.
     pub(super) written: Marks,
     /// What survives a power loss.
@@ -37,7 +45,16 @@ impl Log {
     pub(super) fn new(pages: u32, next_page: u64, tail: u64) -> Self {
         let first = next_page * RECORDS_PER_PAGE;
         let marks = Marks { tail, settled: first, head: first };
-        Self { pages: pages.into(), records: Vec::new(), first, tail, written: marks, durable: marks }
+        Self {
+            pages: pages.into(),
+            records: Vec::new(),
+            first,
+            tail,
+            pending: BTreeMap::new(),
+            flushed: first,
+            written: marks,
+            durable: marks,
+        }
     }
 
     /// The number of the next record.
@@ -45,35 +62,58 @@ impl Log {
         self.first + self.records.len() as u64
     }
 
-    fn pages_in_use(&self) -> u64 {
-        self.head() / RECORDS_PER_PAGE - self.durable.tail / RECORDS_PER_PAGE + 1
+    fn pages_up_to(&self, head: u64) -> u64 {
+        head / RECORDS_PER_PAGE - self.durable.tail / RECORDS_PER_PAGE + 1
     }
 
-    /// Whether a record may be appended.
+    /// Whether a record may be appended, and may be pending.
     pub(super) fn has_room(&self) -> bool {
-        self.pages_in_use() < self.pages
+        self.pages_up_to(self.head() + self.pending.len() as u64 + 1) < self.pages
     }
 
     pub(super) fn is_half_full(&self) -> bool {
-        self.pages_in_use() * 2 > self.pages
+        self.pages_up_to(self.head()) * 2 > self.pages
     }
 
     /// Appends a record, and returns the new head.
     pub(super) fn push(&mut self, record: Record) -> u64 {
-        debug_assert!(self.has_room());
+        debug_assert!(self.pages_up_to(self.head()) < self.pages);
         self.records.push(record);
         self.head()
     }
 
+    /// Marks the record before `position` as pending.
+    pub(super) fn begin_data(&mut self, position: u64) {
+        self.pending.insert(position - 1, None);
+    }
+
+    /// Records that the data of the record before `position` is written, or that the last record corrects that record.
+    pub(super) fn end_data(&mut self, position: u64, is_written: bool) {
+        match is_written {
+            true => self.pending.remove(&(position - 1)),
+            false => self.pending.insert(position - 1, Some(self.head())),
+        };
+    }
+
+    /// The number of the first pending record, or the head if there is none.
+    pub(super) fn first_pending(&self) -> u64 {
+        self.pending.iter().find(|(_, corrected)| corrected.is_none()).map_or(self.head(), |(number, _)| *number)
+    }
+
+    /// The records before this number need no verification after a flush that begins now.
+    pub(super) fn flushable(&self) -> u64 {
+        self.pending.keys().next().map_or(self.written.head, |number| self.written.head.min(*number))
+    }
+
     /// Records that durable extent pages contain the records before `tail`, which must be durable too.
     pub(super) fn advance_tail(&mut self, tail: u64) {
-        debug_assert!(tail <= self.durable.head);
+        debug_assert!(tail <= self.flushed);
         self.tail = self.tail.max(tail);
     }
 
     /// Returns the pages that bring the disk up to date, each with its slot, and the marks that hold afterwards.
     pub(super) fn unwritten(&self) -> (Vec<(u64, Page)>, Marks) {
-        let marks = Marks { tail: self.tail, settled: self.durable.head, head: self.head() };
+        let marks = Marks { tail: self.tail, settled: self.flushed, head: self.head() };
         let page = |(number, records): (u64, &[Record])| {
             (number % self.pages, Page { number, tail: marks.tail, settled: marks.settled, records: records.to_vec() })
         };
@@ -86,6 +126,7 @@ impl Log {
     /// Records that the pages of [`Self::unwritten`] were written.
     pub(super) fn wrote(&mut self, marks: Marks) {
         self.written = marks;
+        self.pending.retain(|_, corrected| corrected.is_none_or(|head| head > marks.head));
         let first = marks.head / RECORDS_PER_PAGE * RECORDS_PER_PAGE;
         self.records.drain(..(first - self.first) as usize);
         self.first = first;
@@ -112,6 +153,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_flush_covers_a_record_only_after_its_data_or_its_correction_is_written() {
+        let mut log = Log::new(PAGES, 0, 0);
+        let write = |log: &mut Log| log.wrote(log.unwritten().1);
+        for number in 0..2 {
+            let position = log.push(record(number));
+            log.begin_data(position);
+        }
+        write(&mut log);
+        log.end_data(2, true);
+        assert_eq!((log.first_pending(), log.flushable()), (0, 0));
+        log.push(record(0));
+        log.end_data(1, false);
+        assert_eq!((log.first_pending(), log.flushable()), (3, 0));
+        write(&mut log);
+        assert_eq!(log.flushable(), 3);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
@@ -134,6 +193,7 @@ mod tests {
                 prop_assert_eq!(found.records, (marks.tail..marks.head).map(record).collect::<Vec<_>>());
                 if then > 0 {
                     log.durable = log.written;
+                    log.flushed = log.flushable();
                 }
                 if then > 1 {
                     log.advance_tail(marks.head);

@@ -1,7 +1,8 @@
 //! The journal of a store with subclusters. [`blobstore_format::journal`] describes it on disk.
 //!
-//! Every change of a map entry is appended to the journal and published in the map at the same moment, so the journal
-//! has the order of the map. The request that made the change completes once the journal is written. Concurrent requests
+//! A change of a map entry is appended to the journal and published in the map at the same moment, so the journal has the
+//! order of the map. Only a first write with a checksum appends its record earlier, so that the record and the data are
+//! written concurrently. Such a record is *pending* until its data is written. The request that made the change completes once the journal is written. Concurrent requests
 //! share that write. Extent pages are written later, by a [checkpoint](Inner::checkpoint).
 //!
 //! *Guards.* A published entry is guarded, which sends all writes to its cluster through this crate, for two reasons:
@@ -37,9 +38,9 @@ use std::{
 };
 
 /// The value of [`Journal::pressure`] from which the records should be settled. Recovery verifies about that many.
-const PRESSURE_MAX: u64 = 4096;
+const PRESSURE_MAX: u64 = 16_384;
 /// Bytes of tentative data that add as much pressure as a record.
-const BYTES_PER_PRESSURE: u64 = 16 << 10;
+const BYTES_PER_PRESSURE: u64 = 8 << 10;
 
 /// The data that a first write has put into subclusters without flushing it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +66,8 @@ pub(crate) struct Journal {
     /// Whether pages are being written. Others wait in `written`.
     is_writing: Cell<bool>,
     written: WaitList,
+    /// Woken when a record stops being pending.
+    resolved: WaitList,
     checkpointing: LocalMutex,
     pub(crate) preallocating: LocalMutex,
     is_maintained: Cell<bool>,
@@ -81,6 +84,7 @@ impl Journal {
             dirty: RefCell::default(),
             is_writing: Cell::new(false),
             written: WaitList::default(),
+            resolved: WaitList::default(),
             checkpointing: LocalMutex::default(),
             preallocating: LocalMutex::default(),
             is_maintained: Cell::new(false),
@@ -98,6 +102,33 @@ impl Journal {
         self.guards.borrow().get(&(blob.id, cluster)).copied()
     }
 
+    /// Appends a change of an entry to the log without publishing it. Returns the position after its record.
+    pub(crate) fn append(&self, blob: &Blob, cluster: u64, entry: Entry, written: Written) -> u64 {
+        let Written { subclusters, checksum } = written;
+        let were_zeroes = subclusters != 0 && blob.map.table().entry(cluster).zeroes() & subclusters != 0;
+        let record =
+            Record { blob: blob.id, cluster: cluster as u32, entry, written: subclusters, checksum, were_zeroes };
+        let position = self.log.borrow_mut().push(record);
+        self.dirty.borrow_mut().mark(blob, (cluster / CHUNK) as usize, position);
+        position
+    }
+
+    /// Marks the record before `position` as pending. The log then has room for a record that corrects it.
+    pub(crate) fn begin_data(&self, position: u64) {
+        self.log.borrow_mut().begin_data(position);
+    }
+
+    /// Ends the pending state of a record. If its data has failed, the last record must be its correction.
+    pub(crate) fn end_data(&self, position: u64, is_written: bool) {
+        self.log.borrow_mut().end_data(position, is_written);
+        self.resolved.wake_all();
+    }
+
+    /// Waits until no record before `position` is pending.
+    async fn resolve(&self, position: u64) {
+        self.resolved.until(|| (self.log.borrow().first_pending() >= position).then_some(())).await;
+    }
+
     /// Notes a write that would have bypassed this crate without a guard.
     pub(crate) fn note_detour(&self) {
         self.pressure.set(self.pressure.get() + 1);
@@ -105,7 +136,10 @@ impl Journal {
 }
 
 /// What was written to the journal when a flush began.
-pub(crate) struct Flushing(Marks);
+pub(crate) struct Flushing {
+    marks: Marks,
+    flushable: u64,
+}
 
 impl Inner {
     /// Waits until [`Self::publish`] may change an entry. That holds until the caller's next await.
@@ -129,15 +163,23 @@ impl Inner {
     }
 
     /// Appends a change of an entry to the log, and makes it visible. The caller must then [sync](Self::sync_journal).
-    pub(crate) fn publish(&self, journal: &Journal, blob: &Blob, cluster: u64, entry: Entry, written: Written) {
+    pub(crate) fn publish(&self, journal: &Journal, blob: &Blob, cluster: u64, entry: Entry) {
+        let position = journal.append(blob, cluster, entry, Written::default());
+        self.set_entry(journal, blob, cluster, entry, 0, position);
+    }
+
+    /// Makes an entry visible whose record ends at `position`, and has a checksum of the `subclusters`.
+    pub(crate) fn set_entry(
+        &self,
+        journal: &Journal,
+        blob: &Blob,
+        cluster: u64,
+        entry: Entry,
+        subclusters: u32,
+        position: u64,
+    ) {
         let table = blob.map.table();
         let old = if entry.cluster() == 0 { table.set(cluster, entry) } else { table.set_guarded(cluster, entry) };
-        let Written { subclusters, checksum } = written;
-        let were_zeroes = old.zeroes() & subclusters != 0;
-        let record =
-            Record { blob: blob.id, cluster: cluster as u32, entry, written: subclusters, checksum, were_zeroes };
-        let head = journal.log.borrow_mut().push(record);
-        journal.dirty.borrow_mut().mark(blob, (cluster / CHUNK) as usize, head);
         let mut state = blob.state.borrow_mut();
         state.allocated = state.allocated + u64::from(entry.cluster() != 0) - u64::from(old.cluster() != 0);
         let mut guards = journal.guards.borrow_mut();
@@ -146,10 +188,10 @@ impl Inner {
             return;
         }
         let guard = guards.entry((blob.id, cluster)).or_default();
-        guard.written_at = head;
+        guard.written_at = guard.written_at.max(position);
         if subclusters != 0 && !injected::is(Bug::OverwriteTentative) {
             guard.tentative |= subclusters;
-            guard.settled_at = head;
+            guard.settled_at = guard.settled_at.max(position);
             let bytes = u64::from(subclusters.count_ones()) * u64::from(self.geometry().subcluster_size());
             journal.pressure.set(journal.pressure.get() + 1 + bytes / BYTES_PER_PRESSURE);
         }
@@ -164,26 +206,30 @@ impl Inner {
     ) -> Result<(), Error> {
         for (cluster, entry) in entries {
             self.prepare_entry(journal, blob, *cluster).await?;
-            self.publish(journal, blob, *cluster, *entry, Written::default());
+            self.publish(journal, blob, *cluster, *entry);
         }
         self.sync_journal(journal).await?;
         entries.iter().for_each(|(cluster, _)| self.release_guard(journal, blob, *cluster));
         Ok(())
     }
 
-    /// Writes all records that have been published.
+    /// Writes all records that have been appended.
     pub(crate) async fn sync_journal(&self, journal: &Journal) -> Result<(), Error> {
-        let head = journal.head();
-        self.write_journal(journal, |written| written.head >= head).await
+        self.write_records(journal, journal.head()).await
+    }
+
+    /// Writes the records up to `position`.
+    pub(crate) async fn write_records(&self, journal: &Journal, position: u64) -> Result<(), Error> {
+        self.write_journal(journal, |written| written.head >= position).await
     }
 
     /// Makes it durable that the data of the records up to `position` is durable.
     pub(crate) async fn settle(&self, journal: &Journal, position: u64) -> Result<(), Error> {
-        let durable = journal.log.borrow().durable;
-        if durable.settled >= position {
+        if journal.log.borrow().durable.settled >= position {
             return Ok(());
         }
-        if durable.head < position {
+        if journal.log.borrow().flushed < position {
+            journal.resolve(position).await;
             self.sync_journal(journal).await?;
             self.flush().await?;
         }
@@ -232,12 +278,14 @@ impl Inner {
 
     /// Must be called right before a flush is submitted.
     pub(crate) fn journal_flush_begins(&self) -> Option<Flushing> {
-        self.journal.as_ref().map(|journal| Flushing(journal.log.borrow().written))
+        let log = self.journal.as_ref()?.log.borrow();
+        Some(Flushing { marks: log.written, flushable: log.flushable() })
     }
 
     /// Records a successful flush, and releases the guards of the entries that it has settled.
     pub(crate) fn journal_flush_succeeded(&self, flushing: Option<Flushing>) {
-        let (Some(journal), Some(Flushing(marks))) = (&self.journal, flushing) else { return };
+        let (Some(journal), Some(Flushing { marks, flushable })) = (&self.journal, flushing) else { return };
+        journal.log.borrow_mut().flushed = flushable;
         let before = std::mem::replace(&mut journal.log.borrow_mut().durable, marks);
         if before.settled == marks.settled {
             return;

@@ -163,13 +163,5 @@ impl Exec {
 
 /// Yields to other tasks and the disks for one step.
 pub async fn pause() {
-    let mut paused = false;
-    std::future::poll_fn(|context| {
-        if std::mem::replace(&mut paused, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+    crate::sync::yield_now().await;
 }
