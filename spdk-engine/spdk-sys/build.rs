@@ -78,15 +78,20 @@ mod link {
         let headers = ["bdev_module", "config", "env", "event", "nvmf_transport", "rpc", "thread"];
         let includes = headers.map(|name| format!("#include <spdk/{name}.h>\n")).concat();
         let rdma = "#ifdef SPDK_CONFIG_RDMA\nconst bool HAS_RDMA = 1;\n#else\nconst bool HAS_RDMA = 0;\n#endif\n";
+        let offsets = ["cmd", "iov", "length"].map(|field| {
+            let name = field.to_uppercase();
+            format!("const size_t NVMF_REQUEST_{name} = __builtin_offsetof(struct spdk_nvmf_request, {field});\n")
+        });
         bindgen::Builder::default()
-            .header_contents("addax.h", &(includes + rdma))
+            .header_contents("addax.h", &(includes + rdma + &offsets.concat()))
             .clang_arg(format!("-I{dir}/build/include"))
             .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|dma|mem|rpc_server)_.*")
             .allowlist_function("spdk_(get|put|set)_(io_channel|thread)|spdk_cpuset_set_cpu")
             .allowlist_function("spdk_nvmf_(get_first_tgt|qpair_disconnect|request_get_bdev|ns_get_bdev)")
             .allowlist_function("spdk_nvmf_subsystem_get_(first|next)(_ns)?")
-            .allowlist_var("HAS_RDMA|SPDK_IO_CHANNEL_STRUCT_SIZE")
-            // Rust cannot express the layout of the first two, and the others are only passed by pointer.
+            .allowlist_var("HAS_RDMA|NVMF_REQUEST_.*|SPDK_IO_CHANNEL_STRUCT_SIZE")
+            // Rust cannot express the layout of the first two. The others are passed by pointer, or read through the
+            // offsets above.
             .opaque_type("spdk_bdev_ext_io_opts|spdk_nvme_feat_async_event_configuration.*")
             .opaque_type("spdk_nvmf_(request|transport|transport_poll_group)")
             .layout_tests(true)

@@ -4,13 +4,17 @@
 //! target's buffer is already private, which satisfies single capture (rule 4), and the request completes only when
 //! no leg refers to the buffer any more. A dropped leg releases its buffers when its connection is closed.
 //!
+//! A local replica copies SPDK's buffers, because a hung disk would never release them (ADR 42). A zero-copy request
+//! avoids that by using a buffer of Addax's pool.
+//!
 //! *States.* serving → (the Addax bdev is removed) → detached → ([`unexport`]) → gone. The export of a
 //! placeholder can switch to the mirror that replaces it.
 //!
 //! *Invariants.* SPDK's bdev outlives the Addax bdev and its own subsystem, so a host never sees its namespace
 //! disappear. A request to a detached export closes the host's connection.
 //!
-//! *Bounds.* SPDK's pool of requests bounds all tables and queues.
+//! *Bounds.* SPDK's pool of requests bounds all tables and queues. Hosts get Addax's buffers only while half of them
+//! are free, because a host decides how long its transfer takes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,7 +28,7 @@ use addax_engine::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_
 use addax_engine::bdev::{BdevInfo, Chan, Io, IoSink, IoStatus};
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
-use addax_hugepages::Loan;
+use addax_hugepages::{BufPool, BufSlice, Loan};
 use futures::future::{FutureExt, join_all};
 use futures::lock::Mutex;
 use nvme_wire::Status;
@@ -32,7 +36,7 @@ use slab::Slab;
 
 use crate::cores;
 use crate::spdk::app;
-use crate::spdk::module::{self, Request};
+use crate::spdk::module::{self, Request, Step};
 
 /// The tag of the notification that requests have arrived.
 const ARRIVED: u64 = u64::MAX;
@@ -132,7 +136,7 @@ impl Export {
         // All messages are sent before the first wait, so that those of a removal follow them.
         let opened = join_all(app.core().data_cores().into_iter().map(|core| {
             let entry = Arc::clone(&entry);
-            app.core().call(core, move |core| entry.open(core).map(|chan| Port::open(key, chan)))
+            app.core().call(core, move |core| entry.open(core).map(|chan| Port::open(core, key, chan)))
         }));
         let opened = opened.await.into_iter().flatten().collect::<Result<(), _>>().map_err(io::Error::other);
         opened.inspect_err(|_| app.core().spawn(self.detach(app.core())))?;
@@ -162,6 +166,7 @@ impl Export {
 /// The requests of one export on one reactor.
 struct Port {
     chan: Chan,
+    pool: BufPool,
     is_closed: Cell<bool>,
     arrived: RefCell<VecDeque<Request>>,
     submitted: RefCell<Slab<Request>>,
@@ -170,8 +175,9 @@ struct Port {
 
 fn receive(key: usize, request: Request) {
     let Some(port) = PORTS.with_borrow(|ports| ports.get(key).cloned().flatten()) else {
+        let status = if request.command().0 == Step::Release { Status::SUCCESS } else { Status::INTERNAL_PATH_ERROR };
         // Nothing was lent, so the completion cannot fail.
-        return drop(request.complete(Status::INTERNAL_PATH_ERROR));
+        return drop(request.complete(status));
     };
     port.arrived.borrow_mut().push_back(request);
     if port.arrived.borrow().len() == 1 {
@@ -180,14 +186,15 @@ fn receive(key: usize, request: Request) {
 }
 
 impl Port {
-    fn open(key: usize, chan: Chan) {
+    fn open(core: &Core, key: usize, chan: Chan) {
+        let pool = core.pool().clone();
         let is_closed = Default::default();
         let arrived = Default::default();
         let submitted = Default::default();
         let spare_loans = Default::default();
         PORTS.with_borrow_mut(|ports| {
             ports.resize(ports.len().max(key + 1), None);
-            ports[key] = Some(Rc::new(Self { chan, is_closed, arrived, submitted, spare_loans }));
+            ports[key] = Some(Rc::new(Self { chan, pool, is_closed, arrived, submitted, spare_loans }));
         });
     }
 
@@ -211,7 +218,17 @@ impl Port {
     fn submit_arrived(self: &Rc<Self>, core: &Core, most: usize) {
         for _ in 0..most {
             let Some(mut request) = self.arrived.borrow_mut().pop_front() else { return };
-            let (op, lba, blocks) = request.command();
+            let (step, lba, blocks) = request.command();
+            let Step::Run(op) = step else {
+                if step == Step::Allocate
+                    && self.can_spare(request.bytes())
+                    && let Some(buffer) = self.pool.take(request.bytes())
+                {
+                    request.exchange(&buffer.into_slice());
+                }
+                Rc::clone(self).complete(core, request, Status::SUCCESS);
+                continue;
+            };
             let bufs = request.lend(&mut self.spare_loans.borrow_mut());
             let tag = self.submitted.borrow_mut().insert(request) as u64;
             self.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
@@ -220,6 +237,11 @@ impl Port {
             let port = Rc::clone(self);
             core.defer(move |core| core.notify(port, ARRIVED));
         }
+    }
+
+    /// Whether a host may hold a pool buffer of this size.
+    fn can_spare(&self, bytes: usize) -> bool {
+        self.pool.free(bytes) > self.pool.count(bytes) / 2
     }
 
     fn complete(self: Rc<Self>, core: &Core, request: Request, status: IoStatus) {
@@ -234,6 +256,11 @@ impl Port {
 }
 
 impl IoSink for Port {
+    fn exchange(&self, tag: u64, data: &BufSlice) -> bool {
+        let mut submitted = self.submitted.borrow_mut();
+        self.can_spare(data.len()) && submitted.get_mut(tag as usize).is_some_and(|request| request.exchange(data))
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         if tag == ARRIVED {
             return self.submit_arrived(core, BATCH);

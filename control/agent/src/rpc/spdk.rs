@@ -297,6 +297,9 @@ impl Client {
         let mut options = json!({"iobuf_small_cache_size": 32, "iobuf_large_cache_size": 8});
         if transport == Transport::Rdma {
             options["max_srq_depth"] = 1024.into();
+        } else {
+            // Local replicas then need no copy of the data (ADR 42).
+            options["zcopy"] = true.into();
         }
         self.ensure_transport(transport.as_str(), options).await
     }

@@ -1,4 +1,4 @@
-//! The two operations on SPDK's NVMe-oF target that its RPC methods do not offer.
+//! The operations on SPDK's NVMe-oF target that its RPC methods do not offer.
 
 use std::ffi::CStr;
 use std::iter::successors;
@@ -32,6 +32,30 @@ pub(super) fn serves(_: &AppThread, bdev: *mut sys::spdk_bdev) -> bool {
         let target = sys::spdk_nvmf_get_first_tgt();
         let next = |subsystem| sys::spdk_nvmf_subsystem_get_next(subsystem);
         !target.is_null() && list(sys::spdk_nvmf_subsystem_get_first(target), next).any(|found| contains(found, bdev))
+    }
+}
+
+/// What the target omits from a zero-copy request.
+pub(super) struct Command {
+    /// The number of bytes that the host transfers. It may exceed the command's blocks.
+    pub(super) bytes: usize,
+    /// Dword 12 of the NVMe command.
+    pub(super) cdw12: u32,
+}
+
+/// Returns the host's command of a zero-copy request, or `None` if the request does not come from the target.
+///
+/// # Safety
+/// `io` is an outstanding zero-copy request.
+pub(super) unsafe fn command_of(io: *mut sys::spdk_bdev_io) -> Option<Command> {
+    // SAFETY: the target passes its request as the callback's argument, together with the vector inside that request.
+    // The argument is dereferenced only if both addresses fit that layout. A command consists of 16 dwords.
+    unsafe {
+        let request = sys::spdk_bdev_io_get_cb_arg(io).cast::<u8>();
+        (request.wrapping_add(sys::NVMF_REQUEST_IOV) == (*io).u.bdev.iovs.cast()).then(|| Command {
+            bytes: request.add(sys::NVMF_REQUEST_LENGTH).cast::<u32>().read() as usize,
+            cdw12: request.add(sys::NVMF_REQUEST_CMD).cast::<*const u32>().read().add(12).read_unaligned(),
+        })
     }
 }
 
