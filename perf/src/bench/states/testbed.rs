@@ -7,10 +7,15 @@
 //! *Failures.* After an error, the testbed must be dropped. That stops the engine and detaches the loop devices.
 
 use std::fs::File;
+use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use addax_hugepages::Buf;
+use nix::fcntl::OFlag;
+use nix::unistd::{Whence, lseek};
 use serde_json::{Value, json};
 
 use super::State;
@@ -81,8 +86,29 @@ impl Disks {
         self.loop_devices.get(usize::from(disk)).cloned().unwrap_or_else(|| self.file(disk))
     }
 
-    /// Writes back the file system's dirty pages and its journal.
+    /// Writes zeroes to the holes in the file of a loop device. Like a drive, the device then needs no allocation by a file
+    /// system for a first write. The engine must not be writing to a hole.
+    fn fill_holes(path: &Path) -> io::Result<()> {
+        let file = File::options().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(path)?;
+        let mut buffer = Buf::alloc_unpooled(1 << 20);
+        let zeroes = buffer.get_mut().unwrap_or_default();
+        let seek = |from: u64, to| lseek(&file, from.cast_signed(), to).map_or(DISK_BYTES, i64::cast_unsigned);
+        let mut hole = seek(0, Whence::SeekHole);
+        while hole < DISK_BYTES {
+            let end = seek(hole, Whence::SeekData);
+            for at in (hole..end).step_by(zeroes.len()) {
+                file.write_all_at(&zeroes[..zeroes.len().min((end - at) as usize)], at)?;
+            }
+            hole = seek(end, Whence::SeekHole);
+        }
+        Ok(())
+    }
+
+    /// Fills the files of loop devices, and writes back the file system's dirty pages and its journal.
     fn sync(&self) -> Result<(), String> {
+        for path in (0..self.count).take(self.loop_devices.len()).map(|disk| self.file(disk)) {
+            Self::fill_holes(&path).map_err(|e| format!("cannot fill {}: {e}", path.display()))?;
+        }
         let synced = File::open(&self.directory).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
         synced.map_err(|e| format!("cannot sync the file system of {}: {e}", self.directory.display()))
     }
@@ -144,6 +170,7 @@ impl Testbed {
         testbed.on_disks(count, "bdev_lvol_create_lvstore", |disk| {
             format.lvstore(&base_bdev(disk), &lvstore(disk), "unmap")
         })?;
+        testbed.disks.sync()?;
         for name in [FULL, CHAIN] {
             testbed.create(count, name)?;
             testbed

@@ -80,6 +80,9 @@ pub struct VolumeArgs {
     /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     load_cpu: u32,
+    /// Run addax-spdk in interrupt mode. Otherwise it polls, as upstream SPDK does, unless several nodes share the CPU.
+    #[arg(long)]
+    interrupt_mode: bool,
     /// Whether to measure the CPU time and iowait that an idle cluster adds.
     #[arg(long, value_enum, default_value = "also")]
     idle: RestChoice,
@@ -134,6 +137,7 @@ pub fn bench(args: &VolumeArgs) -> Result<(String, bool), Failure> {
         generator: generator.name(),
         pairs: args.pairs,
         run_s: args.time.as_secs_f64(),
+        interrupt_mode: args.interrupt_mode,
         versions: BTreeMap::new(),
         cells: Vec::new(),
         idle: Vec::new(),
@@ -206,9 +210,11 @@ impl Benchmark<'_> {
         // Every user can write to /dev/shm, so an existing path must not be reused.
         fs::create_dir(&path).map_err(|e| format!("cannot create {}: {e}", path.display()))?;
         let directory = RunDirectory::new(&path).map_err(|e| e.to_string())?;
+        // Only idle clusters have no CPU of their own.
+        let is_polled = plane == Plane::Spdk && layout.nodes() == 1 && cpu.is_some() && !self.args.interrupt_mode;
         let stack = match (plane, &self.args.spdk) {
             (Plane::Upstream, Some(tree)) => Stack::upstream(tree, layout, directory, self.args.target_cpu),
-            _ => Stack::addax(&self.addax, plane, layout, directory, cpu),
+            _ => Stack::addax(&self.addax, plane, layout, directory, cpu, is_polled),
         }?;
         self.results.versions.insert(plane, stack.version.clone());
         Ok(stack)

@@ -23,6 +23,7 @@ pub struct Results {
     pub generator: &'static str,
     pub pairs: u32,
     pub run_s: f64,
+    pub interrupt_mode: bool,
     pub versions: BTreeMap<Plane, String>,
     pub cells: Vec<CellResult>,
     pub idle: Vec<IdleResult>,
@@ -172,13 +173,17 @@ impl Results {
         }
         let samples = self.cells.iter().flat_map(|cell| cell.runs.values().flatten());
         if let background @ Some(_) = Summary::of(samples.map(|sample| sample.background_cpu_percent)) {
+            let mode = match self.interrupt_mode {
+                true => "runs in interrupt mode",
+                false => "polls unless several nodes share the CPU",
+            };
             let _ = writeln!(
                 out,
                 "- Runs per cell and data plane: {pairs}, of {run_s} s each, interleaved\n\n\
                  `{generator}` sends random I/O from one CPU to a {} MiB volume that was written once. All processes that \
                  serve the volume share another CPU. Values are medians, with quartiles in parentheses. CPU time covers \
                  all those processes, including their polling and their io_uring workers, but not other kernel threads. \
-                 Upstream SPDK polls, and `addax-spdk` runs in interrupt mode, the default of `addax up`. The clusters \
+                 Upstream SPDK polls, and `addax-spdk` {mode}. The clusters \
                  that were not being measured used {} % of a CPU.",
                 VOLUME_BYTES >> 20,
                 markdown::figure(background)
@@ -265,6 +270,7 @@ mod tests {
             generator: "generator",
             pairs: 3,
             run_s: 1.0,
+            interrupt_mode: false,
             versions: BTreeMap::new(),
             cells: vec![CellResult { layout, disk: Disk::Memory, cell: "read/4k/qd1", runs }],
             idle: Vec::new(),

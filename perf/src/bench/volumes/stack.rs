@@ -1,7 +1,7 @@
 //! The processes that serve one volume: a local Addax cluster, or upstream SPDK with the stack of Longhorn v2.
 //!
-//! *States.* Upstream SPDK polls, so it is frozen between runs. A cluster cannot be frozen, because its leases would
-//! expire, but its data planes sleep while they are idle.
+//! *States.* A data plane that polls is frozen between runs, which are too short for an agent to restart it. The other
+//! processes sleep while they are idle.
 //!
 //! *Invariants.* Dropping a stack stops its processes and then deletes its files, also after a failed start.
 
@@ -12,6 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::matrix::{Layout, Plane, name};
@@ -97,26 +99,38 @@ pub struct Stack {
     pub address: SocketAddr,
     /// All processes, starting with the one to which the host connects.
     pub pids: Vec<u32>,
+    /// Whether the first process polls.
+    is_polled: bool,
     server: Server,
     /// This field is last, so that it is dropped after the processes have stopped.
     _directory: RunDirectory,
 }
 
+impl Drop for Stack {
+    fn drop(&mut self) {
+        // A frozen process cannot shut down. It may have exited already.
+        let _ = self.signal_if_polled(Signal::SIGCONT);
+    }
+}
+
 impl Stack {
-    /// Starts a cluster with an attached volume. Without a CPU, the cluster chooses its own.
+    /// Starts a cluster with an attached volume. Without a CPU, the cluster chooses its own. A cluster that `is_polled`
+    /// must have one node with `addax-spdk`.
     pub(crate) fn addax(
         addax: &Path,
         plane: Plane,
         layout: Layout,
         directory: RunDirectory,
         cpu: Option<u32>,
+        is_polled: bool,
     ) -> Result<Self, String> {
         let cluster = Cluster { addax: addax.to_owned(), directory: directory.0.clone(), cpu };
         let nodes = layout.nodes();
         let replicas = layout.replicas();
         let cores = cpu.map(|cpu| format!("--cores [{cpu}]")).unwrap_or_default();
-        cluster
-            .run(&format!("up --nodes {nodes} --disk-size {DISK_BYTES} --data-plane {} {cores}", name(plane)), None)?;
+        let mode = if is_polled { "--reactor-mode polled" } else { "" };
+        let data_plane = format!("--data-plane {} {cores} {mode}", name(plane));
+        cluster.run(&format!("up --nodes {nodes} --disk-size {DISK_BYTES} {data_plane}"), None)?;
         for disk in 2..=layout.local_replicas() {
             let file = directory.0.join(format!("nodes/node-1/disks/disk-{disk}"));
             cluster.run(&format!("disk create node-1 disk-{disk} --size {DISK_BYTES} --file"), Some(&file))?;
@@ -140,6 +154,7 @@ impl Stack {
             version: cluster.run("--version", None)?.trim().to_owned(),
             address: address.parse().map_err(|e| format!("volume {VOLUME} has the endpoint {endpoint}: {e}"))?,
             pids: cluster.pids(nodes).ok_or("cannot read the PID files of the cluster")?,
+            is_polled,
             server: Server::Addax(cluster, status["config"]["configNumber"].clone()),
             _directory: directory,
         })
@@ -166,17 +181,23 @@ impl Stack {
             version,
             address: SocketAddr::from(([127, 0, 0, 1], port)),
             pids: vec![process.pid()],
+            is_polled: true,
             server: Server::Upstream(process, layout.replicas()),
             _directory: directory,
         })
     }
 
+    fn signal_if_polled(&self, signal: Signal) -> Result<(), String> {
+        let Some(pid) = self.pids.first().filter(|_| self.is_polled) else { return Ok(()) };
+        kill(Pid::from_raw(pid.cast_signed()), signal)
+            .map_err(|e| format!("cannot send {signal} to process {pid}: {e}"))
+    }
+
     /// Runs `job` while the stack is not frozen.
     pub(crate) fn while_running<T>(&self, job: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-        let Server::Upstream(process, _) = &self.server else { return job() };
-        process.thaw().map_err(|e| e.to_string())?;
+        self.signal_if_polled(Signal::SIGCONT)?;
         let result = job();
-        process.freeze().map_err(|e| e.to_string())?;
+        self.signal_if_polled(Signal::SIGSTOP)?;
         result
     }
 
