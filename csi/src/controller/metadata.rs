@@ -141,6 +141,7 @@ impl Metadata {
             snapshot: target.uuid,
             base: base.map(|base| base.uuid).unwrap_or_default(),
             first_byte: (header + offset).cast_unsigned(),
+            heads_at_epoch: 0,
         };
         let seen = header.cast_unsigned()..target.size.cast_unsigned();
         let mut walk = Walk { objects, tls: self.tls.clone(), holders, agent: None, request, seen };

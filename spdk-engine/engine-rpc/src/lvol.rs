@@ -74,7 +74,7 @@ pub struct Space {
 #[serde(deny_unknown_fields)]
 pub struct GetDifference {
     pub lvol_name: String,
-    /// The snapshot to compare with. Absent to compare with zeroes.
+    /// The lvol to compare with. Absent to compare with zeroes.
     pub base_name: Option<String>,
     #[serde(deserialize_with = "whole")]
     pub first_cluster: u64,
@@ -82,7 +82,7 @@ pub struct GetDifference {
     pub max_clusters: u64,
 }
 
-/// The result of `addax_lvol_get_difference`: one batch of the clusters in which a snapshot may differ from another.
+/// The result of `addax_lvol_get_difference`: one batch of the clusters in which an lvol may differ from another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     /// The cluster at which to continue.

@@ -39,6 +39,9 @@ pub struct CreateMirror {
     /// Whether the volume was reverted after some replica's region generations were written, which invalidates them.
     #[serde(default)]
     pub reverted: bool,
+    /// The regions that the revert may have changed, in the format of `dirty_regions`. Absent for all regions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reverted_regions: Option<String>,
     /// Whether some superblock still lists a replica that has left. Reads then wait until all superblocks are updated.
     #[serde(default)]
     pub outdated: bool,

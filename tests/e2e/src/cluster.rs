@@ -433,7 +433,7 @@ impl LocalCluster {
         let mut all = Vec::new();
         for disk in disks.chain(more.iter().cloned()) {
             // Skip each replica's metadata area, which differs between replicas, and its snapshots.
-            let other = ["-snap-", "-part-"];
+            let other = ["-snap-", "-part-", "-meta-"];
             let is_else = |name: &String| name.ends_with("-meta") || other.iter().any(|infix| name.contains(infix));
             let is_copy = |name: &String| name.starts_with(&prefix) && !is_else(name);
             all.extend(disk_image::lvols(&disk)?.into_iter().filter(|(name, _)| is_copy(name)));

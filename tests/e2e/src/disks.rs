@@ -46,8 +46,7 @@ pub fn until_status(cluster: &LocalCluster, node: &str, disk: &str, holds: impl 
 pub fn allocated(cluster: &LocalCluster, node: &str, is_counted: impl Fn(&str) -> bool) -> Vec<u64> {
     let [stores, lvols] =
         ["bdev_lvol_get_lvstores", "bdev_lvol_get_lvols"].map(|method| cluster.rpc(node, method, Value::Null).unwrap());
-    let is_data =
-        |lvol: &&Value| lvol["name"].as_str().is_some_and(|name| !name.ends_with("-meta") && is_counted(name));
+    let is_data = |lvol: &&Value| lvol["name"].as_str().is_some_and(|name| !name.contains("-meta") && is_counted(name));
     let bytes = |lvol: &Value| {
         let store = stores.as_array().unwrap().iter().find(|store| store["uuid"] == lvol["lvs"]["uuid"]).unwrap();
         lvol["num_allocated_clusters"].as_u64().unwrap() * store["cluster_size"].as_u64().unwrap()

@@ -29,7 +29,7 @@ pub(crate) struct Changes {
     failed: Vec<bool>,
     /// Per region: the time of the last host write.
     changed_at: Vec<u64>,
-    /// Epoch of the last engine that reset all region generations after a revert.
+    /// Epoch of the last engine that renewed region generations after a revert.
     generations_reset: Epoch,
 }
 
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Records that an engine resets all region generations.
+    /// Records that an engine may renew the generation of any region after a revert.
     pub(crate) fn note_generations_reset(&mut self, epoch: Epoch) {
         self.changes.generations_reset = self.changes.generations_reset.max(epoch);
         self.note_unknown(None);

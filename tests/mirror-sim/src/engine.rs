@@ -648,7 +648,9 @@ impl World {
         // It is unknown what a replica that may have lost its cache is missing. If no in-sync replica has a metadata
         // area, it is also unknown when any region changed.
         let tells = |l: &mirror_core::LegInit| l.meta && params.config.in_sync.contains(&l.replica);
-        if params.meta.as_ref().is_some_and(|meta| meta.reverted) {
+        let reverted_regions = self.reverted_regions(&params);
+        if let Some(meta) = params.meta.as_mut().filter(|meta| meta.reverted) {
+            meta.reverted_regions = reverted_regions;
             self.note_generations_reset(params.config.epoch);
         }
         if params.legs.iter().any(|l| l.changed) || !params.legs.iter().any(tells) {

@@ -15,10 +15,11 @@
 
 use std::collections::BTreeSet;
 
-use mirror_core::format::Superblock;
+use mirror_core::format::{RegionBits, Superblock};
 use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{
-    Checkpoint, Config, EngineIncarnation, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
+    Checkpoint, Config, EngineIncarnation, Epoch, Head, HeadId, Input, OpenParams, ReplicaId, RevertError, SnapshotId,
+    TreeVersion,
 };
 
 use crate::Rng;
@@ -28,7 +29,7 @@ use crate::faults::MS;
 use crate::history::History;
 use crate::model_bug::ModelBug;
 use crate::replica::Replica;
-use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, name, replica_id, replica_index};
+use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, layout, name, replica_id, replica_index};
 
 /// Time limit for updating the membership record.
 const WITHIN_NS: u64 = 200 * MS;
@@ -121,6 +122,19 @@ impl Replica {
         let carried = self.has_meta().then(|| self.superblock().is_some_and(carries) || hasty);
         self.heads.retain(|_, spare| !may_go(spare.of, epoch, carried));
         true
+    }
+
+    /// Returns the regions in which the served head differs from the former head that the superblock names.
+    fn compare_heads(&self, epoch: Epoch, regions: u32) -> Option<RegionBits> {
+        let stored = self.superblock()?.record.tree.head.map(|head| head.id);
+        let former = self.heads.get(&stored).filter(|spare| spare.of.left && self.epoch == epoch)?;
+        let mut differing = RegionBits::empty(regions);
+        for (lba, (old, new)) in (0..BLOCKS).zip(former.disk.blocks().iter().zip(self.media.blocks())) {
+            if old != new {
+                differing.insert(layout().region_of(lba));
+            }
+        }
+        Some(differing)
     }
 
     /// Removes injected corruption from all heads that the replica may still serve.
@@ -327,6 +341,27 @@ impl World {
         if let Some(r) = members.filter(|_| self.scenario.check_bits).find(other) {
             self.fail(format!("{me:?} serves head {wanted:?}, but member r{r} has {:?}", self.replicas[r].head));
         }
+    }
+
+    /// Returns the regions that an agent reports as changed by a revert: the exact difference on one replica, a superset,
+    /// or no response. The choice depends only on the seed and the epoch, so it consumes no random numbers.
+    pub(crate) fn reverted_regions(&self, params: &OpenParams) -> Option<RegionBits> {
+        // Runs with an injected bug get no response, which keeps the seeds that are known to reveal the bugs valid.
+        #[cfg(feature = "injected-bugs")]
+        if self.scenario.bug.is_some() {
+            return None;
+        }
+        let epoch = params.config.epoch;
+        let mut rng = Rng::salted(self.scenario.seed.rotate_left(17) ^ epoch.0);
+        let regions = params.meta.as_ref()?.inherited.len();
+        let witnesses = params.revert_witnesses().filter(|_| self.scenario.model_bug.is_none() && rng.permille(600));
+        let responses =
+            witnesses.filter_map(|replica| self.replicas[replica_index(replica)].compare_heads(epoch, regions));
+        let mut differing = responses.min_by_key(RegionBits::count)?;
+        if rng.permille(300) {
+            (0..regions).filter(|_| rng.permille(500)).for_each(|region| differing.insert(region));
+        }
+        Some(differing)
     }
 
     /// Checks that a newly recorded head exists on all in-sync replicas.

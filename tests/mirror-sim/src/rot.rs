@@ -13,6 +13,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mirror_core::format::{
+    Geometry, META_BLOCK_BYTES, PageId, ReplicaState, SumsArea, decode_page, decode_stamps, page_series, page_tag,
+};
 use mirror_core::{BlockRange, HostId, Input, IoId, LegError, LegId, Op, Payload, ReadToVerify, SumOptions};
 
 use crate::Rng;
@@ -69,6 +72,33 @@ pub(crate) fn sums(values: &[u64]) -> Arc<[u32]> {
 /// Removes injected corruption from values.
 pub(crate) fn clear_corruption(values: &mut [u64]) {
     values.iter_mut().for_each(|value| *value &= !CORRUPTION_BIT);
+}
+
+impl Replica {
+    /// Returns a block whose intact data differs from its checksum in a valid page. Like the agent, it ignores a
+    /// metadata area that the admitted engine has not written yet.
+    pub(crate) fn block_with_wrong_checksum(&self) -> Option<u64> {
+        let superblock = self.superblock().filter(|superblock| superblock.state != ReplicaState::Rebuilding)?;
+        let record = &superblock.record;
+        if record.epoch != self.epoch || record.tree.head.as_ref().map(|head| &head.id) != self.head.as_ref() {
+            return None;
+        }
+        let geometry = Geometry::new(record.size_blocks, superblock.region_blocks).ok()?;
+        let area = SumsArea::new(&geometry, SUM_BLOCKS);
+        let tag = page_tag(&superblock.volume, &record.lineage, &geometry, SUM_BLOCKS);
+        let read = |block: u64| self.meta.chunks(META_BLOCK_BYTES).nth(usize::try_from(block).ok()?);
+        let bits = self.bits(&geometry);
+        let stamps = decode_stamps(0, read(geometry.stamps_start())?);
+        (0..geometry.regions()).filter(|region| !bits.contains(*region)).find_map(|region| {
+            let stamp = stamps.get(region as usize).copied().flatten()?;
+            let page = read(area.page(region)).filter(|page| page_series(page) == superblock.page_series)?;
+            let stored = decode_page(&area, PageId { region, stamp, tag }, page)?;
+            let is_wrong = |(lba, stored): &(u64, u32)| {
+                *stored != 0 && *stored != sum(self.media.blocks()[*lba as usize] & !CORRUPTION_BIT)
+            };
+            (geometry.range_of(region).0..record.size_blocks).zip(stored).find(is_wrong).map(|(lba, _)| lba)
+        })
+    }
 }
 
 impl World {

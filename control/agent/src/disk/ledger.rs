@@ -1,9 +1,9 @@
 //! Admission of replicas and snapshots on one disk (space, rule 27; ADR 35).
 //!
 //! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of
-//! one, a previous head) is charged the clusters that it has allocated. An operation that raises the sum of these
-//! reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a standby volume
-//! reserves twice its size, and its other lvols are not charged.
+//! one, a metadata snapshot, a previous head) is charged the clusters that it has allocated. An operation that raises
+//! the sum of these reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a
+//! standby volume reserves twice its size, and its other lvols are not charged.
 //!
 //! On a journaled disk, snapshots must also leave enough metadata pages for every replica to be written in full.
 //!
@@ -77,6 +77,8 @@ pub enum Claim<'a> {
     /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
     /// dropped.
     Snapshot(&'a str),
+    /// A snapshot of the replica's metadata area takes over the clusters of that area.
+    MetadataSnapshot(&'a str),
     /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
     /// of the cluster size and of 1 MiB, because a source in SPDK's format sends no less.
     Copy(u64),
@@ -194,6 +196,11 @@ impl State {
             Claim::Snapshot(replica) => {
                 let head = self.replicas.get(replica).filter(|has| !has.standby).map(|has| &has.head);
                 ("the snapshot", lvols.iter().find(|lvol| Some(&lvol.name) == head).map_or(0, allocated))
+            }
+            Claim::MetadataSnapshot(replica) => {
+                let area = self.replicas.get(replica).filter(|has| !has.standby).map(|_| meta_lvol_name(replica));
+                let found = lvols.iter().find(|lvol| Some(&lvol.name) == area.as_ref());
+                ("the metadata snapshot", found.map_or(0, allocated))
             }
             Claim::Copy(most) => {
                 let unit = whole_clusters(signed(MIB), cluster);

@@ -28,6 +28,7 @@ mod owner;
 pub(crate) mod paths;
 mod peers;
 mod recover;
+mod reverted;
 mod stats;
 mod trim;
 

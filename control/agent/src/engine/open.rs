@@ -57,7 +57,7 @@ use super::peers::Peers;
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror};
 use crate::replica::{DesiredHead, Promotion};
-use crate::rpc::{CreateMirror, LegParams};
+use crate::rpc::{CreateMirror, LegParams, code};
 use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
 
@@ -509,7 +509,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     // A write-intent bit is durable before the data, and is cleared only after a flush. Without one, no write was lost.
     let was_flushed = params.meta.as_ref().is_some_and(|meta| meta.inherited.count() == 0);
     let hosts_must_detach = params.hosts_must_detach && !was_durable && !was_flushed;
-    let mirror = CreateMirror {
+    let reverted_regions = super::reverted::changed_regions(&attempt.peers, &desired, params).await;
+    let mut mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),
         uuid: build::mirror_uuid(&desired.uuid),
         block_size: params.block_size,
@@ -521,6 +522,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         dirty_regions: params.meta.as_ref().map(|meta| BASE64.encode(meta.inherited.to_bytes())),
         served_epoch: params.meta.as_ref().and_then(|meta| meta.served).map(|epoch| epoch.0),
         reverted: params.meta.as_ref().is_some_and(|meta| meta.reverted),
+        reverted_regions: reverted_regions.map(|regions| BASE64.encode(regions.to_bytes())),
         outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
         flushed: params.flushed,
         hosts_must_detach,
@@ -532,7 +534,14 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             ..CreateOptions::default()
         },
     };
-    attempt.plane.client.addax_mirror_create(&mirror).await?;
+    match attempt.plane.client.addax_mirror_create(&mirror).await {
+        // An older engine image rejects the parameter. Without it, every region gets a new generation.
+        Err(error) if error.code() == Some(code::INVALID_PARAMS) && mirror.reverted_regions.is_some() => {
+            mirror.reverted_regions = None;
+            attempt.plane.client.addax_mirror_create(&mirror).await?;
+        }
+        created => created?,
+    }
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);

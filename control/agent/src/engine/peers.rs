@@ -39,10 +39,11 @@ pub struct Peers {
     channels: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
-/// Awaits a read-only call to another agent. Every failure is temporary.
+/// Awaits a read-only call to another agent. Every failure other than corruption is temporary.
 async fn query<T>(call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>) -> Result<T, AgentError> {
     match tokio::time::timeout(CALL_DEADLINE, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) if status.code() == Code::DataLoss => Err(AgentError::Damaged(status.message().to_owned())),
         Ok(Err(status)) => Err(AgentError::Unavailable(status.message().to_owned())),
         Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
     }
@@ -139,9 +140,29 @@ impl Peers {
             snapshot: request.snapshot.to_string(),
             epoch: request.epoch,
             engine_incarnation: request.instance,
+            checksums: request.checksums,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
+    }
+
+    /// Starts or polls the verification of a snapshot for the revert that creates `head`. Returns whether it has finished.
+    ///
+    /// # Errors
+    /// [`AgentError::Damaged`] if the snapshot is corrupt on the replica.
+    pub(crate) async fn verify_for_revert(
+        &self,
+        member: &DesiredMember,
+        snapshot: Uuid,
+        head: Uuid,
+    ) -> Result<bool, AgentError> {
+        if self.is_local(&member.replica) {
+            return self.local.verify_for_revert(&member.replica, snapshot, head).await;
+        }
+        let name = member.replica.clone();
+        let request = pb::VerifySnapshotRequest { name, snapshot: snapshot.to_string(), head: head.to_string() };
+        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        Ok(query(client.verify_snapshot(request)).await?.finished)
     }
 
     /// Creates a new head from a snapshot on a replica.
@@ -221,21 +242,21 @@ impl Peers {
         sent.map(tonic::Response::into_inner).map_err(|status| AgentError::Unavailable(status.message().to_owned()))
     }
 
-    /// Computes the checksums of a byte range of a replica's snapshot.
+    /// Returns the computed and the stored checksums of a byte range of a replica's snapshot.
     pub(crate) async fn hash_snapshot(
         &self,
         holder: &Holder,
         snapshot: Uuid,
         offset: u64,
         length: usize,
-    ) -> Result<Vec<u32>, AgentError> {
+    ) -> Result<pb::HashSnapshotResponse, AgentError> {
         if self.is_local(&holder.replica) {
-            return self.local.hash(&holder.replica, Some(snapshot), offset, length).await;
+            return self.local.hash_snapshot(&holder.replica, snapshot, offset, length).await;
         }
         let name = holder.replica.clone();
         let request = pb::HashSnapshotRequest { name, snapshot: snapshot.to_string(), offset, length: length as u32 };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        Ok(query(client.hash_snapshot(request)).await?.checksums)
+        query(client.hash_snapshot(request)).await
     }
 
     /// Lists the clusters in which a replica's snapshot may differ from a base or from zeroes. Returns the batch that
@@ -251,8 +272,26 @@ impl Peers {
         }
         let name = holder.replica.clone();
         let base = base.map(|base| base.to_string()).unwrap_or_default();
-        let request = pb::CompareSnapshotsRequest { name, snapshot: snapshot.to_string(), base, first_byte };
+        let request =
+            pb::CompareSnapshotsRequest { name, snapshot: snapshot.to_string(), base, first_byte, heads_at_epoch: 0 };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        query(client.compare_snapshots(request)).await
+    }
+
+    /// Lists the clusters in which a revert may have changed a replica that was activated in `epoch`. Returns the batch
+    /// that starts at `first_byte`.
+    pub(crate) async fn compare_heads(
+        &self,
+        member: &DesiredMember,
+        epoch: u64,
+        first_byte: u64,
+    ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
+        if self.is_local(&member.replica) {
+            return self.local.compare_heads(&member.replica, epoch, first_byte).await;
+        }
+        let name = member.replica.clone();
+        let request = pb::CompareSnapshotsRequest { name, first_byte, heads_at_epoch: epoch, ..Default::default() };
+        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.compare_snapshots(request)).await
     }
 

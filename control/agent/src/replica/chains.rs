@@ -35,12 +35,27 @@ const SAVE_PROGRESS_BYTES: u64 = 256 << 20;
 /// A transfer's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
 const STEPS: u64 = 20;
 
-/// The lvols of a snapshot and its base.
+/// The lvol of a snapshot or a head, and that of its base.
 #[derive(Debug)]
 pub(super) struct Located {
     pub(super) disk: Arc<ReadyDisk>,
     pub(super) lvol: String,
     pub(super) base: Option<String>,
+}
+
+impl Located {
+    /// Returns the batch of differing clusters that starts at byte `first`.
+    pub(super) async fn compare(self, first: u64) -> Result<pb::CompareSnapshotsResponse, AgentError> {
+        let Self { disk, lvol, base } = self;
+        let cluster_bytes = disk.cluster_bytes.max(1);
+        let found = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first / cluster_bytes).await?;
+        Ok(pb::CompareSnapshotsResponse {
+            cluster_bytes,
+            clusters: found.differing_clusters,
+            next_byte: found.next_cluster.saturating_mul(cluster_bytes),
+            size_bytes: found.clusters.saturating_mul(cluster_bytes),
+        })
+    }
 }
 
 impl Owner {
@@ -174,6 +189,7 @@ impl Owner {
         if !part.whole {
             // An existing snapshot of that name is invalid, because it was taken after its request had timed out.
             let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, &part.snapshot));
+            super::merge::delete_now(&disk, &self.metadata_snapshot(&disk, &part.snapshot)).await?;
             super::merge::delete_now(&disk, &alias).await?;
             self.save_part(Some(Part { whole: true, ..part.clone() })).await?;
         }
@@ -196,7 +212,7 @@ impl Owner {
         tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");
         client.bdev_lvol_delete(&part.lvol.to_string()).await?;
         if part.base.is_some() {
-            self.reshaping.copied(name);
+            self.reshaping.check(name);
         }
         self.measure_disk();
         Ok(())

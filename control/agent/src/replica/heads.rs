@@ -20,6 +20,7 @@ use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
 
+use super::chains::Located;
 use super::owner::Owner;
 use super::permit::read_superblock;
 use super::{DesiredHead, HeadRequest};
@@ -82,7 +83,31 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epo
     Ok(true)
 }
 
+/// Returns the head that the replica's superblock names, or `None` if there is no superblock.
+async fn stored_head(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Option<String>, AgentError> {
+    let superblock = read_superblock(disk, record).await?;
+    Ok(superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string()).unwrap_or_default()))
+}
+
 impl Owner {
+    /// Locates the served head, and as its base the former head that the superblock names. The region generations
+    /// describe that head.
+    pub(super) async fn locate_heads(&mut self, epoch: u64) -> Result<Located, AgentError> {
+        let served = self.locate_head()?;
+        let record = self.known_record()?.clone();
+        if record.activated_epoch != epoch {
+            let text = format!("replica '{}' has admitted epoch {}, not {epoch}", self.name, record.activated_epoch);
+            return Err(AgentError::Superseded(text));
+        }
+        let stored = stored_head(&served.disk, &record).await?;
+        let former = record.heads.iter().find(|spare| spare.left && Some(&spare.head) == stored.as_ref());
+        let Some(former) = former.and_then(|spare| spare.lvol) else {
+            let text = format!("the superblock of replica '{}' names none of its former heads", self.name);
+            return Err(AgentError::Forbidden(text));
+        };
+        Ok(Located { base: Some(former.to_string()), ..served })
+    }
+
     /// Creates a head from a snapshot.
     pub(super) async fn prepare_head(&mut self, request: &HeadRequest) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
@@ -157,8 +182,7 @@ impl Owner {
         let is_head_confirmed = match &record.meta {
             Some(_) => {
                 // An unreadable superblock does not confirm the head.
-                let superblock = read_superblock(&disk, &record).await.unwrap_or_default();
-                let head = superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string()).unwrap_or_default());
+                let head = stored_head(&disk, &record).await.unwrap_or_default();
                 Some(head.as_ref() == Some(&record.head))
             }
             None => None,

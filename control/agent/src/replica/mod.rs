@@ -20,6 +20,7 @@ mod grow;
 mod heads;
 mod label;
 mod merge;
+mod metadata_snapshots;
 mod owner;
 mod permit;
 mod restore;
@@ -158,6 +159,8 @@ pub struct SnapshotRequest {
     pub epoch: u64,
     /// The engine's instance.
     pub instance: String,
+    /// Whether the engine keeps checksums, which the replica then preserves with the snapshot.
+    pub checksums: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -461,16 +464,23 @@ impl Replicas {
         first: u64,
     ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
         let handle = self.owner(name)?;
-        let Located { disk, lvol, base } =
-            call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
-        let cluster_bytes = disk.cluster_bytes.max(1);
-        let found = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first / cluster_bytes).await?;
-        Ok(pb::CompareSnapshotsResponse {
-            cluster_bytes,
-            clusters: found.differing_clusters,
-            next_byte: found.next_cluster.saturating_mul(cluster_bytes),
-            size_bytes: found.clusters.saturating_mul(cluster_bytes),
-        })
+        call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?.compare(first).await
+    }
+
+    /// Lists the clusters in which the served head may differ from the former head that the replica's superblock names.
+    /// Returns one batch, starting at byte `first`.
+    ///
+    /// # Errors
+    /// [`AgentError::Superseded`] unless the replica was last activated in `epoch`; [`AgentError::Forbidden`] if it has
+    /// no such head.
+    pub async fn compare_heads(
+        &self,
+        name: &str,
+        epoch: u64,
+        first: u64,
+    ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
+        let handle = self.owner(name)?;
+        call_owner(&handle, |reply| Command::LocateHeads { epoch, reply }).await?.compare(first).await
     }
 
     /// Exports a snapshot of a replica, or its head, read-only for a backup job. The export does not delay the deletion

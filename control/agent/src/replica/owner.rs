@@ -85,6 +85,7 @@ pub(super) enum Command {
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
     Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
     LocateHead { reply: Reply<Located> },
+    LocateHeads { epoch: u64, reply: Reply<Located> },
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
 }
 
@@ -311,6 +312,9 @@ impl Owner {
             }
             Command::LocateHead { reply } => {
                 let _ = reply.send(self.locate_head());
+            }
+            Command::LocateHeads { epoch, reply } => {
+                let _ = reply.send(self.locate_heads(epoch).await);
             }
             Command::Locate { snapshot, base, reply } => {
                 let _ = reply.send(self.locate(&snapshot, base.as_ref()));
@@ -643,6 +647,10 @@ impl Owner {
         export::drain_all(&plane, &self.name).await?;
         // Measure while no host is admitted, so that no older engine can renew its read lease afterwards.
         let idle_ns = export::idle_ns(&plane, &self.name).await;
+        if !changes && next.head != record.head && !record.is_fresh() {
+            // The replica missed a revert. Its rebuild writes blocks that the head's parent may already have.
+            self.reshaping.check(next.data_name().to_owned());
+        }
         let is_new = next != record;
         if is_new {
             self.save(next).await?;

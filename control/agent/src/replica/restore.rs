@@ -32,7 +32,7 @@ pub(super) fn replica_names(lvols: &[Lvol]) -> BTreeSet<String> {
     candidates.filter(is_replica).map(str::to_owned).collect()
 }
 
-/// Whether an lvol is the data, the metadata area, a head or a snapshot of a replica.
+/// Whether an lvol is the data, the metadata area, a head, a snapshot or a metadata snapshot of a replica.
 pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
     let meta = meta_lvol_name(replica);
     let prefixes = lvol_prefixes(replica);

@@ -1,7 +1,7 @@
 //! Takes, deletes and lists the snapshots of a replica.
 //!
 //! A snapshot is a separate lvol, named after the replica and the snapshot's UUID. The replica's lvol keeps its name
-//! and identity, and becomes a clone of the snapshot. The metadata area has no snapshots.
+//! and identity, and becomes a clone of the snapshot. See `metadata_snapshots` for its checksums.
 //!
 //! *Invariants.*
 //! - Only the admitted engine can take a snapshot. Late requests of an older engine are rejected.
@@ -26,7 +26,7 @@ use super::owner::Owner;
 use crate::disk::{Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::{ReplicaRecord, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
+use crate::state::{ReplicaRecord, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
 
 /// The snapshot list that the owner reports.
 #[derive(Debug, Default)]
@@ -54,6 +54,11 @@ impl Owner {
         {
             tracing::warn!(replica = %self.name, %error, "cannot finish interrupted snapshot copies yet");
         }
+        if let Ok(disk) = self.require_disk()
+            && let Err(error) = self.reconcile_metadata_snapshots(&disk).await
+        {
+            tracing::warn!(replica = %self.name, %error, "cannot check the metadata snapshots");
+        }
         let listed = self.list_snapshots().await;
         let retained = self.retained_bytes().await;
         match listed.and_then(|snapshots| Ok((snapshots, retained?))) {
@@ -79,22 +84,33 @@ impl Owner {
             return Err(AgentError::Exists(conflict()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
-        let _grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
+        let grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
         let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
         let uuid = taken
             .map_err(|error| if error.is_already_exists() { AgentError::Exists(conflict()) } else { error.into() })?;
+        drop(grant);
+        if request.checksums {
+            self.take_metadata_snapshot(&disk, &request.snapshot).await?;
+        }
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
     }
 
     /// Performs one step of a deletion; see [`delete_step`].
-    pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid, first: u64) -> Result<Option<u64>, AgentError> {
+    pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid, mut first: u64) -> Result<Option<u64>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?.clone();
         self.data_lvol(&record)?;
         // A partial copy of the snapshot, or one based on it, would block the deletion.
         if record.part.is_some_and(|part| part.snapshot == *snapshot || part.base == Some(*snapshot)) {
             self.discard_part(&disk).await?;
+        }
+        let checksums = self.metadata_snapshot(&disk, snapshot);
+        if disk.plane.client.find_bdev(&checksums).await?.is_some() {
+            if let Some(next) = delete_step(&disk, &checksums, first).await? {
+                return Ok(Some(next));
+            }
+            first = 0;
         }
         if self.retain_if_shared(&disk, snapshot).await? {
             return Ok(None);
@@ -139,6 +155,8 @@ impl Owner {
         for lvol in client.lvols_of(&disk.store).await? {
             if part_of_lvol(&self.name, &lvol.name).is_some() {
                 client.bdev_lvol_delete(&lvol.uuid.to_string()).await?;
+            } else if meta_snapshot_of_lvol(&self.name, &lvol.name).is_some() {
+                delete_now(disk, &lvol.uuid.to_string()).await?;
             }
         }
         let mut left = self.find_snapshots(disk).await?.len();

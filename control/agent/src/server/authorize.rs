@@ -39,6 +39,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "DeleteReplicaSnapshot"
                 | "SendSnapshot"
                 | "HashSnapshot"
+                | "VerifySnapshot"
                 | "CompareSnapshots"
         ),
         Identity::CsiController => method == "CompareSnapshots",
@@ -84,6 +85,7 @@ mod tests {
             ("Replicas/DeleteReplica", "yyy---"),
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/HashSnapshot", "yyyy--"),
+            ("Replicas/VerifySnapshot", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyyyy-"),
             ("Backups/RunJob", "yyy---"),
             ("Backups/UploadImage", "------"),

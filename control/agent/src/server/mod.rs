@@ -206,12 +206,12 @@ impl pb::replicas_server::Replicas for Services {
     }
 
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {
-        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation } = request.into_inner();
+        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation, checksums } = request.into_inner();
         let snapshot = match parse_snapshot(&snapshot) {
             Ok(snapshot) => snapshot,
             Err(error) => return answer(Err(error)),
         };
-        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation };
+        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation, checksums };
         answer(self.replicas.snapshot(&name, request).await)
     }
 
@@ -262,15 +262,26 @@ impl pb::replicas_server::Replicas for Services {
     async fn hash_snapshot(&self, request: Request<pb::HashSnapshotRequest>) -> Answer<pb::HashSnapshotResponse> {
         let pb::HashSnapshotRequest { name, snapshot, offset, length } = request.into_inner();
         let hashed =
-            async { self.replicas.hash(&name, Some(parse_snapshot(&snapshot)?), offset, length as usize).await };
-        answer(hashed.await.map(|checksums| pb::HashSnapshotResponse { checksums }))
+            async { self.replicas.hash_snapshot(&name, parse_snapshot(&snapshot)?, offset, length as usize).await };
+        answer(hashed.await)
+    }
+
+    async fn verify_snapshot(&self, request: Request<pb::VerifySnapshotRequest>) -> Answer<pb::VerifySnapshotResponse> {
+        let pb::VerifySnapshotRequest { name, snapshot, head } = request.into_inner();
+        let verified = async {
+            self.replicas.verify_for_revert(&name, parse_snapshot(&snapshot)?, parse_uuid("head", &head)?).await
+        };
+        answer(verified.await.map(|finished| pb::VerifySnapshotResponse { finished }))
     }
 
     async fn compare_snapshots(
         &self,
         request: Request<pb::CompareSnapshotsRequest>,
     ) -> Answer<pb::CompareSnapshotsResponse> {
-        let pb::CompareSnapshotsRequest { name, snapshot, base, first_byte } = request.into_inner();
+        let pb::CompareSnapshotsRequest { name, snapshot, base, first_byte, heads_at_epoch } = request.into_inner();
+        if heads_at_epoch != 0 {
+            return answer(self.replicas.compare_heads(&name, heads_at_epoch, first_byte).await);
+        }
         let compared = async {
             self.replicas.compare_snapshots(&name, (parse_snapshot(&snapshot)?, parse_base(&base)?), first_byte).await
         };

@@ -50,6 +50,8 @@ const SNAPSHOT_INFIX: &str = "-snap-";
 const HEAD_INFIX: &str = "-head-";
 /// Separates the replica name from the UUID in the name of a partially copied snapshot.
 const PART_INFIX: &str = "-part-";
+/// Separates the replica name from the snapshot's UUID in the name of a metadata snapshot.
+const META_SNAPSHOT_INFIX: &str = "-meta-";
 /// Maximum length of an lvol name.
 const LVOL_NAME_MAX: usize = 63;
 
@@ -84,10 +86,11 @@ pub fn head_lvol_name(replica: &str, head: &Uuid) -> String {
     format!("{}{}", lvol_prefix(replica, HEAD_INFIX), head.simple())
 }
 
-/// Returns the name prefixes of a replica's snapshots, heads and partial copies. A UUID follows each prefix.
+/// Returns the name prefixes of a replica's snapshots, heads, partial copies and metadata snapshots. A UUID follows each
+/// prefix.
 #[must_use]
-pub fn lvol_prefixes(replica: &str) -> [String; 3] {
-    [SNAPSHOT_INFIX, HEAD_INFIX, PART_INFIX].map(|infix| lvol_prefix(replica, infix))
+pub fn lvol_prefixes(replica: &str) -> [String; 4] {
+    [SNAPSHOT_INFIX, HEAD_INFIX, PART_INFIX, META_SNAPSHOT_INFIX].map(|infix| lvol_prefix(replica, infix))
 }
 
 /// Returns the head's UUID if the lvol is a head of this replica created by a revert.
@@ -124,6 +127,18 @@ pub fn is_part_lvol(lvol: &str) -> bool {
 #[must_use]
 pub fn snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&snapshot_lvol_prefix(replica))?.parse().ok()
+}
+
+/// Returns the name of the snapshot of a replica's meta lvol that holds the checksums of a snapshot.
+#[must_use]
+pub fn meta_snapshot_lvol_name(replica: &str, snapshot: &Uuid) -> String {
+    format!("{}{}", lvol_prefix(replica, META_SNAPSHOT_INFIX), snapshot.simple())
+}
+
+/// Returns the snapshot's UUID if the lvol is a metadata snapshot of this replica.
+#[must_use]
+pub fn meta_snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
+    lvol.strip_prefix(&lvol_prefix(replica, META_SNAPSHOT_INFIX))?.parse().ok()
 }
 
 /// The metadata area of a replica: a small, separate lvol that the engine uses.

@@ -551,6 +551,8 @@ impl FakeState {
             }
             "addax_lvol_prepare_delete" => Err((-32601, "Method not found".to_owned())),
             "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
+            // Every cluster of the lvol counts as shared.
+            "addax_lvol_flatten" => Ok(json!({"next_cluster": params["max_clusters"]})),
             "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,
             "addax_mirror_set_replica_count" | "addax_set_rebuild_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
@@ -686,7 +688,7 @@ impl FakeState {
                 for store in self.bases.values().filter_map(|path| disks.get(path)) {
                     all.extend(store.lvols.iter().map(|(name, lvol)| {
                         json!({"name": name, "uuid": lvol.uuid, "num_allocated_clusters": lvol.clusters,
-                            "is_snapshot": name.contains("-snap-"),
+                            "is_snapshot": name.contains("-snap-") || name.contains("-meta-"),
                             "lvs": {"uuid": store.uuid, "name": store.name}})
                     }));
                 }

@@ -140,6 +140,7 @@ impl Agents {
                     message: status.message(),
                     over: status.code() == Code::FailedPrecondition,
                     no_space: status.code() == Code::ResourceExhausted,
+                    corrupt: status.code() == Code::DataLoss,
                 };
                 self.store.agent_call_failed(node, &target, refusal, Timestamp::now());
                 Err(CallError::Refused { node: node.to_owned(), status: Box::new(status) })

@@ -108,6 +108,8 @@ pub(crate) struct Refusal<'a> {
     pub(crate) over: bool,
     /// A disk has too little space for it.
     pub(crate) no_space: bool,
+    /// The data that it needs is corrupt.
+    pub(crate) corrupt: bool,
 }
 
 /// A change to an agent's state.
@@ -343,8 +345,9 @@ impl Datastore {
         };
         view.failures.retain(|other, _| !is_older(other));
         failures.retain(|(_, other), _| !is_older(other));
-        let Refusal { message, over, no_space } = refusal;
-        view.failures.insert(target.clone(), CallFailure { message: message.to_owned(), retry_at, over, no_space });
+        let Refusal { message, over, no_space, corrupt } = refusal;
+        view.failures
+            .insert(target.clone(), CallFailure { message: message.to_owned(), retry_at, over, no_space, corrupt });
         drop(state);
         self.wake(AgentInstance::of(target).keys(node));
     }
@@ -492,7 +495,12 @@ mod tests {
         let retry_at = |store: &Datastore| store.read(|observed| observed.agents["n1"].failures[&target()].retry_at);
         let mut delays = Vec::new();
         for _ in 0..10 {
-            store.agent_call_failed("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
+            store.agent_call_failed(
+                "n1",
+                &target(),
+                Refusal { message: "no", over: false, no_space: false, corrupt: false },
+                at(0),
+            );
             delays.push(retry_at(&store).duration_since(at(0)).as_millis());
         }
         assert_eq!(delays[..3], [500, 1000, 2000]);
@@ -500,7 +508,12 @@ mod tests {
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
         store.agent_call_succeeded("n1", &target(), mark, None);
         assert!(store.read(|observed| observed.agents["n1"].failures.is_empty()));
-        store.agent_call_failed("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
+        store.agent_call_failed(
+            "n1",
+            &target(),
+            Refusal { message: "no", over: false, no_space: false, corrupt: false },
+            at(0),
+        );
         assert_eq!(retry_at(&store).duration_since(at(0)).as_millis(), 500);
     }
 

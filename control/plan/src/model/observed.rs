@@ -199,6 +199,8 @@ pub struct CallFailure {
     pub over: bool,
     /// The agent rejected the call because a disk has too little space.
     pub no_space: bool,
+    /// The agent rejected the call because the data that it needs is corrupt.
+    pub corrupt: bool,
 }
 
 /// The desired configuration of a disk, as sent to an agent. Sizes are in bytes.

@@ -328,7 +328,13 @@ impl Part for AgentBuilder {
 pub(crate) struct FailurePart(String, CallTarget, CallFailure);
 
 pub(crate) fn failure(node: &str, target: CallTarget, message: &str, retry_at: i64) -> FailurePart {
-    let failure = CallFailure { message: message.to_owned(), retry_at: at(retry_at), over: false, no_space: false };
+    let failure = CallFailure {
+        message: message.to_owned(),
+        retry_at: at(retry_at),
+        over: false,
+        no_space: false,
+        corrupt: false,
+    };
     FailurePart(node.to_owned(), target, failure)
 }
 

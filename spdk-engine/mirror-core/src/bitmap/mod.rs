@@ -163,14 +163,20 @@ impl Bitmap {
         self.stamps.by_number = from.stamps.by_number;
     }
 
+    /// Takes over the checksums of a smaller volume with the same region size, and the generations that validate their
+    /// pages. Regions whose page must be written become active.
+    pub(crate) fn keep_checksums(&mut self, earlier: &mut Self, now: Nanos) {
+        let Some(mut sums) = earlier.sums.take() else { return };
+        // The new generation keeps later writes from validating a page on a replica that now has no space for pages.
+        self.stamps.keep(&earlier.stamps);
+        let unsaved = sums.expand(&self.geometry);
+        self.sums = Some(sums);
+        unsaved.into_iter().for_each(|region| self.activate(region, now));
+    }
+
     /// Assigns the current generation to all dirty regions.
     pub(crate) fn stamp_inherited(&mut self) {
         self.inherited.iter().for_each(|region| self.stamps.stamp(region));
-    }
-
-    /// Assigns the current generation to all regions after a revert.
-    pub(crate) fn stamp_all(&mut self) {
-        (0..self.geometry.regions()).for_each(|region| self.stamps.stamp(region));
     }
 
     /// Starts a new generation because the record or the set of written legs has changed (rule 9).
@@ -277,19 +283,23 @@ impl Bitmap {
         self.activate_ahead(range, now);
         for region in range.0..=range.1 {
             if self.place(region).is_none() {
-                self.bits.insert(region);
-                // The old generation is saved before `stamp` replaces it, because the on-disk checksum page still
-                // carries it.
-                let before = self.stamps.get(region);
-                self.stamps.stamp(region);
-                if let Some(sums) = &mut self.sums {
-                    sums.heat(region, before, self.stamps.get(region));
-                }
-                self.insert_pending(region, now);
+                self.activate(region, now);
             }
         }
         // Counted last, because only regions that are already in the table are counted.
         self.count_write(range, now);
+    }
+
+    /// Sets the bit and the generation of a cold region.
+    fn activate(&mut self, region: u32, now: Nanos) {
+        self.bits.insert(region);
+        // The old generation is saved before `stamp` replaces it, because the on-disk checksum page still carries it.
+        let before = self.stamps.get(region);
+        self.stamps.stamp(region);
+        if let Some(sums) = &mut self.sums {
+            sums.heat(region, before, self.stamps.get(region));
+        }
+        self.insert_pending(region, now);
     }
 
     /// Adds the entry of a region whose bit and generation have just been set in memory.

@@ -360,6 +360,14 @@ impl Mirror {
         self.legs.iter().filter(|l| l.role == Role::Member).filter_map(usable).all(LegMeta::has_bits)
     }
 
+    /// Whether every in-sync replica has a superblock of this engine, and the bitmap as it is in memory.
+    pub(crate) fn members_have_current_bitmap(&self) -> bool {
+        let Some(bitmap) = &self.bitmap else { return true };
+        let is_current = |(block, copy): (u32, &BlockCopy)| copy.durable >= bitmap.version(block);
+        let mut areas = self.legs.iter().filter(is_staying).filter_map(usable);
+        areas.all(|m| m.is_synced() && (0u32..).zip(&m.blocks).all(is_current))
+    }
+
     /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). Having them once is enough,
     /// because the target is an expected leg, and writes wait until later metadata changes are durable on it.
     pub(crate) fn may_join(&self, leg: &Leg) -> bool {

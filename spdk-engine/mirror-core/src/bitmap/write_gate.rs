@@ -48,6 +48,8 @@ pub(crate) struct Marks {
     number: u32,
     /// The round has regions to clear.
     clears: bool,
+    /// The round has given its regions a new generation.
+    renewed: bool,
     /// The round's checkpoint, once it has begun.
     checkpoint: Option<Phase>,
     /// Time of the next scan for idle regions.
@@ -221,6 +223,7 @@ impl Mirror {
             }
             self.marks.round = Some((LegMask::EMPTY, LegMask::EMPTY));
             self.marks.number = self.marks.number.wrapping_add(1);
+            self.marks.renewed = false;
             self.begin_checkpoint();
         }
         self.move_round(out);
@@ -229,12 +232,14 @@ impl Mirror {
     /// Selects the regions whose bits are to be cleared now. Returns `false` if there are none.
     fn cool_regions(&mut self) -> bool {
         let fails = self.broken().next().is_some();
+        let for_snapshot = self.snapshot_awaits_pages();
         let Some(bitmap) = self.bitmap.as_mut() else { return false };
         let due = self.marks.check_at.is_some_and(|at| at <= self.now);
         let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && bitmap.is_crowded());
-        // Checksum pages must be written before a close.
+        // Checksum pages must be written before a close or a snapshot.
         let closes = self.life == Lifecycle::Draining && self.host.is_empty() && bitmap.sums.is_some() && !fails;
-        if !(crowded || closes || (due && self.life == Lifecycle::Running)) {
+        let all = closes || for_snapshot;
+        if !(crowded || all || (due && self.life == Lifecycle::Running)) {
             return false;
         }
         let idle = self.options.clear_idle_ns;
@@ -243,7 +248,7 @@ impl Mirror {
             let next = bitmap.oldest_idle(idle);
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
         }
-        let until = if closes { self.now } else { self.now.saturating_sub(idle) };
+        let until = if all { self.now } else { self.now.saturating_sub(idle) };
         bitmap.cool(until, crowded) > 0
     }
 
@@ -293,6 +298,14 @@ impl Mirror {
         }
         self.meta.pump = true;
         self.rescan = true;
+    }
+
+    /// Invalidates the earlier checksum pages of the round's regions, after a leg could not overwrite one of them. Once
+    /// per round suffices, because a region that is written again leaves the round.
+    pub(crate) fn renew_round(&mut self) {
+        if !std::mem::replace(&mut self.marks.renewed, true) {
+            self.advance_stamps();
+        }
     }
 
     /// Abandons the round. No bit is cleared, and the regions stay active.

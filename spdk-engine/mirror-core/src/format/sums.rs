@@ -5,13 +5,16 @@
 //! | 0..4 | CRC of the rest of the page |
 //! | 4..8 | region |
 //! | 8..16 | generation of the region when the page was written |
-//! | 16..20 | tag of the volume, lineage and layout ([`page_tag`]) |
+//! | 16..20 | tag of the volume, lineage and region size ([`page_tag`]) |
 //! | 20..24 | number of checksums |
 //! | 24..28 | series, which must match the replica's superblock |
 //! | 32.. | checksums of 4 bytes; 0 means unknown |
 //!
 //! A page occupies whole metadata blocks, so writing it needs no read-modify-write. It is valid only while its region
 //! has the same generation. The area follows the region generations and is optional.
+//!
+//! Pages are numbered from the start of the metadata device, so that an expansion does not move them. The first few would
+//! overlap the structures before the area. These *displaced* pages follow the others instead.
 
 use super::{Geometry, META_BLOCK_BYTES, Stamp, array, put, u32_at, u64_at};
 use crate::membership::record::{Lineage, VolumeId};
@@ -36,12 +39,13 @@ pub fn sum_blocks(block_size: u32) -> u32 {
 /// Layout of the checksum area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SumsArea {
-    start: u64,
+    /// Number of page positions that the bitmap and the generations occupy.
+    reserved: u32,
     regions: u32,
     /// Number of checksums per region.
     pub(crate) per_region: u32,
     /// Size of a page in metadata blocks.
-    pub(crate) page_blocks: u32,
+    pub page_blocks: u32,
 }
 
 impl SumsArea {
@@ -52,19 +56,27 @@ impl SumsArea {
         let per_region = per_region.unwrap_or(u32::MAX / 8);
         let bytes = HEADER + per_region as usize * SUM_BYTES;
         let page_blocks = u32::try_from(bytes.div_ceil(META_BLOCK_BYTES)).unwrap_or(u32::MAX);
-        Self { start: geometry.blocks(), regions: geometry.regions(), per_region, page_blocks }
+        let reserved = u32::try_from(geometry.blocks().div_ceil(u64::from(page_blocks))).unwrap_or(u32::MAX);
+        Self { reserved, regions: geometry.regions(), per_region, page_blocks }
+    }
+
+    /// Returns the number of regions, from the first on, whose pages are displaced.
+    #[must_use]
+    pub fn displaced(&self) -> u32 {
+        self.reserved.min(self.regions)
     }
 
     /// The first meta block of a region's page.
     #[must_use]
     pub fn page(&self, region: u32) -> u64 {
-        self.start + u64::from(region) * u64::from(self.page_blocks)
+        let first = if region < self.reserved { self.regions.max(self.reserved) } else { 0 };
+        (u64::from(first) + u64::from(region)) * u64::from(self.page_blocks)
     }
 
     /// Returns the end of the area, which is the size in blocks that the metadata device needs to store checksums.
     #[must_use]
     pub fn end(&self) -> u64 {
-        self.page(self.regions)
+        (u64::from(self.reserved) + u64::from(self.regions)) * u64::from(self.page_blocks)
     }
 }
 
@@ -79,10 +91,10 @@ pub struct PageId {
     pub tag: u32,
 }
 
-/// Returns a tag that identifies the volume, lineage and layout. Generations are comparable only if these match.
+/// Returns a tag that identifies the volume, lineage and region size. Generations are comparable only if these match.
 #[must_use]
 pub fn page_tag(volume: &VolumeId, lineage: &Lineage, geometry: &Geometry, sum_blocks: u32) -> u32 {
-    let text = format!("{volume}/{lineage}/{}/{}/{sum_blocks}", geometry.size_blocks(), geometry.region_blocks());
+    let text = format!("{volume}/{lineage}/{}/{sum_blocks}", geometry.region_blocks());
     crc_fast::crc32_iscsi(text.as_bytes())
 }
 
@@ -157,6 +169,23 @@ mod tests {
         page[600] ^= 1;
         assert_eq!(decode_page(&area, id, &page), None);
         assert_eq!(decode_page(&area, id, &[]), None);
+    }
+
+    #[test]
+    fn pages_fill_their_area_and_only_displaced_ones_move_in_an_expansion() {
+        for region_blocks in [256, 2048] {
+            let layout = |regions: u64| Geometry::new(regions * region_blocks, region_blocks).unwrap();
+            let larger = SumsArea::new(&layout(9000), 1);
+            for geometry in [1, 3, 4, 5, 505, 4000].map(layout) {
+                let area = SumsArea::new(&geometry, 1);
+                let size = u64::from(area.page_blocks);
+                let mut pages: Vec<u64> = (0..geometry.regions()).map(|region| area.page(region)).collect();
+                assert!((larger.displaced()..geometry.regions()).all(|r| area.page(r) == larger.page(r)));
+                pages.sort_unstable();
+                let start = geometry.blocks().next_multiple_of(size);
+                assert!(pages.into_iter().eq((start..area.end()).step_by(size as usize)), "{geometry:?}");
+            }
+        }
     }
 
     #[test]

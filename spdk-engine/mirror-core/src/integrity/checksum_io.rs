@@ -21,15 +21,15 @@
 //! flight stays active, and its page is written again.
 //!
 //! *Failures.* A leg whose metadata area is too small for pages is skipped. An unreadable page is invalid. A leg that
-//! fails to write a page is ejected, unless it is out of space. In that case the page's blocks were never allocated, so
-//! they cannot hold an outdated page. If the last in-sync replica fails, no bit is cleared and no region becomes active
-//! until its metadata area recovers.
+//! fails to write a page is ejected, unless it is out of space. In that case it may keep an outdated page that it shares
+//! with a snapshot, so the region gets a new generation before its bit is cleared. If the last in-sync replica fails, no
+//! bit is cleared and no region becomes active until its metadata area recovers.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload, ReadToVerify};
-use crate::format::{PageId, RegionBits, Stamp, decode_page, page_in_series, page_series};
+use crate::format::{PageId, Stamp, decode_page, page_in_series, page_series};
 use crate::integrity::checksums::{Check, Sums};
 use crate::mirror::legs::{IoEntry, Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
@@ -85,20 +85,16 @@ pub(crate) struct Pages {
     saves: Vec<Save>,
     /// Regions of the clearing round whose save has not started, or `None` before the round reaches this step.
     round: Option<VecDeque<u32>>,
-    /// Regions whose page is missing on an in-sync replica.
-    missing: RegionBits,
+    /// Regions whose page is missing on an in-sync replica. Nearly every input looks for one, so this is not a bitmap.
+    missing: BTreeSet<u32>,
     unchecked: Vec<Unchecked>,
 }
 
 impl Pages {
-    pub(crate) fn new(regions: u32) -> Self {
-        Self { missing: RegionBits::empty(regions), ..Self::default() }
-    }
-
-    /// Resets the state for a new layout, keeping only the reads that await verification.
-    pub(crate) fn restart(&mut self, regions: u32) {
+    /// Resets the state for a new region size, keeping only the reads that await verification.
+    pub(crate) fn restart(&mut self) {
         let unchecked = std::mem::take(&mut self.unchecked);
-        *self = Self { unchecked, ..Self::new(regions) };
+        *self = Self { unchecked, ..Self::default() };
     }
 
     /// Records that a replica lacks the page of a region.
@@ -396,8 +392,7 @@ impl Mirror {
     fn save_missing(&mut self) {
         let idle = self.pages.saves.is_empty() && self.marks.is_idle() && self.life == Lifecycle::Running;
         let Some(bitmap) = self.bitmap.as_ref().filter(|w| idle && w.stamps.is_known()) else { return };
-        while let Some(region) = self.pages.missing.next(0) {
-            self.pages.missing.remove(region);
+        while let Some(region) = self.pages.missing.pop_first() {
             if !bitmap.bits.contains(region) {
                 let sent = LegMask::EMPTY;
                 let done = LegMask::EMPTY;
@@ -519,9 +514,11 @@ impl Mirror {
     ) {
         if let Some(save) = self.pages.saves.iter_mut().find(|s| s.region == region) {
             save.sent.remove(leg);
-            // A leg that has no space for the page has no older page there either.
             if matches!(result, Ok(()) | Err(LegError::NoSpace)) {
                 save.done.insert(leg);
+            }
+            if save.of_round && result == Err(LegError::NoSpace) {
+                self.renew_round();
             }
         }
         if let Err(error) = result

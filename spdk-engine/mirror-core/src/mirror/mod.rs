@@ -221,7 +221,7 @@ impl Mirror {
             served,
             marks: Marks::default(),
             regions: Regions::new(region_slots, regions),
-            pages: Pages::new(regions),
+            pages: Pages::default(),
             scrub: Scrub::default(),
             snapshot: None,
             revert: None,

@@ -63,9 +63,11 @@ pub enum CoreError {
     /// The metadata layout is invalid.
     #[error("meta: {0}")]
     Meta(#[from] MetaError),
-    /// The bitmap of dirty regions does not match the layout.
-    #[error("meta.inherited has {given} regions: the volume has {regions}")]
+    /// A set of regions does not match the layout.
+    #[error("meta.{name} has {given} regions: the volume has {regions}")]
     Regions {
+        /// Name of the field.
+        name: &'static str,
         /// Number of regions in the bitmap.
         given: u32,
         /// Number of regions in the layout.
@@ -125,8 +127,11 @@ pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, Cor
     }
     let options = &params.options;
     let geometry = geometry(params.num_blocks, params.block_size, options.region_blocks)?;
-    if meta.inherited.len() != geometry.regions() {
-        return Err(CoreError::Regions { given: meta.inherited.len(), regions: geometry.regions() });
+    let reverted = meta.reverted_regions.unwrap_or_else(|| RegionBits::full(geometry.regions()));
+    for (name, given) in [("inherited", meta.inherited.len()), ("reverted_regions", reverted.len())] {
+        if given != geometry.regions() {
+            return Err(CoreError::Regions { name, given, regions: geometry.regions() });
+        }
     }
     // A replica that lost its cache or was rolled back may lack any region.
     let changed =
@@ -144,16 +149,10 @@ pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, Cor
         bitmap.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
     }
     // Regions whose data changes need a new generation: the dirty regions, which this engine will resynchronize, and
-    // all regions after a revert.
+    // those that a revert may have changed.
     bitmap.stamp_inherited();
-    #[allow(unused_mut)]
-    let mut stamps_all = meta.reverted;
-    #[cfg(feature = "injected-bugs")]
-    {
-        stamps_all &= options.bug != Some(crate::InjectedBug::Rule09RevertKeepsStamps);
-    }
-    if stamps_all {
-        bitmap.stamp_all();
+    if meta.reverted && !injected!(options, Rule09RevertKeepsStamps) {
+        reverted.iter().for_each(|region| bitmap.stamps.stamp(region));
     }
     Ok(Some(bitmap))
 }

@@ -36,9 +36,12 @@ pub struct MetaInit {
     /// Epoch of the last engine that may have served I/O. Region generations are trusted on in-sync replicas whose
     /// superblock has this epoch.
     pub served: Option<Epoch>,
-    /// The volume was reverted after some in-sync replica's generations were written, so all regions get a new
-    /// generation (rule 9).
+    /// The volume was reverted after some in-sync replica's generations were written, so the regions that the revert
+    /// may have changed get a new generation (rule 9).
     pub reverted: bool,
+    /// The regions in which the former head and the new head may differ, or `None` for all regions. The opener leaves
+    /// this unset, and the driver may obtain it from [`OpenParams::revert_witnesses`]. Ignored unless `reverted` is set.
+    pub reverted_regions: Option<RegionBits>,
     /// The superblock of an in-sync replica still lists a removed replica. Reads wait until all in-sync replicas have
     /// stored the current record. Otherwise, a recovery could trust the removed replica, which may lack data that a
     /// host has already read (rules 6 and 21).
@@ -175,6 +178,16 @@ pub struct OpenParams {
 }
 
 impl OpenParams {
+    /// Returns the replicas that the driver may query for [`MetaInit::reverted_regions`]. Each compares the head that it
+    /// serves with the head that its superblock names, and any one response is sufficient. Returns none if no revert
+    /// needs new generations, or if every region is dirty and gets one anyway.
+    pub fn revert_witnesses(&self) -> impl Iterator<Item = &ReplicaId> {
+        let is_useful = |meta: &MetaInit| meta.reverted && meta.inherited.count() < meta.inherited.len();
+        let is_needed = self.meta.as_ref().is_some_and(is_useful);
+        let trusted = self.legs.iter().filter(move |leg| is_needed && leg.meta && !leg.changed && !leg.rolled_back);
+        trusted.map(|leg| &leg.replica).filter(move |replica| self.config.in_sync.contains(*replica))
+    }
+
     /// Returns how many earlier mirrors may have run in this epoch.
     pub(crate) fn reopens(&self) -> u8 {
         self.log.as_ref().map_or(0, |log| log.reopens)

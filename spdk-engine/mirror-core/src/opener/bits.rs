@@ -282,6 +282,6 @@ impl Opener {
         let reverted = config.tree.head.is_some() && !all_carry(&|record| record.tree.head == config.tree.head);
         let outdated = !all_carry(&|record| record.in_sync.is_subset(&config.in_sync));
         let inherited = inherited.unwrap_or_else(|| RegionBits::empty(regions));
-        used.then_some(MetaInit { inherited, served, reverted, outdated })
+        used.then_some(MetaInit { inherited, served, reverted, reverted_regions: None, outdated })
     }
 }

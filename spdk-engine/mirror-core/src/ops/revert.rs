@@ -13,10 +13,11 @@
 //! switches heads after ending the sessions of older engines. The revert is therefore atomic, whichever component
 //! crashes.
 //!
-//! *Region generations.* A replica that missed the revert has different data everywhere, but its generations look
-//! valid. If the opener finds an in-sync replica whose superblock lacks the record's head, all regions therefore get a
-//! new generation ([`crate::MetaInit::reverted`]). Superblocks are written after the generations (rule 9). No resync is
-//! needed, because a replica switches heads atomically and never serves a mixture of both.
+//! *Region generations.* A replica that missed the revert has the former head's data, but its generations look valid.
+//! If the opener finds an in-sync replica whose superblock lacks the record's head, the regions in which the two heads
+//! may differ therefore get a new generation ([`crate::MetaInit::reverted_regions`]). If the driver cannot determine
+//! them, all regions do. Superblocks are written after the generations (rule 9). No resync is needed, because a replica
+//! switches heads atomically and never serves a mixture of both.
 //!
 //! *Hosts.* Attached hosts may have cached the old content, so the driver admits none, and any command that arrives
 //! fails with a path error. After the next open, no command succeeds until every in-sync replica has stored the new

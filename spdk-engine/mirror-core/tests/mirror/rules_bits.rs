@@ -267,6 +267,7 @@ fn rule_18_large_regions_are_copied_window_by_window() {
         inherited: mirror_core::format::RegionBits::full(1),
         served: None,
         reverted: false,
+        reverted_regions: None,
         outdated: false,
     });
     let mut b = Bench::new(p);

@@ -317,7 +317,7 @@ fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     assert!(matches!(Mirror::open(p).err(), Some(CoreError::Meta(_))));
     let mut p = with_bits(&["a"], &[], 1, &[]);
     p.options.region_blocks = 8;
-    assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { given: 16, regions: 8 }));
+    assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { name: "inherited", given: 16, regions: 8 }));
     let mut p = with_bits(&["a", "b"], &[], 2, &[]);
     p.resync_from = Some(LegId(0));
     assert_eq!(Mirror::open(p).err(), Some(CoreError::ResyncWithBitmap(0)));

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use crate::common::opening::Bench as Opening;
 use crate::common::{self, Bench, MS, config, opened, params, regions, replica, set, superblock, warm, with_bits};
-use mirror_core::format::{META_BLOCK_BYTES, STAMPS_PER_BLOCK, Stamp, Superblock, decode_stamps, encode_bits};
+use mirror_core::format::{
+    META_BLOCK_BYTES, RegionBits, STAMPS_PER_BLOCK, Stamp, Superblock, decode_stamps, encode_bits,
+};
 use mirror_core::{
     Config, DropReason, Epoch, Head, HeadId, HostError, Input, LegId, MetaOp, Op, OpenAction, PromoteError,
     RevertError, SnapshotError, SnapshotId, StopReason, Tree, TreeVersion, UpdateOutcome, UpdateReason,
@@ -161,9 +163,10 @@ fn a_core_that_stops_or_closes_says_what_became_of_it() {
 }
 
 #[test]
-fn rule_09_after_a_revert_every_region_has_a_new_stamp_before_the_superblock_names_the_head() {
-    let run = |reverted_before: bool| {
+fn rule_09_after_a_revert_changed_regions_have_a_new_generation_before_the_superblock_names_the_head() {
+    let run = |reverted_before: bool, changed: Option<RegionBits>| {
         let mut p = with_bits(&["a", "b"], &[], 1, &[]);
+        p.meta.as_mut().unwrap().reverted_regions = changed;
         p.config = reverted(p.config);
         p.meta.as_mut().unwrap().reverted = reverted_before;
         let blocks = common::geometry().blocks() as usize;
@@ -201,12 +204,31 @@ fn rule_09_after_a_revert_every_region_has_a_new_stamp_before_the_superblock_nam
         assert_eq!(b.result_of(r), Some(Ok(())));
         (refused, stamps[..common::geometry().regions() as usize].to_vec())
     };
-    let (refused, stamps) = run(true);
+    let (refused, stamps) = run(true, None);
     assert_eq!(refused, Some(Err(HostError::PathGone)), "rule 21: an old record could take back what it read");
     assert!(stamps.iter().all(|s| *s == stamps[0] && *s > Some(Stamp::new(Epoch(4), u32::MAX))), "{stamps:?}");
-    let (refused, stamps) = run(false);
+    let (refused, stamps) = run(false, None);
     assert_eq!(refused, None, "it is served");
     assert!(stamps.iter().all(|s| *s == Some(Stamp::new(Epoch(3), 1))), "the members carried it already: {stamps:?}");
+
+    let (refused, stamps) = run(true, Some(regions(&[2, 9])));
+    assert_eq!(refused, Some(Err(HostError::PathGone)));
+    let renewed: Vec<usize> = (0..stamps.len()).filter(|at| stamps[*at] != Some(Stamp::new(Epoch(3), 1))).collect();
+    assert_eq!(renewed, [2, 9], "the other regions keep their generations");
+    assert!(stamps[2] > Some(Stamp::new(Epoch(4), u32::MAX)), "{stamps:?}");
+}
+
+#[test]
+fn rule_09_only_trusted_in_sync_replicas_report_what_a_revert_changed() {
+    let mut p = with_bits(&["a", "b", "c", "d"], &[], 1, &[]);
+    assert_eq!(p.revert_witnesses().count(), 0, "there was no revert");
+    p.meta.as_mut().unwrap().reverted = true;
+    p.legs[0].rolled_back = true;
+    p.legs[1].changed = true;
+    p.config.in_sync.remove(&replica("c"));
+    assert_eq!(p.revert_witnesses().collect::<Vec<_>>(), [&replica("d")]);
+    p.meta.as_mut().unwrap().inherited = RegionBits::full(common::geometry().regions());
+    assert_eq!(p.revert_witnesses().count(), 0, "every region gets a new generation anyway");
 }
 
 #[test]

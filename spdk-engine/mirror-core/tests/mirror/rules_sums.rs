@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::{self, BLOCKS, Bench, Io, MS, with_bits};
+use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
-    CorruptionOutcome, Event, HostError, HostId, HostResult, Input, LegError, LegId, Op, OpenParams, Payload,
-    SumOptions,
+    CorruptionOutcome, Event, HostError, HostId, HostResult, Input, LegError, LegId, MetaOp, Op, OpenParams, Payload,
+    SnapshotId, SumOptions,
 };
 
 /// A volume whose disks hold numbers.
@@ -17,6 +18,8 @@ struct Volume {
     written: BTreeMap<HostId, u32>,
     read: BTreeMap<HostId, Vec<u32>>,
     buffers: BTreeMap<u32, Vec<u32>>,
+    /// Whether writes of checksum pages fail for lack of space.
+    is_full: bool,
 }
 
 fn sums(values: &[u32]) -> Arc<[u32]> {
@@ -36,7 +39,7 @@ impl Volume {
         let written = BTreeMap::new();
         let read = BTreeMap::new();
         let buffers = BTreeMap::new();
-        let mut volume = Self { bench, data, written, read, buffers };
+        let mut volume = Self { bench, data, written, read, buffers, is_full: false };
         volume.settle();
         volume
     }
@@ -50,8 +53,12 @@ impl Volume {
         let config = self.bench.core.config().clone();
         let names: Vec<String> = config.in_sync.iter().map(ToString::to_string).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        let mut params = params(&names, inherited);
-        params.meta.as_mut().unwrap().served = Some(config.epoch);
+        let mut params = params(&names, &[]);
+        let meta = params.meta.as_mut().unwrap();
+        meta.served = Some(config.epoch);
+        meta.inherited = RegionBits::empty((config.size_blocks / common::REGION) as u32);
+        inherited.iter().for_each(|region| meta.inherited.insert(*region));
+        params.num_blocks = config.size_blocks;
         params.config = mirror_core::Config { epoch: config.epoch.next(), clean: false, ..config };
         Self::open(params, self.data, self.bench.disks)
     }
@@ -83,7 +90,8 @@ impl Volume {
     fn settle(&mut self) {
         for _ in 0..10_000 {
             if let Some(meta) = self.bench.metas.first().cloned() {
-                self.bench.finish_meta(&meta, Ok(()));
+                let is_page = matches!(meta.op, MetaOp::Write { block, .. } if block >= common::geometry().blocks());
+                self.bench.finish_meta(&meta, if is_page && self.is_full { Err(LegError::NoSpace) } else { Ok(()) });
             } else if !self.bench.ios.is_empty() {
                 let io = self.bench.ios.remove(0);
                 self.io(io);
@@ -249,6 +257,78 @@ fn a_closed_volume_has_all_its_pages() {
         volume.read(0, 1).unwrap(); // Directs the next read to the other replica.
     }
     assert_eq!(volume.rot().len(), 2);
+}
+
+#[test]
+fn checksums_survive_an_expansion() {
+    let mut volume = Volume::new(&["a", "b"]);
+    volume.write(0, BLOCKS as u32, 7);
+    volume.cool();
+    // The new engine has no page in memory. Of the two active regions, only the first has a page that moves.
+    let mut volume = volume.reopen(&[]);
+    for lba in [5, 41] {
+        volume.write(lba, 1, 7);
+    }
+    let num_blocks = 2 * BLOCKS;
+    volume.data.iter_mut().for_each(|disk| disk.resize(num_blocks as usize, 0));
+    volume.bench.input(Input::Expand { num_blocks, grown: common::set(&["a", "b"]), hold_ns: 5000 * MS });
+    volume.bench.settle();
+    volume.bench.commit();
+    volume.settle();
+    assert_eq!(volume.bench.expansions, [(num_blocks, Ok(()))]);
+    volume.cool();
+    let mut volume = volume.reopen(&[]);
+    for lba in 0..BLOCKS {
+        volume.data.iter_mut().for_each(|disk| disk[lba as usize] = 666);
+        assert_eq!(volume.read(lba, 1), Err(HostError::Media), "block {lba}");
+    }
+    assert_eq!(volume.read(BLOCKS, 4), Ok(vec![0; 4]));
+}
+
+#[test]
+fn rule_31_the_metadata_areas_hold_the_checksums_of_a_snapshot_when_it_is_taken() {
+    let mut volume = Volume::new(&["a", "b"]);
+    volume.write(8, 4, 7);
+    volume.bench.input(Input::SnapshotBegin { id: SnapshotId::new("s").unwrap(), hold_ns: 5000 * MS });
+    while volume.bench.held.is_empty() {
+        match volume.bench.ios.pop() {
+            Some(io) => volume.io(io),
+            None => volume.bench.finish_meta(&volume.bench.metas[0].clone(), Ok(())),
+        }
+    }
+    let geometry = common::geometry();
+    for disk in volume.bench.disks.values() {
+        assert!(decode_bits(&geometry, &disk[geometry.bits_start() as usize * META_BLOCK_BYTES..]).0.is_empty());
+    }
+    let mut volume = volume.reopen(&[]);
+    volume.data.iter_mut().for_each(|disk| disk[9] = 666);
+    assert_eq!(volume.read(8, 4), Err(HostError::Media));
+}
+
+#[test]
+fn a_snapshot_waits_for_checksum_pages_for_only_a_part_of_its_time() {
+    let mut volume = Volume::new(&["a", "b"]);
+    volume.write(8, 4, 7);
+    volume.bench.input(Input::SnapshotBegin { id: SnapshotId::new("s").unwrap(), hold_ns: 40 * MS });
+    volume.bench.settle_io();
+    volume.bench.advance(9 * MS);
+    assert!(volume.bench.held.is_empty());
+    assert!(volume.bench.wake.is_some_and(|at| at <= volume.bench.now + MS));
+    volume.bench.advance(MS);
+    assert_eq!(volume.bench.held.len(), 1);
+}
+
+#[test]
+fn rule_27_a_page_that_cannot_be_overwritten_on_a_full_disk_becomes_invalid() {
+    let mut volume = Volume::new(&["a", "b"]);
+    volume.write(8, 4, 7);
+    volume.cool();
+    volume.is_full = true;
+    volume.write(8, 4, 8);
+    volume.cool();
+    let mut volume = volume.reopen(&[]);
+    read_all_ways(&mut volume, 8, 4, &Ok(vec![8; 4]));
+    assert_eq!(volume.rot(), []);
 }
 
 #[test]

@@ -37,15 +37,21 @@ fn block(number: u64) -> Vec<u8> {
 
 impl Bench {
     fn new(choice: &str) -> Self {
-        let cluster = LocalCluster::up(3).unwrap();
-        cluster.cli(&["volume", "create", VOLUME, "--size", "16MiB", choice]).unwrap();
+        Self::with_replicas(3, choice)
+    }
+
+    fn with_replicas(count: u32, choice: &str) -> Self {
+        let cluster = LocalCluster::up(count).unwrap();
+        cluster
+            .cli(&["volume", "create", VOLUME, "--size", "16MiB", "--replicas", &count.to_string(), choice])
+            .unwrap();
         let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
         let endpoint = cluster.json(&args).unwrap()[0].clone();
-        let found = cluster.wait_healthy(VOLUME, 3).unwrap();
+        let found = cluster.wait_healthy(VOLUME, count as usize).unwrap();
         let names = found["status"]["config"]["inSync"].as_array().unwrap().clone();
         let on = |name: &str| {
             let has = |node: &String| disk_image::lvols(&cluster.disk_file(node)).unwrap().contains_key(name);
-            (1..=3).map(|number| format!("node-{number}")).find(has).unwrap()
+            (1..=count).map(|number| format!("node-{number}")).find(has).unwrap()
         };
         let copies = names.iter().map(|name| name.as_str().unwrap().to_owned());
         let copies = copies.map(|name| Copy { node: on(&name), name }).collect();
@@ -212,6 +218,54 @@ fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail(
     bench.flip_bit(copies[2], intact);
     let error = cli("backup create data --name bad --full").unwrap_err().to_string();
     assert!(error.contains("does not match its checksum"), "{error}");
+}
+
+#[test]
+fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_reverts() {
+    let bench = Bench::with_replicas(1, "--checksums");
+    let cli = |line: &str| bench.cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    let replica = &bench.copies[0];
+    let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
+    bench.connect().write(0, &data).unwrap();
+    // A snapshot saves the checksums of active regions only if that is fast enough, whereas a detach always does.
+    cli("volume detach data --yes").unwrap();
+    let in_snapshot = bench.offset_on_disk(replica, 300);
+    cli(&format!("volume attach data --node node-1 --host-nqn {HOST_NQN} --no-auth")).unwrap();
+    let mut host = bench.connect();
+    host.write(BLOCKS, &[0; BLOCK as usize]).unwrap();
+    cli("snapshot create data --name taken").unwrap();
+    host.write(300, &block(0)).unwrap();
+    drop(host);
+    cli("volume detach data --yes").unwrap();
+
+    bench.flip_bit(replica, in_snapshot);
+    let file = bench.cluster.dir().join("export.raw");
+    let export = format!("volume export data --force --to {}", file.display());
+    let mismatch = format!("the block at byte {} does not match its checksum", 300 * BLOCK);
+    for line in [&format!("{export} --snapshot taken"), "snapshot revert data taken --yes"] {
+        let error = cli(line).unwrap_err().to_string();
+        assert!(error.contains(&mismatch), "{line}: {error}");
+    }
+
+    bench.flip_bit(replica, in_snapshot);
+    cli("snapshot revert data taken --yes").unwrap();
+    cli(&export).unwrap();
+    assert!(std::fs::read(&file).unwrap().starts_with(&data));
+
+    let wait_for_lvols = |infix: &str, count: usize| {
+        let list = || bench.cluster.rpc(&replica.node, "bdev_lvol_get_lvols", Value::Null).unwrap();
+        let is_counted = |lvol: &&Value| lvol["name"].as_str().unwrap().contains(infix);
+        let until = Instant::now() + WAIT_TIMEOUT;
+        while list().as_array().unwrap().iter().filter(is_counted).count() != count {
+            assert!(Instant::now() < until, "{infix}: {:#}", list());
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    };
+    cli("snapshot delete taken --yes").unwrap();
+    wait_for_lvols("-meta-", 0);
+    cli("snapshot create data --name last").unwrap();
+    cli("volume rm data --yes").unwrap();
+    wait_for_lvols("", 0);
 }
 
 #[test]

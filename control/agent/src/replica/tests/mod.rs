@@ -17,6 +17,7 @@ mod clones;
 mod copies;
 mod grow;
 mod merge;
+mod metadata_snapshots;
 mod restore;
 mod space;
 
@@ -609,6 +610,7 @@ async fn rule_19_a_replica_takes_snapshots_for_the_engine_that_it_was_promoted_t
         snapshot: Uuid::from_u128(snapshot),
         epoch,
         instance: instance.to_owned(),
+        checksums: false,
     };
     for (epoch, instance) in [(2, "e3"), (3, "e2"), (4, "e4")] {
         let refused = node.replicas.snapshot("v-r-1", ask(1, epoch, instance)).await.unwrap_err();
@@ -658,7 +660,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
     let head = Uuid::from_u128(2);
-    let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() };
+    let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned(), checksums: false };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     let ask = |snapshot, epoch, instance: &str| HeadRequest { head, snapshot, epoch, instance: instance.to_owned() };
     let refused = node.replicas.prepare_head("v-r-1", ask(snapshot, 2, "e2")).await.unwrap_err();
@@ -694,6 +696,18 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     node.replicas.delete_snapshot("v-r-1", Uuid::from_u128(9)).await.unwrap();
     assert!(node.lvols().contains(&"v-r-1".to_owned()), "rule 22: it stays until the new one is carried");
 
+    // The heads can be compared only while the superblock names the former one, and only for the admitted epoch.
+    let handle = node.replicas.owner("v-r-1").unwrap();
+    let locate = |epoch: u64| call_owner(&handle, move |reply| Command::LocateHeads { epoch, reply });
+    let uuid_of = |lvol: &str| node.with_store(|store| store.lvols[lvol].uuid.clone());
+    assert!(matches!(locate(6).await, Err(AgentError::Forbidden(_))), "there is no superblock");
+    let former = superblock("v-r-1", 7, "l").encode().unwrap();
+    let area = uuid_of("v-r-1-meta");
+    node.plane.state.lock().unwrap().metas.insert(area, former);
+    let located = locate(6).await.unwrap();
+    assert_eq!((located.lvol, located.base), (uuid_of(&name), Some(uuid_of("v-r-1"))));
+    assert!(matches!(locate(5).await, Err(AgentError::Superseded(_))));
+
     // Restart the agent and its data plane.
     let mut carried = superblock("v-r-1", 8, "l");
     let id = HeadId::new(&head.to_string()).unwrap();
@@ -701,6 +715,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     carried.record.tree.head = Some(Head { id, of });
     let meta = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
     node.plane.state.lock().unwrap().metas.insert(meta, carried.encode().unwrap());
+    assert!(matches!(locate(6).await, Err(AgentError::Forbidden(_))), "the superblock names the served head");
     node.replicas.delete_snapshot("v-r-1", Uuid::from_u128(9)).await.unwrap();
     assert!(!node.lvols().contains(&"v-r-1".to_owned()) && node.lvols().contains(&name));
     node.replicas.delete("v-r-1", "d").await.unwrap();
@@ -713,7 +728,10 @@ async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
-    node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() }).await.unwrap();
+    node.replicas
+        .snapshot("v-r-1", SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned(), checksums: false })
+        .await
+        .unwrap();
     let before = node.lvols();
     for discarded in [true, false] {
         let head = Uuid::new_v4();

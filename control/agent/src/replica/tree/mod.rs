@@ -42,7 +42,7 @@ pub(super) struct Reshaping {
     /// The cluster at which a deduplication continues.
     next: u64,
     pause: Duration,
-    /// Copied snapshots that have not been compared with their parents. They contain duplicates only if their source did.
+    /// The lvols that may contain duplicates although they need no rebase.
     unchecked: BTreeSet<String>,
     /// The lvols whose tasks the data plane has rejected under this [`ReadyDisk::opening`].
     rejected: BTreeSet<String>,
@@ -55,8 +55,8 @@ impl Reshaping {
         self.is_outdated = true;
     }
 
-    /// Notes a snapshot that was copied on top of a base.
-    pub(super) fn copied(&mut self, lvol: String) {
+    /// Schedules the deduplication of a snapshot that was copied on top of a base, or of a head that missed a revert.
+    pub(super) fn check(&mut self, lvol: String) {
         self.unchecked.insert(lvol);
     }
 
@@ -164,6 +164,10 @@ impl Owner {
     }
 
     async fn deduplicate_step(&mut self, disk: &ReadyDisk, lvol: String, ends_rebase: bool) -> Result<(), AgentError> {
+        let record = self.known_record()?;
+        if !ends_rebase && self.reshaping.next == 0 && lvol == record.data_name() {
+            require_rebuilt(disk, record).await?;
+        }
         let clusters = STEP_BYTES.div_ceil(disk.cluster_bytes.max(1));
         match disk.plane.client.addax_lvol_deduplicate(&disk.lvol_alias(&lvol), self.reshaping.next, clusters).await {
             Ok(Some(next)) => self.reshaping.next = next,

@@ -1,10 +1,11 @@
-//! Verifies the data that backups, exports, clones and snapshot copies read from a snapshot (verified copies, rule 31).
+//! Verifies the data that backups, exports, clones, reverts and snapshot copies read from a snapshot (rule 31).
 //!
-//! A volume's checksums describe its head. A [`Verifier`] applies them to each 4 KiB block of a snapshot as follows:
-//! 1. A block that matches the stored checksum is intact.
-//! 2. A block that differs from a current checksum, and that the head still shares, is corrupt.
-//! 3. Any other block was overwritten or repaired since the snapshot, or has no stored checksum. It is compared with the
-//!    other holders of the snapshot, and is intact if one of them has the same data.
+//! A [`Verifier`] checks each 4 KiB block of a snapshot as follows:
+//! 1. If the replica's metadata snapshot has a checksum for the block, that checksum decides.
+//! 2. A block that matches the head's checksum is intact. One that differs from a current checksum of the head, and that
+//!    the head still shares, is corrupt.
+//! 3. For any other block, the other holders of the snapshot are queried in turn. A checksum in a holder's metadata
+//!    snapshot decides. If the holder has none but has the same data, the block is intact.
 //! 4. Otherwise the block is rejected if this replica was repaired there, or if it differs from a holder that was not.
 //!
 //! A transfer reads only the clusters that the replica lists as allocated or changed, so it would skip a cluster whose
@@ -16,6 +17,7 @@
 //! another one. Every other error is temporary.
 
 mod page;
+mod revert;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +31,7 @@ use addax_api::description::VolumeDescription;
 use addax_api::integrity::CorruptionOutcome;
 use addax_backup_store::ranges::normalize;
 use addax_credentials::tls::TlsFiles;
+use addax_proto::engine_v1 as pb;
 use mirror_core::checksum;
 use mirror_core::format::SUM_UNIT;
 use tokio::sync::Semaphore;
@@ -44,7 +47,7 @@ use crate::disk::ReadyDisk;
 use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::server::Declarations;
-use crate::state::meta_lvol_name;
+use crate::state::{meta_lvol_name, meta_snapshot_lvol_name};
 
 const BLOCK_BYTES: usize = SUM_UNIT as usize;
 /// Time for which one verifier waits for pages. An engine saves the page of a region 5 seconds after its last write.
@@ -56,8 +59,10 @@ const ATTEMPTS: usize = 3;
 const HOLDER_PAUSE: Duration = Duration::from_secs(30);
 /// Time for which the parts of a snapshot copy share one verifier.
 const REUSE_TIME: Duration = Duration::from_secs(60);
-/// Maximum number of snapshots that are verified concurrently for linked clones.
-const CLONE_CHECKS_MAX: usize = 2;
+/// Maximum number of snapshots that are verified concurrently for linked clones and reverts.
+const CHECKS_MAX: usize = 2;
+/// The reason for rejecting a block whose checksum is known.
+const MISMATCH: &str = "does not match its checksum";
 
 /// The state that the verifiers of a node share.
 #[derive(Debug)]
@@ -66,24 +71,30 @@ pub(super) struct Verifiers {
     cluster: OnceLock<(Declarations, Option<TlsFiles>)>,
     /// The verifiers of recent snapshot copies by replica and snapshot, with their creation times.
     recent: Mutex<HashMap<(String, Uuid), (Instant, Option<Arc<Verifier>>)>>,
-    clone_checks: Semaphore,
+    /// The verification for the latest revert of each replica, with the ID of the revert's head.
+    reverts: Mutex<HashMap<String, (Uuid, revert::Check)>>,
+    checks: Semaphore,
 }
 
 impl Default for Verifiers {
     fn default() -> Self {
-        Self { cluster: OnceLock::new(), recent: Mutex::default(), clone_checks: Semaphore::new(CLONE_CHECKS_MAX) }
+        let checks = Semaphore::new(CHECKS_MAX);
+        Self { cluster: OnceLock::new(), recent: Mutex::default(), reverts: Mutex::default(), checks }
     }
 }
 
 /// The information with which the blocks of a snapshot are verified. Offsets are in bytes.
 #[tonic::async_trait]
 trait Evidence: std::fmt::Debug + Send + Sync {
-    /// Reads the stored checksums.
+    /// Reads the snapshot's own checksums. The page is either current or empty.
+    async fn own_page(&self, offset: u64) -> Result<Page, AgentError>;
+    /// Reads the stored checksums of the head.
     async fn page(&self, offset: u64) -> Result<Page, AgentError>;
     /// Computes the checksums of the replica's head.
     async fn head(&self, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
-    /// Computes the checksums of the snapshot on another replica.
-    async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError>;
+    /// Returns the computed and the stored checksums of the snapshot on another replica.
+    async fn holder(&self, holder: &Holder, offset: u64, length: usize)
+    -> Result<pb::HashSnapshotResponse, AgentError>;
     /// Lists the ranges in which the snapshot on another replica may differ from `base`, or from zeroes.
     async fn extents(&self, holder: &Holder, base: Option<Uuid>) -> Result<Vec<Range<u64>>, AgentError>;
 }
@@ -94,6 +105,8 @@ pub(crate) struct Verifier {
     evidence: Box<dyn Evidence>,
     volume: String,
     replica: String,
+    /// What the user can do if the snapshot is corrupt.
+    advice: String,
     /// The other holders of the snapshot, each with the time of its latest failure.
     holders: Vec<(Holder, Mutex<Option<Instant>>)>,
     /// Replicas, and byte ranges in which their heads were repaired. A repair leaves the corrupt data in the snapshots.
@@ -157,41 +170,72 @@ impl Verifier {
             // A chunk lies within one region.
             let (chunk, rest) = data.split_at(data.len().min((CHUNK_BYTES - offset % CHUNK_BYTES) as usize));
             let found = checksums_of(chunk);
-            let page = self.compare_with_page(offset, &found).await?;
-            self.compare_with_holders(offset, &found, &page).await?;
+            let own = self.evidence.own_page(offset).await?;
+            let mut doubtful = self.compare_with_own(offset, &found, &own, (0..found.len()).collect())?;
+            if !doubtful.is_empty() {
+                // The blocks that a current page lacks had never been written, so waiting would not help.
+                let may_wait = own.validity != Validity::Current;
+                let page = self.compare_with_page(offset, &found, &doubtful, may_wait).await?;
+                doubtful.retain(|block| page.get(*block) != Some(found[*block]));
+                self.compare_with_holders(offset, &found, doubtful).await?;
+            }
             offset += chunk.len() as u64;
             data = rest;
         }
         Ok(())
     }
 
-    /// Fails if a current checksum proves a block corrupt. Returns the page otherwise.
-    async fn compare_with_page(&self, offset: u64, found: &[u32]) -> Result<Page, AgentError> {
-        let mut page = self.settled_page(offset).await?;
+    /// Fails if one of the blocks differs from the snapshot's own checksum. Returns the blocks that have none.
+    fn compare_with_own(
+        &self,
+        offset: u64,
+        found: &[u32],
+        own: &Page,
+        mut blocks: Vec<usize>,
+    ) -> Result<Vec<usize>, AgentError> {
+        if let Some(block) = blocks.iter().find(|block| own.get(**block).is_some_and(|stored| stored != found[**block]))
+        {
+            return Err(self.corrupt(offset, *block, MISMATCH));
+        }
+        blocks.retain(|block| own.get(*block).is_none());
+        Ok(blocks)
+    }
+
+    /// Fails if a current checksum of the head proves one of the blocks corrupt. Returns the head's page otherwise.
+    async fn compare_with_page(
+        &self,
+        offset: u64,
+        found: &[u32],
+        blocks: &[usize],
+        may_wait: bool,
+    ) -> Result<Page, AgentError> {
+        let mut page = self.settled_page(offset, may_wait).await?;
         for _ in 0..ATTEMPTS {
             let differs = |block: usize| page.get(block).is_some_and(|expected| expected != found[block]);
-            if page.validity != Validity::Current || !(0..found.len()).any(differs) {
+            if page.validity != Validity::Current || !blocks.iter().copied().any(differs) {
                 break;
             }
             let head = self.evidence.head(offset, found.len() * BLOCK_BYTES).await?;
-            let Some(block) = (0..found.len()).find(|block| differs(*block) && head.get(*block) == found.get(*block))
+            let Some(block) =
+                blocks.iter().copied().find(|block| differs(*block) && head.get(*block) == found.get(*block))
             else {
                 break;
             };
             // A host may have written the region since the page was read.
-            let again = self.settled_page(offset).await?;
+            let again = self.settled_page(offset, may_wait).await?;
             if again == page {
-                return Err(self.corrupt(offset, block, "does not match its checksum"));
+                return Err(self.corrupt(offset, block, MISMATCH));
             }
             page = again;
         }
         Ok(page)
     }
 
-    async fn settled_page(&self, offset: u64) -> Result<Page, AgentError> {
+    async fn settled_page(&self, offset: u64, may_wait: bool) -> Result<Page, AgentError> {
         loop {
             let page = self.evidence.page(offset).await?;
             if page.validity != Validity::Unsettled
+                || !may_wait
                 || Instant::now() >= *self.settle_deadline.get_or_init(|| Instant::now() + SETTLE_TIME)
             {
                 return Ok(page);
@@ -200,10 +244,13 @@ impl Verifier {
         }
     }
 
-    /// Verifies the blocks that the page does not confirm.
-    async fn compare_with_holders(&self, offset: u64, found: &[u32], page: &Page) -> Result<(), AgentError> {
-        let mut doubtful: Vec<usize> =
-            (0..found.len()).filter(|block| page.get(*block) != Some(found[*block])).collect();
+    /// Verifies the blocks that no checksum on this replica confirms.
+    async fn compare_with_holders(
+        &self,
+        offset: u64,
+        found: &[u32],
+        mut doubtful: Vec<usize>,
+    ) -> Result<(), AgentError> {
         let was_repaired = |replica: &str, block: usize| {
             let at = offset + (block * BLOCK_BYTES) as u64;
             self.repaired.iter().any(|(name, range)| name == replica && range.contains(&at))
@@ -214,7 +261,9 @@ impl Verifier {
                 continue;
             }
             match self.evidence.holder(holder, offset, found.len() * BLOCK_BYTES).await {
-                Ok(theirs) => {
+                Ok(pb::HashSnapshotResponse { checksums: theirs, stored }) => {
+                    let stored = Page { validity: Validity::Current, checksums: stored };
+                    doubtful = self.compare_with_own(offset, found, &stored, doubtful)?;
                     doubtful.retain(|block| theirs.get(*block) != found.get(*block));
                     witnesses.push(holder.replica.as_str());
                 }
@@ -237,12 +286,11 @@ impl Verifier {
     }
 
     fn corrupt(&self, offset: u64, block: usize, why: &str) -> AgentError {
-        let Self { volume, replica, .. } = self;
+        let Self { volume, replica, advice, .. } = self;
         let offset = offset + (block * BLOCK_BYTES) as u64;
         tracing::error!(volume, replica, offset, why, "data corruption detected in a snapshot");
         AgentError::Damaged(format!(
-            "the snapshot is corrupt on replica '{replica}': the block at byte {offset} {why}; repair the volume with \
-             `addax volume verify {volume}`, and then take a new snapshot"
+            "the snapshot is corrupt on replica '{replica}': the block at byte {offset} {why}; {advice}"
         ))
     }
 }
@@ -254,28 +302,56 @@ struct LocalSnapshot {
     peers: Peers,
     replica: String,
     snapshot: Uuid,
+    area: Area,
+    metadata_snapshot: Area,
+}
+
+/// A metadata area or a metadata snapshot, which may not exist.
+#[derive(Debug)]
+struct Area {
     disk: Arc<ReadyDisk>,
-    /// UUID and size in bytes of the metadata area.
-    area: Option<(String, u64)>,
+    /// UUID and size in bytes of the lvol.
+    lvol: Option<(String, u64)>,
+}
+
+impl Area {
+    async fn find(disk: Arc<ReadyDisk>, lvol: &str) -> Result<Self, AgentError> {
+        let found = disk.plane.client.find_bdev(&disk.lvol_alias(lvol)).await?;
+        Ok(Self { lvol: found.map(|bdev| (bdev.uuid.clone(), bdev.size())), disk })
+    }
+
+    /// See [`page::read`].
+    async fn page(&self, replica: Option<&pb::Replica>, offset: u64) -> Result<Page, AgentError> {
+        let Some((lvol, bytes)) = &self.lvol else { return Ok(Page::default()) };
+        let client = &self.disk.plane.client;
+        let read = |block: u64, blocks: u32| async move {
+            client.addax_mirror_read_metadata(lvol, block, blocks).await.map_err(AgentError::from)
+        };
+        page::read(replica, offset, *bytes, read).await
+    }
 }
 
 #[tonic::async_trait]
 impl Evidence for LocalSnapshot {
+    async fn own_page(&self, offset: u64) -> Result<Page, AgentError> {
+        self.metadata_snapshot.page(None, offset).await.map(Page::if_current)
+    }
+
     async fn page(&self, offset: u64) -> Result<Page, AgentError> {
-        let Some((area, area_bytes)) = &self.area else { return Ok(Page::default()) };
         let replica = self.replicas.context.hub.replica(&self.replica).ok_or_else(|| not_found(&self.replica))?;
-        let client = &self.disk.plane.client;
-        let read = |block: u64, blocks: u32| async move {
-            client.addax_mirror_read_metadata(area, block, blocks).await.map_err(AgentError::from)
-        };
-        page::read(&replica, offset, *area_bytes, read).await
+        self.area.page(Some(&replica), offset).await
     }
 
     async fn head(&self, offset: u64, length: usize) -> Result<Vec<u32>, AgentError> {
         self.replicas.hash(&self.replica, None, offset, length).await
     }
 
-    async fn holder(&self, holder: &Holder, offset: u64, length: usize) -> Result<Vec<u32>, AgentError> {
+    async fn holder(
+        &self,
+        holder: &Holder,
+        offset: u64,
+        length: usize,
+    ) -> Result<pb::HashSnapshotResponse, AgentError> {
         self.peers.hash_snapshot(holder, self.snapshot, offset, length).await
     }
 
@@ -325,16 +401,25 @@ impl Replicas {
             .collect();
         let holders = declarations.other_holders(&volume, name, &snapshot.to_string()).await?;
         let holders = holders.into_iter().map(|holder| (holder, Mutex::default())).collect();
-        let area = disk.plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(name))).await?;
-        let area = area.map(|bdev| (bdev.uuid.clone(), bdev.size()));
+        let area = Area::find(disk.clone(), &meta_lvol_name(name)).await?;
+        let metadata_snapshot = Area::find(disk, &meta_snapshot_lvol_name(name, &snapshot)).await?;
         let peers = Peers::new(self.clone(), tls.clone());
         let replica = name.to_owned();
-        let local = LocalSnapshot { replicas: self.clone(), peers, replica: replica.clone(), snapshot, disk, area };
+        let local = LocalSnapshot {
+            replicas: self.clone(),
+            peers,
+            replica: replica.clone(),
+            snapshot,
+            area,
+            metadata_snapshot,
+        };
         let evidence = Box::new(local);
+        let advice = format!("repair the volume with `addax volume verify {volume}`, and then take a new snapshot");
         Ok(Some(Verifier {
             evidence,
             volume,
             replica,
+            advice,
             holders,
             repaired,
             settle_deadline: OnceLock::new(),
@@ -377,14 +462,30 @@ impl Replicas {
 
     /// Verifies all data of a snapshot, from which a linked clone is about to be created.
     pub(super) async fn verify_snapshot(self, name: String, snapshot: Uuid) -> Result<(), AgentError> {
-        let _permit = self.verifiers.clone_checks.acquire().await;
+        let _permit = self.verifiers.checks.acquire().await;
         let Some(verifier) = self.verifier(&name, snapshot).await? else { return Ok(()) };
         let extents = self.export_for_job(&name, Some(snapshot)).await?.allocated_extents().await?;
         self.verify_extents(&verifier, snapshot, verifier.widen(extents, None).await).await
     }
 
+    /// Computes the checksums of a byte range of a snapshot, and reads those that its metadata snapshot stores.
+    pub(crate) async fn hash_snapshot(
+        &self,
+        name: &str,
+        snapshot: Uuid,
+        offset: u64,
+        length: usize,
+    ) -> Result<pb::HashSnapshotResponse, AgentError> {
+        let checksums = self.hash(name, Some(snapshot), offset, length).await?;
+        let Located { disk, .. } = call_owner(&self.owner(name)?, |reply| Command::LocateHead { reply }).await?;
+        let area = Area::find(disk, &meta_snapshot_lvol_name(name, &snapshot)).await?;
+        let mut stored = area.page(None, offset).await?.if_current().checksums;
+        stored.truncate(checksums.len());
+        Ok(pb::HashSnapshotResponse { checksums, stored })
+    }
+
     /// Computes the checksums of a byte range of a snapshot, or of the head.
-    pub(crate) async fn hash(
+    async fn hash(
         &self,
         name: &str,
         snapshot: Option<Uuid>,

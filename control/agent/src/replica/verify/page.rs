@@ -1,4 +1,4 @@
-//! Reads the checksums of one region from a replica's metadata area, while an engine may be writing that area.
+//! Reads the checksums of one region from a metadata snapshot, or from a metadata area that an engine may be writing.
 //!
 //! *Invariant.* A page is [`Validity::Current`] only under the conditions under which an engine would trust it: the
 //! region's write-intent bit is clear, and the page has the region's generation and the superblock's series.
@@ -11,7 +11,7 @@ use mirror_core::format::{
 
 use crate::error::AgentError;
 
-/// Whether a page describes the data in the replica's head.
+/// Whether a page describes the data in the replica's head. For a metadata snapshot, that is the data of its snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Validity {
     /// The page describes the head.
@@ -32,6 +32,11 @@ pub(super) struct Page {
 }
 
 impl Page {
+    /// Returns the page if it is current, and otherwise an empty one.
+    pub(super) fn if_current(self) -> Self {
+        if self.validity == Validity::Current { self } else { Self::default() }
+    }
+
     /// Returns the checksum of a block, if it is known.
     pub(super) fn get(&self, block: usize) -> Option<u32> {
         self.checksums.get(block).copied().filter(|checksum| *checksum != 0)
@@ -39,9 +44,9 @@ impl Page {
 }
 
 /// Returns the page at a byte offset of the volume. `read` returns a number of blocks of the metadata area, which has
-/// `area_bytes` bytes.
+/// `area_bytes` bytes. `replica` is `None` for a metadata snapshot.
 pub(super) async fn read<F: Future<Output = Result<Vec<u8>, AgentError>>>(
-    replica: &pb::Replica,
+    replica: Option<&pb::Replica>,
     offset: u64,
     area_bytes: u64,
     read: impl Fn(u64, u32) -> F,
@@ -66,15 +71,17 @@ pub(super) async fn read<F: Future<Output = Result<Vec<u8>, AgentError>>>(
     let stamps_block = region / STAMPS_PER_BLOCK;
     let stamps = decode_stamps(stamps_block, &read(geometry.stamps_start() + u64::from(stamps_block), 1).await?);
     let generation = stamps.get((region % STAMPS_PER_BLOCK) as usize).copied().flatten();
-    let bytes = read(area.page(region), (area.page(1) - area.page(0)) as u32).await?;
+    let bytes = read(area.page(region), area.page_blocks).await?;
 
     let tag = page_tag(&superblock.volume, &record.lineage, &geometry, unit);
     let id = PageId { region, stamp: page_stamp(&bytes), tag };
     let first = ((lba - geometry.range_of(region).0) / u64::from(unit)) as usize;
     let checksums: Vec<u32> = decode_page(&area, id, &bytes).into_iter().flatten().skip(first).collect();
     // A later engine may have written the data without maintaining this area, or may have switched to another head.
-    let is_maintained = record.epoch.0 >= replica.activated_epoch
-        && record.tree.head.as_ref().map_or("", |head| head.id.as_str()) == replica.head;
+    let is_maintained = replica.is_none_or(|replica| {
+        record.epoch.0 >= replica.activated_epoch
+            && record.tree.head.as_ref().map_or("", |head| head.id.as_str()) == replica.head
+    });
     let is_valid = superblock.state != ReplicaState::Rebuilding
         && !checksums.is_empty()
         && generation == Some(id.stamp)

@@ -16,6 +16,8 @@ fn page(validity: Validity, byte: Option<u8>) -> Page {
 
 #[derive(Debug)]
 struct Fake {
+    /// The block that the metadata snapshots of this replica and of the other holder describe.
+    stored: [Option<u8>; 2],
     /// The results of successive reads. The last one is repeated.
     pages: Mutex<Vec<Page>>,
     head: u8,
@@ -25,6 +27,10 @@ struct Fake {
 
 #[tonic::async_trait]
 impl Evidence for Fake {
+    async fn own_page(&self, _: u64) -> Result<Page, AgentError> {
+        Ok(self.stored[0].map(|byte| page(Validity::Current, Some(byte))).unwrap_or_default())
+    }
+
     async fn page(&self, _: u64) -> Result<Page, AgentError> {
         let mut pages = locked(&self.pages);
         Ok(if pages.len() > 1 { pages.remove(0) } else { pages[0].clone() })
@@ -34,8 +40,9 @@ impl Evidence for Fake {
         Ok(block(self.head))
     }
 
-    async fn holder(&self, _: &Holder, _: u64, _: usize) -> Result<Vec<u32>, AgentError> {
-        self.other.map(block).ok_or_else(|| AgentError::Unavailable("unreachable".to_owned()))
+    async fn holder(&self, _: &Holder, _: u64, _: usize) -> Result<pb::HashSnapshotResponse, AgentError> {
+        let checksums = self.other.map(block).ok_or_else(|| AgentError::Unavailable("unreachable".to_owned()))?;
+        Ok(pb::HashSnapshotResponse { checksums, stored: self.stored[1].map(block).unwrap_or_default() })
     }
 
     async fn extents(&self, holder: &Holder, _: Option<Uuid>) -> Result<Vec<Range<u64>>, AgentError> {
@@ -44,10 +51,15 @@ impl Evidence for Fake {
 }
 
 fn verifier(pages: &[Page], head: u8, other: Option<u8>) -> Verifier {
+    verifier_with([None; 2], pages, head, other)
+}
+
+fn verifier_with(stored: [Option<u8>; 2], pages: &[Page], head: u8, other: Option<u8>) -> Verifier {
     Verifier {
-        evidence: Box::new(Fake { pages: Mutex::new(pages.to_vec()), head, other }),
+        evidence: Box::new(Fake { stored, pages: Mutex::new(pages.to_vec()), head, other }),
         volume: "v".to_owned(),
         replica: "a".to_owned(),
+        advice: String::new(),
         holders: vec![(Holder { replica: "b".to_owned(), agent: String::new() }, Mutex::default())],
         repaired: Vec::new(),
         settle_deadline: OnceLock::new(),
@@ -80,6 +92,32 @@ async fn rule_31_corrupt_blocks_are_rejected_and_later_writes_are_not_mistaken_f
     ] {
         assert_eq!(accepts(&verifier(&pages, head, other), snapshot).await, expected, "{case}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_31_the_checksums_of_a_snapshot_decide_about_a_block_that_was_overwritten() {
+    let own = [Some(WRITTEN), None];
+    let copied = [None, Some(WRITTEN)];
+    for (case, stored, snapshot, other, expected) in [
+        ("intact on the only replica", own, WRITTEN, None, true),
+        ("corrupt on the only replica", own, CORRUPT, None, false),
+        ("corrupt on the other replica", own, WRITTEN, Some(CORRUPT), true),
+        ("corrupt on both replicas", own, CORRUPT, Some(CORRUPT), false),
+        ("copied, and its source is corrupt", copied, WRITTEN, Some(CORRUPT), true),
+        ("copied and corrupt", copied, CORRUPT, Some(WRITTEN), false),
+        ("copied, and corrupt on both replicas", copied, CORRUPT, Some(CORRUPT), false),
+    ] {
+        let verifier = verifier_with(stored, &[page(Validity::Current, Some(LATER))], LATER, other);
+        assert_eq!(accepts(&verifier, snapshot).await, expected, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_with_checksums_does_not_wait_for_the_head() {
+    let verifier = verifier_with([Some(WRITTEN), None], &[page(Validity::Unsettled, None)], LATER, None);
+    // The second block has no checksum.
+    verifier.verify(0, &[[WRITTEN; BLOCK_BYTES], [0; BLOCK_BYTES]].concat()).await.expect("verify");
+    assert!(verifier.settle_deadline.get().is_none());
 }
 
 #[tokio::test(start_paused = true)]

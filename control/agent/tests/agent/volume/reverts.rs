@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use addax_api::description::{SnapshotDescription, VolumeDescription};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
@@ -106,6 +107,26 @@ async fn wait_for_one_head(cluster: &Cluster, number: usize) {
     }
 }
 
+/// Waits until a replica has freed all clusters of its head, which must equal `snapshot`, its parent.
+async fn wait_for_empty_head(cluster: &Cluster, number: usize, snapshot: Uuid) {
+    let node = &cluster.nodes[number];
+    // A replica deduplicates its lvols only if the volume's description has snapshots.
+    let mut description = VolumeDescription::default();
+    description.snapshots.insert(snapshot.to_string(), SnapshotDescription::default());
+    let request = pb::SetReplicaDescriptionRequest { name: replica(number), description: description.to_json() };
+    node.replicas().set_replica_description(request).await.unwrap();
+    let end = tokio::time::Instant::now() + Duration::from_secs(60);
+    loop {
+        let lvols = node.rpc("bdev_lvol_get_lvols", Value::Null).await;
+        let head = lvols.as_array().unwrap().iter().find(|lvol| lvol["name"].as_str().unwrap().contains("-head-"));
+        if head.unwrap()["num_allocated_clusters"] == 0 {
+            return;
+        }
+        assert!(tokio::time::Instant::now() < end, "the head keeps clusters that equal its parent's: {lvols:#}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 async fn delete(cluster: &Cluster, snapshot: Uuid) {
     let end = tokio::time::Instant::now() + Duration::from_secs(60);
     loop {
@@ -120,7 +141,7 @@ async fn delete(cluster: &Cluster, snapshot: Uuid) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_is_fully_rebuilt() {
+async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_gets_a_delta_rebuild() {
     let load = built("addax-perf");
     let _turn = TURN.lock().await;
     start_log();
@@ -155,7 +176,7 @@ async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_is_fully_
         wait_for_one_head(&cluster, number).await;
     }
 
-    // A replica misses the revert. Its region generations describe the old head, so it gets a full rebuild.
+    // A replica misses the revert. Its rebuild skips the 48 MiB that were never written.
     change(&cluster, &load).await;
     heal(&cluster).await;
     let request = pb::RemoveReplicaRequest { volume: "v".to_owned(), replica: replica(2) };
@@ -167,6 +188,10 @@ async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_is_fully_
     cluster.nodes[0].wait_engine("open again", open_again).await;
     add_back(&cluster, 2).await;
     cluster.nodes[0].wait_engine("healthy", is_healthy).await;
+    let healed = cluster.nodes[0].wait_mirror("running", |_| true).await["healed"].take();
+    assert!(healed["skipped_blocks"].as_u64().unwrap() * 4096 >= SIZE - (16 << 20), "{healed}");
+    assert!(healed["copied_blocks"].as_u64().unwrap() > 0, "{healed}");
+    wait_for_empty_head(&cluster, 2, taken).await;
     allow(&cluster, &[HOST]).await;
     copy_log(&cluster, "log-then", "log");
     cluster.run_load(&load, "log", &CHECK).await;

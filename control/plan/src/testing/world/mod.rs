@@ -222,9 +222,10 @@ impl World {
         let failures = &mut self.agent(node).failures;
         match outcome {
             Ok(()) => failures.remove(&call.target()),
-            Err(message) => {
-                failures.insert(call.target(), CallFailure { message: message.to_owned(), retry_at, over, no_space })
-            }
+            Err(message) => failures.insert(
+                call.target(),
+                CallFailure { message: message.to_owned(), retry_at, over, no_space, corrupt: false },
+            ),
         };
         outcome.is_ok()
     }

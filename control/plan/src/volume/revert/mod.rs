@@ -22,7 +22,8 @@
 //!
 //! *Failures.* If an attempt fails permanently, a new attempt starts, until the revert times out. After the timeout,
 //! hosts are allowed again regardless of the last attempt's outcome. This is safe because an agent never reverts while
-//! hosts are allowed, and an engine completes no command until its pending membership update is resolved.
+//! hosts are allowed, and an engine completes no command until its pending membership update is resolved. A corrupt
+//! snapshot fails the revert immediately.
 
 use addax_api::access::Frontend;
 use addax_api::facts::Binding;
@@ -44,6 +45,8 @@ use crate::model::predicates::{held, is_eligible, restore_obstacle};
 pub const TICKET: &str = "snapshot-revert";
 /// Timeout of a revert, in seconds.
 const WITHIN_SECONDS: i64 = 180;
+/// Lowest expected rate at which replicas verify a snapshot, in bytes per second.
+const VERIFY_BYTES_PER_SECOND: i64 = 16 << 20;
 /// The pause between two attempts, in seconds.
 const PAUSE_SECONDS: i64 = 2;
 /// Maximum length of `status.previousReverts`.
@@ -233,9 +236,12 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
         return None;
     }
     let began = revert.started_at.clone().map_or(pass.now, |time| time.0);
-    let due = patch::after(began, WITHIN_SECONDS);
+    // An attempt that has not failed may still be verifying the snapshot.
+    let may_be_verifying = pass.old.spec.checksums && open && !revert.head.is_empty();
+    let seconds = WITHIN_SECONDS + if may_be_verifying { config.size / VERIFY_BYTES_PER_SECOND } else { 0 };
+    let due = patch::after(began, seconds);
     if due <= pass.now {
-        let why = format!("the revert did not complete within {WITHIN_SECONDS} s; {}", revert.message);
+        let why = format!("the revert did not complete within {seconds} s; {}", revert.message);
         end(pass, revert, RevertPhase::Failed, &why);
         return None;
     }
@@ -254,6 +260,10 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     if !revert.head.is_empty() {
         let target = CallTarget::Revert(pass.name.to_owned(), revert.head.clone());
         match agent.1.failures.get(&target) {
+            Some(failure) if failure.corrupt => {
+                end(pass, revert, RevertPhase::Failed, &failure.message);
+                return None;
+            }
             Some(failure) if failure.over => {
                 revert.message.clone_from(&failure.message);
                 revert.head = String::new();

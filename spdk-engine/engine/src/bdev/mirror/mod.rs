@@ -311,7 +311,7 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
     })
 }
 
-/// Decodes the dirty-region bitmap according to the geometry for the volume's size.
+/// Decodes the region bitmaps according to the geometry for the volume's size.
 fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
     let Some(text) = &request.dirty_regions else { return Ok(None) };
     if request.resync_from.is_some() {
@@ -319,14 +319,18 @@ fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
     }
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
-    let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is not valid base64: {error}")))?;
-    let inherited = RegionBits::from_bytes(regions, &bytes);
-    let allowed = || refuse(format!("dirty_regions has {} bytes: one bit for each of {regions} regions", bytes.len()));
-    let inherited = inherited.ok_or_else(allowed)?;
+    let parse = |name: &str, text: &str| -> Result<RegionBits, RpcError> {
+        let bytes = BASE64.decode(text).map_err(|error| refuse(format!("{name} is not valid base64: {error}")))?;
+        let allowed = || refuse(format!("{name} has {} bytes: one bit for each of {regions} regions", bytes.len()));
+        RegionBits::from_bytes(regions, &bytes).ok_or_else(allowed)
+    };
+    let inherited = parse("dirty_regions", text)?;
+    let reverted_regions =
+        request.reverted_regions.as_deref().map(|text| parse("reverted_regions", text)).transpose()?;
     let served = request.served_epoch.map(Epoch);
     let reverted = request.reverted;
     let outdated = request.outdated;
-    Ok(Some(MetaInit { inherited, served, reverted, outdated }))
+    Ok(Some(MetaInit { inherited, served, reverted, reverted_regions, outdated }))
 }
 
 async fn get(app: &App, params: Option<Value>) -> RpcResult {

@@ -101,6 +101,8 @@ pub(crate) struct Sums {
     /// Regions for which a disk may have a page with the current generation. The set is complete for active regions:
     /// this engine assigned their generations, so no other engine can have written such a page.
     paged: RegionBits,
+    /// The pages of the regions before this one are not evicted.
+    pub(crate) pinned: u32,
 }
 
 impl Sums {
@@ -121,7 +123,19 @@ impl Sums {
             hand: 0,
             wanted: VecDeque::new(),
             paged: RegionBits::empty(geometry.regions()),
+            pinned: 0,
         })
+    }
+
+    /// Adopts a larger layout with the same region size. Returns the regions whose checksums must be saved again: the
+    /// active ones, and those whose page moves. The latter must have been loaded, or their checksums are lost.
+    pub(crate) fn expand(&mut self, geometry: &Geometry) -> Vec<u32> {
+        self.area = SumsArea::new(geometry, self.options.blocks);
+        self.index.resize(geometry.regions() as usize, 0);
+        let paged = std::mem::replace(&mut self.paged, RegionBits::empty(geometry.regions()));
+        paged.iter().for_each(|region| self.paged.insert(region));
+        let moves = |page: &Page| page.region < self.area.displaced() && !self.knows_nothing(page.region);
+        self.pages.iter().flatten().filter(|page| page.live || moves(page)).map(|page| page.region).collect()
     }
 
     #[inline]
@@ -158,7 +172,8 @@ impl Sums {
         while self.cold > self.options.cached_regions && steps > 0 {
             steps -= 1;
             self.hand = (self.hand + 1) % self.pages.len();
-            let Some(page) = self.pages[self.hand].as_mut().filter(|p| !p.live && !p.queued) else { continue };
+            let is_evictable = |page: &&mut Page| !page.live && !page.queued && page.region >= self.pinned;
+            let Some(page) = self.pages[self.hand].as_mut().filter(is_evictable) else { continue };
             if std::mem::take(&mut page.used) {
                 continue;
             }

@@ -88,6 +88,7 @@ fn params(bits: bool) -> OpenParams {
             inherited: RegionBits::empty(regions),
             served: None,
             reverted: false,
+            reverted_regions: None,
             outdated: false,
         }),
         flushed: true,

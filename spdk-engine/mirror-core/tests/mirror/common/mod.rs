@@ -112,8 +112,13 @@ pub fn regions(set: &[u32]) -> RegionBits {
 /// Returns parameters in which all replicas have a metadata area and the given regions are dirty.
 pub fn with_bits(in_sync: &[&str], rebuilding: &[&str], min: u32, inherited: &[u32]) -> OpenParams {
     let mut params = params(in_sync, rebuilding, min);
-    params.meta =
-        Some(MetaInit { inherited: regions(inherited), served: Some(Epoch(4)), reverted: false, outdated: false });
+    params.meta = Some(MetaInit {
+        inherited: regions(inherited),
+        served: Some(Epoch(4)),
+        reverted: false,
+        reverted_regions: None,
+        outdated: false,
+    });
     params.legs.iter_mut().for_each(|l| l.meta = true);
     params.options.region_blocks = REGION;
     params

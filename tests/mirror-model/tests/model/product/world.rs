@@ -310,6 +310,7 @@ impl World {
                 inherited: RegionBits::empty(1),
                 served: None,
                 reverted: false,
+                reverted_regions: None,
                 outdated: false,
             }),
             options: world.options(),

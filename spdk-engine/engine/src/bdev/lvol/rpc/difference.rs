@@ -1,7 +1,7 @@
 //! Addax extensions for comparing snapshots and for copying missed snapshots to a disk. SPDK has no equivalent.
 //!
-//! `addax_lvol_get_difference` returns one batch of the clusters in which a snapshot may differ from another snapshot,
-//! or from zeroes. It reads no data.
+//! `addax_lvol_get_difference` returns one batch of the clusters in which an lvol may differ from another lvol, or
+//! from zeroes. It reads no data.
 //!
 //! `addax_lvol_copy_difference` copies one batch of the difference between two snapshots to a bdev, and responds once
 //! the data is durable there. The caller requests one batch at a time, so copying can be resumed at any point and from
