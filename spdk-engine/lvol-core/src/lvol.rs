@@ -319,11 +319,9 @@ impl Lvol {
         inner.deduplicate(blob, part).await
     }
 
-    /// Returns one batch of the clusters in which this volume may differ from `base`, or from zeroes. Both must be
-    /// read-only.
+    /// Returns one batch of the clusters in which this volume may differ from `base`, or from zeroes, at this moment.
     ///
-    /// Errors: [`Error::NotPermitted`] if either is writable; [`Error::Invalid`] if either is backed by an external
-    /// device.
+    /// Errors: [`Error::Invalid`] if either is backed by an external device.
     pub fn difference(&self, base: Option<&Lvol>, part: CopyPart) -> Result<Difference, Error> {
         let (inner, blob) = self.parts()?;
         inner.difference(blob, self.blob_in_same_store(base)?, part)

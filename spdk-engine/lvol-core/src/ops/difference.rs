@@ -1,11 +1,12 @@
-//! Lists the differences between two snapshots, or copies them to another device, in batches.
+//! Lists the differences between two volumes, or copies those of two snapshots to another device, in batches.
 //!
 //! Two volumes of a store have the same content at an offset if both map it to the same disk cluster. Comparing the
 //! maps therefore yields the clusters that turn one snapshot into the other, however they are related. Without a base,
 //! the difference is all data of the snapshot.
 //!
-//! *Invariants.* Both volumes are read-only, so batches can be repeated and reordered. Neither is locked: they can be
-//! cloned and deleted, and a deletion aborts copying. Each batch is durable on the target when the call returns.
+//! *Invariants.* A list describes the moment of its call. Only read-only volumes are copied, so batches can be repeated
+//! and reordered. Neither volume is locked: they can be cloned and deleted, and a deletion aborts copying. Each batch is
+//! durable on the target when the call returns.
 
 use crate::{
     blob::Blob,
@@ -27,9 +28,6 @@ impl Inner {
         self.check_loaded()?;
         for one in base.map(Rc::as_ref).into_iter().chain([blob]) {
             one.check()?;
-            if !one.data_read_only() {
-                return Err(Error::NotPermitted(format!("{:?} is not read-only", one.name())));
-            }
             if one.map.external().is_some() {
                 return Err(Error::Invalid(format!("{:?} is backed by an external device", one.name())));
             }
@@ -61,6 +59,9 @@ impl Inner {
         part: CopyPart,
     ) -> Result<CopiedPart, Error> {
         let Difference { differing: wanted, next, clusters } = self.difference(blob, base, part)?;
+        if let Some(writable) = base.into_iter().chain([blob]).find(|one| !one.data_read_only()) {
+            return Err(Error::NotPermitted(format!("{:?} is not read-only", writable.name())));
+        }
         let cluster = self.cluster_size();
         let block = target.block_size();
         if target.size_bytes() < clusters * cluster {

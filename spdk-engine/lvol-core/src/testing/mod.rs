@@ -23,7 +23,7 @@ pub mod power;
 pub mod program;
 pub mod world;
 
-pub use exec::{Exec, Spawner, Stuck};
+pub use exec::{Exec, Spawner, Stuck, pause};
 pub use image::{Fill, Image};
 pub use model::{Call, Model, VolId};
 pub use power::{DiskFailure, DiskOp, PowerDisk, PowerOptions, Tear, Unmapped};

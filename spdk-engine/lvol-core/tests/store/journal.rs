@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use lvol_core::testing::{DiskFailure, DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
 use lvol_core::{CopyPart, CreateOptions, Error, FormatOptions, Lvol, NoHooks, Store};
 use uuid::Uuid;
@@ -105,6 +105,47 @@ fn concurrent_first_writes_share_writes_of_the_journal() {
         let journal_writes = after.changes - before.changes - 32;
         assert!(journal_writes <= 8, "{journal_writes} writes of the journal");
     });
+}
+
+/// Six first writes share two clusters while the journal is settled and emptied. Under some seeds, one device request fails.
+#[test]
+fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {
+    const BLOCKS: [usize; 6] = [0, 1, 2, 33, 34, 35];
+    for seed in 0..75 {
+        let disk = disk(20, seed);
+        let store = on(&disk, format(&disk, 4));
+        let (lvol, _) = on(&disk, filled_with_snapshot(&store, 2));
+        let flushed = Cell::new(0_u64);
+        let write = async |block: usize| {
+            for _ in 0..(seed as usize + block) % 5 {
+                lvol_core::testing::pause().await;
+            }
+            retried(async || lvol.write((block * BLOCK) as u64, &[2; BLOCK]).await).await;
+            retried(async || store.settle().await).await;
+            retried(async || lvol.flush().await).await;
+            flushed.set(flushed.get() | 1 << block);
+        };
+        let checkpoint = async {
+            let other = retried(async || create(&store, "b", 1).await).await;
+            retried(async || other.write(0, &[3; BLOCK]).await).await;
+            retried(async || other.resize(2 * CLUSTER).await).await;
+        };
+        let mut requests = 0;
+        let all = join(join_all(BLOCKS.map(|block| write(block))), checkpoint);
+        let ended = Exec::new(seed, &[&disk]).run_with(all, |_, _| {
+            if requests == seed % 25 {
+                disk.fail_next(DiskFailure::Io);
+            }
+            requests += 1;
+            for (block, found) in after_power_loss(&disk, seed + requests, 36 * BLOCK).chunks(BLOCK).enumerate() {
+                let may_be_old = flushed.get() & 1 << block == 0;
+                let is_valid = (may_be_old && found == [1; BLOCK]) || (BLOCKS.contains(&block) && found == [2; BLOCK]);
+                assert!(is_valid, "seed {seed}, request {requests}, block {block}: {}", found[0]);
+            }
+            ControlFlow::Continue(())
+        });
+        ended.unwrap();
+    }
 }
 
 #[test]
