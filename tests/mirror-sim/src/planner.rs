@@ -175,7 +175,10 @@ impl World {
         let since = process.verdicts.answered.map_or(lost_at, |asked_at| asked_at.min(lost_at));
         let is_awaited = process.verdicts.commands > 0 || process.verdicts.completed_at >= lost_at;
         let is_half = 2 * lost.len() >= in_sync.len();
-        let is_outage = self.health.control_plane.has_failed_since(self.now.saturating_sub(GRACE_LONG_NS / 2));
+        // The recorded health lags behind the end of an outage, which the engine may notice at once.
+        let has_ended = self.reaches_store(me.node) && self.links.store_slow_until <= self.now;
+        let is_outage =
+            !has_ended && self.health.control_plane.has_failed_since(self.now.saturating_sub(GRACE_LONG_NS / 2));
         if is_half && is_outage && self.scenario.focus.is_some() && !process.verdicts.may_eject {
             return Some(format!("{me:?} requests the ejection of half of its replicas while the API server is down"));
         }
