@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::rc::Rc;
@@ -167,7 +167,19 @@ impl Recorder {
             ensure!(is_running && Instant::now() < deadline, "qemu-storage-daemon has not mounted the disk");
             std::thread::sleep(Duration::from_millis(20));
         }
+        Self::serialize_writes(disk)?;
         Ok(recorder)
+    }
+
+    /// Makes the kernel send one write at a time. QEMU 7.2 reads all FUSE requests into one buffer, so a second write
+    /// replaces the data of the first.
+    fn serialize_writes(disk: &Path) -> Result<()> {
+        let connection = nix::sys::stat::minor(fs::metadata(disk)?.dev());
+        let connections = "/sys/fs/fuse/connections";
+        let script = format!("mount -t fusectl none {connections}; echo 1 >{connections}/{connection}/max_background");
+        let output = Command::new("unshare").args(["--mount", "sh", "-c", &script]).output()?;
+        ensure!(output.status.success(), "cannot limit the FUSE connection: {output:?}");
+        Ok(())
     }
 
     /// The number of requests that have been logged.
