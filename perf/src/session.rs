@@ -40,6 +40,8 @@ pub const BACKOFF_MAX_NS: Nanos = 500 * NANOS_PER_MS;
 pub const RETRIES_MAX: u32 = 5;
 /// Maximum number of connection errors kept for the report.
 const MESSAGES_MAX: usize = 16;
+/// Time in which a target must remove the controller of a probe.
+const PROBE_GONE_NS: Nanos = 2000 * NANOS_PER_MS;
 
 /// Connection parameters and timeouts.
 #[derive(Debug, Clone)]
@@ -232,12 +234,23 @@ async fn connect_queues(
 }
 
 impl Session {
-    /// Connects. The initial connection attempt is not retried.
+    /// Connects. The attempt is repeated briefly if the target reports an internal error, as SPDK does while it still has
+    /// the controller of a [`probe`].
     ///
     /// # Errors
     /// Returns the error of the first step that failed.
     pub async fn open(core: &Core, net: Rc<dyn Net>, params: SessionParams) -> Result<Rc<Self>, HostError> {
-        let (up, namespace) = connect(core, &*net, &params).await?;
+        let deadline = core.now() + PROBE_GONE_NS;
+        let (up, namespace) = loop {
+            match connect(core, &*net, &params).await {
+                Err(HostError::Refused { status, .. })
+                    if status.is(Status::INTERNAL_ERROR) && core.now() < deadline =>
+                {
+                    core.sleep(20 * NANOS_PER_MS).await;
+                }
+                connected => break connected?,
+            }
+        };
         let session = Rc::new(Self {
             core: core.clone(),
             net,

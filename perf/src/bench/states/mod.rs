@@ -89,7 +89,7 @@ pub struct StateArgs {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pairs: u32,
     /// Number of writes in a run at depth 32. A run at depth 1 has an eighth as many.
-    #[arg(long, default_value_t = 20_480, value_parser = clap::value_parser!(u64).range(256..=65536))]
+    #[arg(long, default_value_t = 6144, value_parser = clap::value_parser!(u64).range(256..=65536))]
     writes: u64,
     /// Choose the blocks of a run independently, so that some writes overwrite a recent first write.
     #[arg(long)]
