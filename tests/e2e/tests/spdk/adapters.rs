@@ -147,7 +147,7 @@ fn the_adapters_make_no_invalid_memory_access() {
     life_cycle(Some(valgrind), &["-m", "0x3", "--interrupt-mode"]);
 }
 
-/// SPDK passes the flag to a bdev module only as an unnamed bit, so a new version could drop it unnoticed.
+/// SPDK passes the flag to a bdev module only as an unnamed bit or not at all, so a new version could drop it unnoticed.
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn rule_28_flushes_and_forced_unit_access_reach_the_drive() {
@@ -157,13 +157,17 @@ fn rule_28_flushes_and_forced_unit_access_reach_the_drive() {
     import(&engine, "lower", "EE_a");
     engine.rpc("bdev_passthru_create", json!({"name": "v", "base_bdev_name": "lower"})).unwrap();
     let mut host = connect(export(&engine, "v"));
-    let failures = json!({"name": "EE_a", "io_type": "flush", "error_type": "failure", "num": 2});
-    engine.spdk("bdev_error_inject_error", failures).unwrap();
-    host.write(0, &[1; 4096]).unwrap();
-    assert!(host.flush().unwrap_err().is::<Refused>());
-    host.fua = true;
-    assert!(host.write(0, &[2; 4096]).unwrap_err().is::<Refused>());
-    host.write(0, &[3; 4096]).unwrap();
+    // The larger write does not fit into a capsule, so it is a zero-copy request.
+    for bytes in [4096, 64 << 10] {
+        let failures = json!({"name": "EE_a", "io_type": "flush", "error_type": "failure", "num": 2});
+        engine.spdk("bdev_error_inject_error", failures).unwrap();
+        host.fua = false;
+        host.write(0, &vec![1; bytes]).unwrap();
+        assert!(host.flush().unwrap_err().is::<Refused>());
+        host.fua = true;
+        assert!(host.write(0, &vec![2; bytes]).unwrap_err().is::<Refused>());
+        host.write(0, &vec![3; bytes]).unwrap();
+    }
 }
 
 #[test]
