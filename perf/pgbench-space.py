@@ -86,8 +86,12 @@ def measure(args, name, cleanup):
     start(cleanup, directory / "pid", "nbdfuse", "--pidfile", directory / "pid", image, "--unix", nbd)
     # A loop device can keep the file open for a moment after it is unmounted.
     cleanup.callback(run, "umount", "--lazy", fuse)
-    run("mkfs.ext4", "-q", "-F", "-b", str(BLOCK_BYTES), "-E", "lazy_itable_init=0,lazy_journal_init=0", image)
-    run("mount", "-o", "loop", image, mount)
+    # The export accepts only whole blocks, which the loop device guarantees.
+    attach = ["losetup", "--find", "--show", f"--sector-size={BLOCK_BYTES}", image]
+    loop = subprocess.check_output(attach, text=True, timeout=TIMEOUT_S).strip()
+    cleanup.callback(run, "losetup", "--detach", loop)
+    run("mkfs.ext4", "-q", "-F", "-b", str(BLOCK_BYTES), "-E", "lazy_itable_init=0,lazy_journal_init=0", loop)
+    run("mount", loop, mount)
     cleanup.callback(run, "umount", mount)
     shutil.chown(mount, "postgres")
 
