@@ -5,8 +5,6 @@ use std::{
     any::Any,
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    future::poll_fn,
-    task::Poll,
 };
 
 /// Allocation granularity in bytes.
@@ -128,15 +126,9 @@ impl MemoryDevice {
     }
 
     async fn check(&self, offset: u64, len: u64) -> Result<(), DeviceError> {
-        let mut waited = !self.waits;
-        poll_fn(|context| {
-            if std::mem::replace(&mut waited, true) {
-                return Poll::Ready(());
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await;
+        if self.waits {
+            crate::sync::yield_now().await;
+        }
         if self.gone.get() {
             return Err(DeviceError::Gone);
         }

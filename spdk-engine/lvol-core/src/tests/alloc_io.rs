@@ -1,19 +1,6 @@
 use super::*;
+use crate::sync::yield_now;
 use futures::future::join_all;
-use std::{future::poll_fn, task::Poll};
-
-/// Yields once.
-async fn pause() {
-    let mut waited = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut waited, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
 
 #[test]
 fn concurrent_first_writes_share_a_metadata_write() {
@@ -137,7 +124,7 @@ fn an_unmap_during_an_expansion_is_preserved() {
             let late = async {
                 // The unmap starts at some point during the expansion.
                 for _ in 0..round {
-                    pause().await;
+                    yield_now().await;
                 }
                 a.unmap(CLUSTER, CLUSTER).await
             };

@@ -131,7 +131,7 @@ fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {
             retried(async || other.resize(2 * CLUSTER).await).await;
         };
         let mut requests = 0;
-        let all = join(join_all(BLOCKS.map(|block| write(block))), checkpoint);
+        let all = join(join_all(BLOCKS.map(write)), checkpoint);
         let ended = Exec::new(seed, &[&disk]).run_with(all, |_, _| {
             if requests == seed % 25 {
                 disk.fail_next(DiskFailure::Io);
