@@ -29,7 +29,7 @@ const DRAIN: Duration = Duration::from_millis(500);
 /// A kind of mishap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mishap {
-    /// One or two nodes, or only their disks, are restored to an earlier image.
+    /// One node or two in turn, or only their disks, are restored to an earlier image.
     Rollback,
     /// The disk file of a running node is deleted, and a new disk takes its place.
     Unlink,
@@ -110,14 +110,24 @@ impl Soak<'_> {
                 Ok(soak.volume_objects()?.iter().zip(&before).all(|(volume, old)| checkpoints(volume) != *old))
             })?;
         }
-        self.healthy()?;
-        nodes.iter().try_for_each(|node| cluster.kill_node(node))?;
-        for (live, image) in nodes.iter().flat_map(|node| parts.iter().map(|part| paths(node, part))) {
-            fs::remove_dir_all(&live)?;
-            copy(&image, &live);
+        // The nodes take turns. If an engine dies while two of three replicas are rolled back, the latest in-sync set cannot
+        // be known, and the volume must stay closed until it is forced open (rule 33).
+        for node in nodes {
+            self.healthy()?;
+            let number = |volume: &Value| volume["status"]["config"]["configNumber"].clone();
+            let before: Vec<Value> = self.volume_objects()?.iter().map(number).collect();
+            cluster.kill_node(node)?;
+            for (live, image) in parts.iter().map(|part| paths(node, part)) {
+                fs::remove_dir_all(&live)?;
+                copy(&image, &live);
+            }
+            self.log_step(&format!("the image of {node} is restored"));
+            cluster.start_node(node)?;
+            self.wait("the rolled-back replicas to leave", |soak| {
+                Ok(soak.volume_objects()?.iter().zip(&before).all(|(volume, old)| number(volume) != *old))
+            })?;
         }
-        self.log_step("the images are restored");
-        nodes.iter().try_for_each(|node| cluster.start_node(node))
+        Ok(())
     }
 
     fn unlink(&mut self, node: &str) -> Result<()> {
