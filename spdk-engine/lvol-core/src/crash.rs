@@ -74,7 +74,7 @@
 //!
 //! | Operation | Sequence | After a crash |
 //! |---|---|---|
-//! | first write to whole subclusters | data; record with the data's checksum | recovery verifies the data, so the subclusters have the old or the new content |
+//! | first write to whole subclusters | data and a record with its checksum, in any order; the record is settled only after both | recovery verifies the data, so the subclusters have the old or the new content |
 //! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
 //! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
 //! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush, and an inflate makes a checkpoint | content unchanged |
