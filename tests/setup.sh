@@ -34,6 +34,9 @@ need cryptsetup cryptsetup-bin
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
 need curl curl
+# Without these, the build compiles a replacement for protoc.
+need protoc protobuf-compiler
+[ -e /usr/include/google/protobuf/descriptor.proto ] || missing="$missing libprotobuf-dev"
 need arping iputils-arping
 need ganesha.nfsd nfs-ganesha
 dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed' ||
@@ -77,10 +80,17 @@ if [ -n "${SPDK_DIR:-}" ] && [ ! -x /opt/addax-valgrind/bin/valgrind ]; then
 	micromamba create -q -y -p /opt/addax-valgrind -c conda-forge 'valgrind>=3.27' >/dev/null ||
 		echo "cannot install valgrind 3.27 with micromamba; install it yourself, or one SPDK test will fail" >&2
 fi
-# Unpack the package instead of installing it, because on older releases it would start a server.
-if ! command -v promtool >/dev/null; then
+# Takes a program from the first available of the given packages. Installing the package would start a server.
+unpack() {
+	command -v "$1" >/dev/null && return
+	program=$1
+	shift
 	folder=$(mktemp -d)
-	(cd "$folder" && { apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && dpkg-deb -x ./*.deb .)
-	install "$folder/usr/bin/promtool" /usr/local/bin
+	for package; do
+		(cd "$folder" && apt-get download -qq "$package" 2>/dev/null && dpkg-deb -x ./*.deb .) && break
+	done
+	install "$folder/usr/bin/$program" /usr/local/bin
 	rm -r "$folder"
-fi
+}
+unpack promtool promtool prometheus
+unpack etcd etcd-server

@@ -39,6 +39,7 @@ Maintainer: The Addax authors
 Installed-Size: $(du -sk root | cut -f 1)
 Depends: $(dpkg-shlibdeps -O root/usr/bin/addax* | sed 's/^shlibs:Depends=//')
 Recommends: nvme-cli, qemu-utils
+Suggests: etcd-server, keyutils, ktls-utils
 Section: admin
 Priority: optional
 Description: replicated block storage over NVMe/TCP

@@ -5,8 +5,7 @@
 //! *Failures.* An item that cannot be collected is listed with the reason. After one call times out, that process is
 //! not queried again.
 
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -87,11 +86,7 @@ async fn gather_process(name: String, directory: PathBuf, socket: PathBuf) -> Fi
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn tail(path: &Path) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES)))?;
-    let mut bytes = Vec::new();
-    file.take(LOG_BYTES).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    crate::logs::tail(path, LOG_BYTES)
 }
 
 /// Adds a file that only its owner may read.

@@ -46,6 +46,9 @@ pub struct Keys {
     pub dhchap_ctrlr: Option<Key>,
     /// TLS pre-shared key.
     pub psk: Option<Key>,
+    /// Whether [each replica](Self::for_replica) gets its own keys. An engine that an earlier release has started keeps one set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_seed: bool,
 }
 
 impl Keys {
@@ -55,7 +58,22 @@ impl Keys {
     /// Fails if the system's random number generator fails.
     pub fn generate(encrypted: bool) -> Result<Self, AgentError> {
         let psk = encrypted.then(Key::new_psk).transpose()?;
-        Ok(Self { dhchap: Some(Key::new_dhchap()?), dhchap_ctrlr: Some(Key::new_dhchap()?), psk })
+        Ok(Self { dhchap: Some(Key::new_dhchap()?), dhchap_ctrlr: Some(Key::new_dhchap()?), psk, is_seed: false })
+    }
+
+    /// Generates the keys from which an engine derives those of its replicas.
+    ///
+    /// # Errors
+    /// As [`Self::generate`].
+    pub fn generate_seed(encrypted: bool) -> Result<Self, AgentError> {
+        Ok(Self { is_seed: true, ..Self::generate(encrypted)? })
+    }
+
+    /// Returns the keys for one replica. They open no other replica, so a node that is removed keeps no access through them.
+    pub fn for_replica(&self, replica: &str) -> Self {
+        let own =
+            |key: &Option<Key>| key.as_ref().map(|key| if self.is_seed { key.derive(replica) } else { key.clone() });
+        Self { dhchap: own(&self.dhchap), dhchap_ctrlr: own(&self.dhchap_ctrlr), psk: own(&self.psk), is_seed: false }
     }
 
     /// Returns the keys to use for a connection. A local connection does not cross the network and is not encrypted.
@@ -72,7 +90,8 @@ impl Keys {
             let text = Zeroizing::new(text);
             Some(text.trim()).filter(|text| !text.is_empty()).map(Key::new)
         };
-        let keys = Self { dhchap: key(keys.dhchap), dhchap_ctrlr: key(keys.dhchap_ctrlr), psk: key(keys.psk) };
+        let keys =
+            Self { dhchap: key(keys.dhchap), dhchap_ctrlr: key(keys.dhchap_ctrlr), psk: key(keys.psk), is_seed: false };
         let invalid = |field, allowed: String| AgentError::Invalid { field, value: "not shown".to_owned(), allowed };
         for (field, key) in [("dhchapKey", &keys.dhchap), ("dhchapCtrlrKey", &keys.dhchap_ctrlr)] {
             let parsed = key.as_ref().map(|key| nvme_auth::Secret::parse(key.text().as_bytes())).transpose();
@@ -279,6 +298,17 @@ mod tests {
     use crate::rpc::NewSubsystem;
     use crate::supervise::tests::initialize;
     use crate::testing::data_plane::{Fabric, FakePlane};
+
+    #[test]
+    fn each_replica_has_its_own_valid_keys() {
+        let seed = Keys::generate_seed(true).unwrap();
+        let [a, b] = ["a", "b"].map(|replica| seed.for_replica(replica));
+        assert_eq!(Keys::parse(a.to_message()).unwrap(), seed.for_replica("a"));
+        let texts = [&seed, &a, &b].into_iter().flat_map(Keys::by_parameter).map(|(_, key)| key.text());
+        assert_eq!(texts.collect::<BTreeSet<_>>().len(), 9);
+        let earlier = Keys::generate(true).unwrap();
+        assert_eq!(earlier.for_replica("a"), earlier);
+    }
 
     #[test]
     fn generated_keys_are_valid_and_never_displayed() {

@@ -42,6 +42,7 @@ pub mod engine;
 pub mod error;
 pub mod hub;
 pub mod keys;
+pub mod logs;
 pub mod machine;
 pub mod membership_store;
 pub mod replica;
@@ -57,5 +58,5 @@ mod run;
 mod steps;
 
 pub use machine::Machine;
-pub use run::{Agent, AgentConfig, DataPlaneConfig, RunError};
+pub use run::{Agent, AgentConfig, CallerKeys, Callers, DataPlaneConfig, RunError};
 pub use supervise::stop_data_plane;

@@ -1,5 +1,6 @@
 //! Configuration and startup of the agent.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use addax_credentials::tls::{TlsError, TlsFiles};
 use addax_listener::http::serve_connection;
 use addax_proto::engine_v1 as pb;
 use axum::middleware::from_fn_with_state;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::future::LocalBoxFuture;
 use pb::event::Object;
 use tokio::net::TcpListener;
@@ -38,6 +40,26 @@ const CONNECTIONS_MAX: usize = 2048;
 
 /// Option that makes the data plane wait for [`crate::rpc::Client::framework_start_init`].
 const WAIT_FOR_RPC: &str = "--wait-for-rpc";
+
+/// Time for which a connection waits for its key to be listed, because this node may learn of a new one a moment late.
+const CALLER_DELAY: Duration = Duration::from_secs(2);
+
+/// The keys of an agent's callers, each as the SubjectPublicKeyInfo of its certificate.
+#[derive(Clone, Debug, Default)]
+pub struct CallerKeys {
+    /// The identity of each accepted caller. The removal of a key closes its connections.
+    pub accepted: BTreeMap<Vec<u8>, Identity>,
+    /// The keys that were accepted once, and no longer are. Their engines lose access to this node's replicas. A key that is
+    /// merely unknown keeps that access, because `accepted` may be incomplete.
+    pub revoked: Vec<Vec<u8>>,
+}
+
+/// The current [`CallerKeys`].
+pub type Callers = watch::Receiver<CallerKeys>;
+
+/// The request extension with the caller's key in Base64, if the agent has [`Callers`].
+#[derive(Clone, Debug)]
+pub(crate) struct CallerKey(pub(crate) Option<String>);
 
 /// Configuration of the data-plane process.
 #[derive(Clone, Debug)]
@@ -137,18 +159,21 @@ pub struct Agent {
     listener: TcpListener,
     services: Services,
     plane: watch::Receiver<PlaneStatus>,
+    callers: Option<Callers>,
     /// Stops the agent's background tasks, including the supervisor. The gRPC server has its own token.
     shutdown: CancellationToken,
 }
 
 impl Agent {
-    /// Runs an agent against a Kubernetes API until `shutdown`.
+    /// Runs an agent against a Kubernetes API until `shutdown`. Without `callers`, it accepts every certificate of
+    /// its CA, with the identity that the certificate names.
     ///
     /// # Errors
     /// See [`RunError`].
     pub fn run(
         config: AgentConfig,
         client: kube::Client,
+        callers: Option<Callers>,
         shutdown: CancellationToken,
     ) -> LocalBoxFuture<'static, Result<(), RunError>> {
         // A boxed future is compiled in this crate, and not in every crate that awaits it.
@@ -157,6 +182,7 @@ impl Agent {
             let declarations = Declarations { client, node: agent.config.node.clone() };
             agent.services.replicas.enable_verification(declarations.clone(), agent.config.tls.clone());
             agent.services.declarations = Some(declarations);
+            agent.callers = callers;
             agent.serve(shutdown).await
         })
     }
@@ -277,7 +303,7 @@ impl Agent {
             declarations: None,
             shutdown: shutdown.clone(),
         };
-        Ok(Self { config, listener, services, plane, shutdown })
+        Ok(Self { config, listener, services, plane, callers: None, shutdown })
     }
 
     /// Returns the address of the gRPC server.
@@ -298,13 +324,18 @@ impl Agent {
     /// # Errors
     /// See [`RunError`].
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), RunError> {
-        let Self { config, listener, services, plane, shutdown: tasks } = self;
+        let Self { config, listener, services, plane, callers, shutdown: tasks } = self;
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<pb::events_server::EventsServer<Services>>().await;
         tokio::spawn(publish_health(health, plane, tasks.clone()));
         let tls = config.tls.as_ref().map(|files| Ok::<_, RunError>(files.read()?.acceptor()?)).transpose()?;
         if tls.is_none() {
             tracing::warn!("the agent serves gRPC without TLS, so every client has full access");
+        }
+        if let Some(callers) = callers.clone() {
+            tokio::spawn(
+                tasks.clone().run_until_cancelled_owned(apply_revocations(callers, services.replicas.clone())),
+            );
         }
         let router = Routes::new(health_service)
             .add_service(pb::disks_server::DisksServer::new(services.clone()))
@@ -322,24 +353,51 @@ impl Agent {
         addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, |stream, handshake| {
             let tls = tls.clone();
             let router = router.clone();
+            let callers = callers.clone();
             let shutdown = shutdown.clone();
-            let prepare = move |caller: Option<Identity>| {
+            let prepare = move |caller: Option<Identity>, key: Option<String>| {
                 handshake.complete();
-                move |extensions: &mut axum::http::Extensions| drop(extensions.insert(caller.clone()))
+                move |extensions: &mut axum::http::Extensions| {
+                    extensions.insert(caller.clone());
+                    extensions.insert(CallerKey(key.clone()));
+                }
             };
             async move {
                 let Some(tls) = tls else {
-                    return serve_connection(stream, router, &shutdown, prepare(Some(Identity::Admin))).await;
+                    return serve_connection(stream, router, &shutdown, prepare(Some(Identity::Admin), None)).await;
                 };
                 let stream = tls.accept(stream).await?;
-                let chain = stream.get_ref().1.peer_certificates();
-                let caller = chain.and_then(|chain| Identity::from_certificate(chain.first()?));
-                serve_connection(stream, router, &shutdown, prepare(caller)).await
+                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                let Some(mut callers) = callers else {
+                    let caller = certificate.and_then(|certificate| Identity::from_certificate(certificate));
+                    return serve_connection(stream, router, &shutdown, prepare(caller, None)).await;
+                };
+                let key = certificate.and_then(|certificate| addax_credentials::public_key(certificate)).unwrap_or_default();
+                // A closed connection counts as temporary for the caller, but a denied call would not.
+                drop(tokio::time::timeout(CALLER_DELAY, callers.wait_for(|all| all.accepted.contains_key(&key))).await);
+                let caller = callers.borrow().accepted.get(&key).cloned();
+                let revoked = "the caller is not a member of the cluster";
+                caller.as_ref().ok_or(revoked)?;
+                tokio::select! {
+                    result = serve_connection(stream, router, &shutdown, prepare(caller.clone(), Some(BASE64_STANDARD.encode(&key)))) => result,
+                    true = async { callers.wait_for(|all| all.accepted.get(&key) != caller.as_ref()).await.is_ok() } => Err(revoked.into()),
+                }
             }
         })
         .await;
         tasks.cancel();
         Ok(())
+    }
+}
+
+/// Tells the replicas which keys are revoked, at the start and after every change.
+async fn apply_revocations(mut callers: Callers, replicas: Replicas) {
+    loop {
+        replicas
+            .set_revoked(callers.borrow_and_update().revoked.iter().map(|key| BASE64_STANDARD.encode(key)).collect());
+        if callers.changed().await.is_err() {
+            return;
+        }
     }
 }
 

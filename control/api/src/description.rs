@@ -32,6 +32,9 @@ pub struct VolumeDescription {
     pub labels: BTreeMap<String, String>,
     /// The last membership record that listed this replica. Its epoch is always 0.
     pub record: Option<RecordSummary>,
+    /// The node of each replica that `record` names. An adoption uses it to tell where a missing replica is.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub nodes: BTreeMap<String, String>,
     /// Lineages that a recovery or a forced open has ended.
     pub former_lineages: BTreeSet<String>,
     /// The latest reverts and restores in place that were rejected or have failed, oldest first. No engine may have

@@ -245,6 +245,11 @@ impl ApiError {
         Self::new(504, "Timeout", message)
     }
 
+    /// 401: the client's certificate is not accepted.
+    pub fn unauthorized(message: impl Into<String>) -> Self {
+        Self::new(401, "Unauthorized", message)
+    }
+
     /// Converts a store error.
     pub fn from_store(error: StoreError, about: About) -> Self {
         match error {
@@ -254,6 +259,9 @@ impl ApiError {
             }
             StoreError::TooLarge { .. } => Self::new(413, "RequestEntityTooLarge", error.to_string()),
             StoreError::Busy => Self::too_many_requests(error.to_string(), 1),
+            // Clients may send the request to another server, so 503 must mean that nothing was done.
+            StoreError::Unavailable(_) => Self::new(503, "ServiceUnavailable", error.to_string()),
+            StoreError::Unconfirmed(_) => Self::timeout(error.to_string()),
             other => Self::internal(other.to_string()),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The request attributes passed to a fault hook.
+/// The request attributes passed to a fault hook and to an [authorizer](crate::auth::Authorizer).
 #[derive(Debug, Clone)]
 pub struct RequestInfo {
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`.
@@ -15,7 +15,7 @@ pub struct RequestInfo {
     pub resource: String,
     /// Empty for cluster-scoped objects and for all namespaces.
     pub namespace: String,
-    /// Empty for collections.
+    /// The name in the path, or the one that the field selector of a list or watch requires. Otherwise empty.
     pub name: String,
     /// `status` or empty.
     pub subresource: String,

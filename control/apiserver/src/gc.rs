@@ -32,10 +32,12 @@ const RETRY: Duration = Duration::from_secs(1);
 const EVENT_SWEEP: Duration = Duration::from_secs(60);
 /// Age at which events are deleted, as in kube-apiserver.
 const EVENT_AGE_SECONDS_MAX: i64 = 3600;
+/// Number of events that a search leaves, so that their memory does not depend on how busy the last hour was.
+const EVENTS_MAX: usize = 2000;
 
 /// Runs the collector until shutdown.
 pub async fn run(api: Api, shutdown: CancellationToken) {
-    let mut collector = Collector { api, graph: Graph::default(), queue: BTreeSet::new() };
+    let mut collector = Collector { api, graph: Graph::default(), revision: 0, queue: BTreeSet::new() };
     let mut sweep = tokio::time::interval(EVENT_SWEEP);
     sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -111,6 +113,8 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 struct Collector {
     api: Api,
     graph: Graph,
+    /// The revision of the store that the graph reflects.
+    revision: u64,
     queue: BTreeSet<Key>,
 }
 
@@ -119,12 +123,14 @@ impl Collector {
     async fn follow(&mut self, sweep: &mut tokio::time::Interval) -> Result<std::convert::Infallible, StoreError> {
         let all = self.api.store.list(&Scope::all(), None, None)?;
         self.graph = Graph::default();
-        for (key, entry) in &all.entries {
-            self.graph.insert(key, &entry.value);
-            self.queue.insert(key.clone());
+        // The loop consumes the list, which would otherwise keep old versions in memory for as long as the watch runs.
+        for (key, entry) in all.entries {
+            self.graph.insert(&key, &entry.value);
+            self.queue.insert(key);
         }
         let mut changes = self.api.store.watch(Scope::all(), all.revision)?;
         loop {
+            self.revision = changes.position();
             self.work().await;
             let retry = !self.queue.is_empty();
             tokio::select! {
@@ -169,7 +175,10 @@ impl Collector {
 
     /// Takes the next step for one object, if there is any to take.
     async fn examine(&self, key: &Key) -> Result<(), ApiError> {
-        let Some(entry) = self.api.store.get(key) else { return Ok(()) };
+        // If the object is newer than the graph, the graph may lack its dependents. Its event will enqueue it again.
+        let Some(entry) = self.api.store.get(key).filter(|entry| entry.revision <= self.revision) else {
+            return Ok(());
+        };
         let object = &entry.value;
         if key.resource == builtin::NAMESPACES && meta::is_deleting(object) {
             return self.empty_namespace(key, &entry).await;
@@ -300,16 +309,23 @@ impl Collector {
     }
 
     async fn expire_old_events(&self) -> Result<(), StoreError> {
-        let oldest = self.api.clock.now().as_second() - EVENT_AGE_SECONDS_MAX;
-        for (key, entry) in self.api.store.list(&Scope::resource(builtin::EVENTS, None), None, None)?.entries {
-            if last_seen_second(&entry.value) < oldest
-                && let Err(error) = self.api.remove(&key, &entry).await
-            {
+        let events = self.api.store.list(&Scope::resource(builtin::EVENTS, None), None, None)?.entries;
+        for (key, entry) in expired(events, self.api.clock.now().as_second()) {
+            if let Err(error) = self.api.remove(&key, &entry).await {
                 tracing::debug!(%error, ?key, "forgetting an event");
             }
         }
         Ok(())
     }
+}
+
+/// Selects the events that are too old, and those that exceed [`EVENTS_MAX`]. Warnings and recent events are kept longest.
+fn expired(mut events: Vec<(Key, Entry)>, now_second: i64) -> Vec<(Key, Entry)> {
+    let is_old = |entry: &Entry| last_seen_second(&entry.value) < now_second - EVENT_AGE_SECONDS_MAX;
+    events.sort_by_cached_key(|(_, entry)| (!is_old(entry), entry.value["type"] == "Warning", entry.revision));
+    let old = events.partition_point(|(_, entry)| is_old(entry));
+    events.truncate(old.max(events.len().saturating_sub(EVENTS_MAX)));
+    events
 }
 
 /// When an event was last seen, in seconds since 1970.
@@ -322,4 +338,32 @@ fn last_seen_second(event: &Value) -> i64 {
     ];
     let seconds = dates.into_iter().filter_map(|date| date.as_str()?.parse::<Timestamp>().ok());
     seconds.map(Timestamp::as_second).max().unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::store::Listing;
+
+    #[test]
+    fn events_level_off_and_warnings_outlast_normal_events() {
+        let expired_names = |count: usize| -> Vec<String> {
+            let event = |number: usize| {
+                let time = if number == 5 { "1970-01-01T00:00:00Z" } else { "1970-01-01T02:00:00Z" };
+                let type_ = if [0, 5].contains(&number) { "Warning" } else { "Normal" };
+                (
+                    Key::new(builtin::EVENTS, "default", format!("{number:04}")),
+                    json!({"type": type_, "eventTime": time}),
+                )
+            };
+            let events: BTreeMap<Key, Value> = (0..count).map(event).collect();
+            expired(Listing::restored(events, 0).entries, 7200).into_iter().map(|(key, _)| key.name).collect()
+        };
+        assert_eq!(expired_names(10), ["0005"]);
+        assert_eq!(expired_names(EVENTS_MAX + 3), ["0005", "0001", "0002"]);
+    }
 }

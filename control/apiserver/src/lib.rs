@@ -1,19 +1,20 @@
-//! The embedded API server: a Kubernetes-style API for Addax's kinds on a crash-safe file, for machines without a
-//! cluster and for tests. Plain `kubectl` and the `kube` crate work against it.
+//! The embedded API server: a Kubernetes-style API for Addax's kinds on a crash-safe file or on etcd, for machines
+//! without Kubernetes and for tests. Plain `kubectl` and the `kube` crate work against it.
 //!
 //! ```text
 //! socket ─▶ server ─▶ http ─▶ rest ─▶ schema, patch, apply, selector
-//!                       │       └───▶ store ─▶ file
+//!                       │       └───▶ store ─▶ file or etcd
 //!                       └─▶ watch ─────▲ ▲
 //!                       gc ─────────────┘
 //! ```
 //!
-//! What it leaves out of a real API server: authorisation (a client certificate is all or nothing),
+//! What it leaves out of a real API server: RBAC objects (see [`auth`]),
 //! calls of webhooks (see [`hooks`]), protobuf. Everything it serves behaves as kube-apiserver does, so that controllers and tests
 //! can move between the two.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;
+pub mod auth;
 pub mod clock;
 pub mod discovery;
 pub mod error;
@@ -34,4 +35,4 @@ pub mod table;
 pub mod watch;
 
 pub use addax_listener::tls::TlsConfig;
-pub use server::{Embedded, Server, ServerConfig, ServerError};
+pub use server::{Embedded, Etcd, Server, ServerConfig, ServerError};

@@ -30,6 +30,8 @@ enum Rule {
 #[derive(Debug, Clone)]
 struct FieldRequirement {
     path: JsonPath,
+    /// Whether the path is `metadata.name`.
+    is_name: bool,
     equal: bool,
     value: String,
 }
@@ -56,6 +58,11 @@ impl Selector {
     /// Whether everything is selected.
     pub fn is_everything(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty()
+    }
+
+    /// The name that a selected object must have, if the field selector requires one.
+    pub fn name(&self) -> Option<&str> {
+        self.fields.iter().find(|field| field.equal && field.is_name).map(|field| field.value.as_str())
     }
 
     /// Whether the object is selected.
@@ -173,7 +180,7 @@ fn parse_field(kind: &Kind, text: &str) -> Result<FieldRequirement, ApiError> {
         )));
     }
     let path = JsonPath::parse(name).map_err(|error| ApiError::bad_request(format!("fieldSelector: {error}")))?;
-    Ok(FieldRequirement { path, equal, value: value.trim().to_owned() })
+    Ok(FieldRequirement { path, is_name: name == "metadata.name", equal, value: value.trim().to_owned() })
 }
 
 #[cfg(test)]

@@ -18,11 +18,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    auth::Authorizer,
     clock::Clock,
     fault::FaultHook,
     gc,
     hooks::Hooks,
-    http::{ApiService, Client, Limits},
+    http::{ApiService, Certificate, Client, Limits},
     registry::{Registry, RegistryError},
     rest::Api,
     store::{Store, StoreError, StoreOptions},
@@ -31,6 +32,16 @@ use crate::{
 /// Maximum number of established connections.
 const CONNECTIONS_MAX: usize = 1024;
 
+/// A client of the etcd cluster that holds the objects. See [`crate::store::etcd`].
+#[derive(Clone)]
+pub struct Etcd(pub etcd_client::Client);
+
+impl std::fmt::Debug for Etcd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Etcd")
+    }
+}
+
 /// What to serve and where.
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
@@ -38,6 +49,10 @@ pub struct ServerConfig {
     pub listen: SocketAddr,
     /// The data file; `None` keeps everything in memory.
     pub data_file: Option<PathBuf>,
+    /// An etcd cluster that is used instead of a data file.
+    pub etcd: Option<Etcd>,
+    /// The rights of clients; `None` allows every request.
+    pub authorizer: Option<Arc<dyn Authorizer>>,
     /// TLS; `None` serves plain HTTP.
     pub tls: Option<TlsConfig>,
     /// The kinds to serve in addition to the built-in ones.
@@ -59,6 +74,8 @@ impl Default for ServerConfig {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             data_file: None,
+            etcd: None,
+            authorizer: None,
             tls: None,
             crds: Vec::new(),
             hooks: Hooks::default(),
@@ -109,18 +126,25 @@ impl Embedded {
     /// See [`ServerError`]; `listen` and `tls` are not looked at.
     pub async fn start(config: &ServerConfig) -> Result<Self, ServerError> {
         let registry = Arc::new(Registry::new(&config.crds, config.hooks.convert)?);
-        let store = Arc::new(match &config.data_file {
-            Some(path) => Store::open(path, config.store.clone())?,
-            None => Store::in_memory(config.store.clone()),
+        let store = Arc::new(match (&config.etcd, &config.data_file) {
+            (Some(Etcd(client)), _) => Store::on_etcd(client.clone(), config.store.clone()).await?,
+            (None, Some(path)) => Store::open(path, config.store.clone())?,
+            (None, None) => Store::in_memory(config.store.clone()),
         });
         if let Some(salvage) = store.salvage() {
             tracing::error!("{salvage}");
         }
-        let api = Api { registry, store, clock: config.clock.clone(), hooks: config.hooks };
+        let api = Api { registry, store, clock: config.clock.clone(), hooks: config.hooks, permit: None };
         api.seed().await?;
         let shutdown = CancellationToken::new();
         let collector = tokio::spawn(gc::run(api.clone(), shutdown.clone()));
-        let service = ApiService::new(api.clone(), config.limits.clone(), config.faults.clone(), shutdown.clone());
+        let service = ApiService::new(
+            api.clone(),
+            config.limits.clone(),
+            config.faults.clone(),
+            config.authorizer.clone(),
+            shutdown.clone(),
+        );
         Ok(Self { service, api, shutdown, collector })
     }
 
@@ -163,9 +187,16 @@ impl Server {
         Box::pin(async move {
             let tls = config.tls.as_ref().map(TlsConfig::acceptor).transpose()?;
             let listen = |source| ServerError::Listen { address: config.listen, source };
-            let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
-            let address = listener.local_addr().map_err(listen)?;
+            // The store comes first, so that clients turn to another server while this one waits for etcd.
             let embedded = Embedded::start(&config).await?;
+            let bound = TcpListener::bind(config.listen).await.and_then(|socket| Ok((socket.local_addr()?, socket)));
+            let (address, listener) = match bound {
+                Ok(bound) => bound,
+                Err(source) => {
+                    embedded.shutdown().await;
+                    return Err(listen(source));
+                }
+            };
             let service = embedded.service();
             let shutdown = embedded.shutdown.clone();
             let acceptor = tokio::spawn(async move {
@@ -209,19 +240,23 @@ async fn connection(
     shutdown: CancellationToken,
 ) -> Result<(), addax_listener::Error> {
     let address = Client(stream.peer_addr()?.ip().to_string());
-    let prepare = |client: Client| {
+    let prepare = |client: Client, certificate: Option<Certificate>| {
         let handshake = handshake.clone();
         move |extensions: &mut axum::http::Extensions| {
             handshake.complete();
             extensions.insert(client.clone());
+            if let Some(certificate) = &certificate {
+                extensions.insert(certificate.clone());
+            }
         }
     };
-    let Some(tls) = tls else { return serve_connection(stream, service, &shutdown, prepare(address)).await };
+    let Some(tls) = tls else { return serve_connection(stream, service, &shutdown, prepare(address, None)).await };
     let stream = tls.accept(stream).await?;
     // A client with a certificate is identified by it, whatever its address.
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let client = certificate.inspect(|_| handshake.complete()).map_or(address, |found| Client(fingerprint(found)));
-    serve_connection(stream, service, &shutdown, prepare(client)).await
+    let certificate = certificate.map(|found| Certificate(found.as_ref().into()));
+    serve_connection(stream, service, &shutdown, prepare(client, certificate)).await
 }
 
 /// Returns a short fingerprint of a client certificate.

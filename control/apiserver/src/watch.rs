@@ -92,6 +92,7 @@ pub struct WatchOptions {
 /// A watch about to run.
 #[derive(Debug)]
 pub struct Watch {
+    api: Api,
     kind: Arc<Kind>,
     options: WatchOptions,
     initial: Vec<WatchEvent>,
@@ -104,6 +105,7 @@ pub struct Watch {
 enum End {
     Reader,
     Cut,
+    Revoked,
 }
 
 impl Watch {
@@ -129,12 +131,15 @@ impl Watch {
         }
         let scope = Scope::resource(kind.storage(), namespace.map(str::to_owned));
         let changes = api.store.watch(scope, since).map_err(|error| ApiError::from_store(error, kind.about("")));
-        Ok(Self { kind, options, initial, changes, sent: 0 })
+        Ok(Self { api: api.clone(), kind, options, initial, changes, sent: 0 })
     }
 
     /// Sends events until the watch ends.
     pub async fn run(mut self, sink: mpsc::Sender<WatchEvent>, shutdown: CancellationToken) {
         let deadline = Instant::now() + self.options.timeout;
+        if self.api.is_revoked() {
+            return;
+        }
         for event in std::mem::take(&mut self.initial) {
             if self.send(&sink, event).await.is_err() {
                 return;
@@ -186,6 +191,9 @@ impl Watch {
     }
 
     async fn send_batch(&mut self, sink: &mpsc::Sender<WatchEvent>, batch: &[Arc<Event>]) -> Result<(), End> {
+        if self.api.is_revoked() {
+            return Err(End::Revoked);
+        }
         for event in batch {
             if let Some(event) = self.event(event) {
                 self.send(sink, event).await?;
@@ -217,7 +225,7 @@ impl Watch {
     /// Converts a change into an event of this watch, if it is relevant.
     fn event(&self, event: &Event) -> Option<WatchEvent> {
         let selected = |object: &Arc<Value>| {
-            let object = self.kind.served(object);
+            let object = self.api.view(&self.kind, self.kind.served(object))?;
             self.options.selector.matches(&object).then_some(object)
         };
         let before = event.previous.as_ref().and_then(|entry| selected(&entry.value));

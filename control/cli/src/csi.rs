@@ -88,7 +88,7 @@ pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option
     let shutdown = serve::on_signals()?;
     let (ended, endpoint) = match command {
         CsiCommand::Controller { endpoint, tls_dir, token } => {
-            let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| TlsFiles::named(&layout.pki(), "admin"));
+            let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| layout.tls(addax_standalone::pki::ADMIN));
             let controller = token.controller(&client);
             let agents = tls_dir.map(|directory| serve::certificate_files(&directory, controller.clone()));
             let agents = agents.or(local.filter(|local| local.key.exists()));

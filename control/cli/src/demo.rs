@@ -115,6 +115,7 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         nodes: Some(3),
         address: None,
         storage_address: None,
+        server: None,
         data_port: 4420,
         disk_size: None,
         data_planes,

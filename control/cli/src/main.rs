@@ -9,17 +9,18 @@ mod csi;
 mod demo;
 mod doctor;
 mod output;
+mod repeats;
 mod restart;
 mod serve;
 mod support_bundle;
 mod telemetry;
 mod ui;
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use addax_standalone::address::Address;
 use addax_standalone::{UpOptions, data_plane};
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
@@ -48,37 +49,64 @@ enum Command {
         /// current number for an existing cluster. Node n has the address 127.0.0.n.
         #[arg(long)]
         nodes: Option<u32>,
-        /// Address of the first node of a new cluster, instead of 127.0.0.1; further nodes use the following addresses.
-        /// This machine must have them all. NVMe/RDMA needs the address of an RDMA interface. Other machines can then
-        /// use the volumes and join the cluster.
-        #[arg(long, value_name = "IP")]
-        address: Option<IpAddr>,
+        /// IP address or DNS name of the first node, instead of 127.0.0.1; further nodes use the following addresses. This
+        /// machine must have them all. Other machines can then use the volumes and join the cluster. If the machine has one
+        /// node, this option also changes its address. NVMe/RDMA needs the address of an RDMA interface.
+        #[arg(long, value_name = "ADDRESS")]
+        address: Option<Address>,
+        /// Address of a control node. It is needed only if all control nodes that this machine knows have new addresses.
+        #[arg(long, value_name = "HOST[:PORT]", value_parser = addax_standalone::address::server_url)]
+        server: Option<String>,
         /// Stay in the foreground and restart every process that exits. SIGTERM stops all processes.
         #[arg(long)]
         supervise: bool,
         #[command(flatten)]
         machine: MachineArgs,
     },
-    /// Print a token with which one other machine can join this cluster. Run it on the machine of `addax up --address`.
-    #[command(after_help = "Example: addax join-token node-2")]
+    /// Print a token with which one machine can join this cluster as a node. The name of a node that is down lets its
+    /// machine join again after a reinstallation.
+    #[command(after_help = "Example: addax join-token node-2 --control-plane")]
     JoinToken {
-        /// Name of the new node.
+        /// Name of the node.
         node: String,
+        /// Make the node a control node, which runs an API server and an etcd member. The node may be running already. The
+        /// first such token moves the cluster's objects into etcd, which must be installed on all control nodes.
+        #[arg(long)]
+        control_plane: bool,
         /// Time until the token expires, in seconds.
-        #[arg(long, default_value_t = 900, value_parser = clap::value_parser!(u64).range(1..=86400))]
-        lifetime: u64,
+        #[arg(long, default_value_t = 900, value_parser = clap::value_parser!(u32).range(1..=86400))]
+        lifetime: u32,
     },
-    /// Add this machine to a cluster as a node, and start its processes.
+    /// Add this machine to a cluster as a node, and start its processes. A machine that already has that node keeps its
+    /// disks.
     #[command(after_help = "Example: addax join TOKEN --address 192.0.2.12")]
     Join {
         /// Output of `addax join-token`.
         #[arg(env = "ADDAX_JOIN_TOKEN", hide_env_values = true)]
         token: String,
-        /// Address of this machine, at which the other nodes and the hosts reach it.
-        #[arg(long, value_name = "IP")]
-        address: IpAddr,
+        /// IP address or DNS name of this machine, at which the other nodes and the hosts reach it. Required for a new node.
+        #[arg(long, value_name = "ADDRESS")]
+        address: Option<Address>,
         #[command(flatten)]
         machine: MachineArgs,
+    },
+    /// Manage the clients of a cluster of plain hosts: machines that may connect only the volumes that they were granted.
+    Client {
+        #[command(subcommand)]
+        command: commands::members::ClientCommand,
+    },
+    /// Manage the administrators and read-only users of a cluster of plain hosts.
+    User {
+        #[command(subcommand)]
+        command: commands::members::UserCommand,
+    },
+    /// Generate a key for a client or a user, register it with a token, and write a kubeconfig.
+    #[command(after_help = "Example: addax enroll TOKEN && addax connect data")]
+    Enroll(commands::members::EnrollArgs),
+    /// List the control nodes of a cluster of plain hosts, or recover from their loss.
+    ControlPlane {
+        #[command(subcommand)]
+        command: commands::control_plane::ControlPlaneCommand,
     },
     /// Move all replicas off this machine, stop its processes, and remove it from the cluster that it has joined.
     #[command(after_help = "Example: addax leave")]
@@ -87,10 +115,14 @@ enum Command {
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
-    /// Restart the API server, the agents and the managers of this machine, for example after an upgrade. The data planes keep
+    /// Restart the API server, the agents and the managers of this machine. The data planes keep
     /// running, so volumes stay attached.
     #[command(after_help = "Example: addax restart --dir /var/lib/addax")]
-    Restart,
+    Restart {
+        /// Restart only the next stage of this node's outdated processes. The manager uses this during `addax upgrade`.
+        #[arg(long, value_name = "NODE", hide = true)]
+        outdated: Option<String>,
+    },
     /// Stop the local cluster, and its service if it has one. Its data is kept by default.
     #[command(after_help = "Example: addax down")]
     Down {
@@ -109,7 +141,7 @@ enum Command {
     Ui(ui::UiArgs),
     /// Attach a volume, connect it as a block device of this machine, and print the device. The connection follows the
     /// volume when it moves or fails over, and returns after a reboot. Needs root.
-    #[command(after_help = "Example: addax connect data --kubeconfig /etc/addax/kubeconfig")]
+    #[command(after_help = "Example: addax connect data")]
     Connect(commands::connect::ConnectArgs),
     /// Remove the block device of `addax connect`, and detach the volume unless other hosts may use it.
     #[command(after_help = "Example: addax disconnect data")]
@@ -119,6 +151,12 @@ enum Command {
         #[command(flatten)]
         state: commands::connect::State,
     },
+    /// Check whether the cluster is healthy. Each problem is listed once, with its consequences and the next step.
+    #[command(
+        after_help = "Example: addax status\n\nExits with 0 if the cluster is healthy, with 3 if there are warnings, with 4 if \
+         volumes or the control plane are unavailable, and with 1 if the check itself failed."
+    )]
+    Status,
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
@@ -190,6 +228,16 @@ enum Command {
     /// Show live I/O statistics of attached volumes, busiest first.
     #[command(after_help = "Example: addax top --replicas")]
     Top(commands::top::TopArgs),
+    /// Restart all nodes of a cluster without Kubernetes from their installed package, one at a time. Hosts see short I/O
+    /// pauses, but no errors.
+    ///
+    /// First install the new package on every node. The command includes pre-upgrade and post-upgrade. If it fails or is
+    /// interrupted, run it again to continue.
+    #[command(
+        after_help = "Example: addax upgrade --dry-run\n\nExits with 0 when all nodes run their installed package, and with 1 \
+     if a check or a restart failed or the timeout expired."
+    )]
+    Upgrade(commands::rolling_upgrade::UpgradeArgs),
     /// Check whether the cluster can be upgraded to this release. Makes no changes.
     #[command(
         after_help = "Example: addax pre-upgrade\n\nExits with 0 if the upgrade can proceed, and with 1 if a check failed."
@@ -267,9 +315,9 @@ enum Command {
 /// The options of a machine's nodes.
 #[derive(Debug, Args)]
 struct MachineArgs {
-    /// Address for the NVMe traffic of hosts and replicas, if it differs from --address. It applies to a new node.
-    #[arg(long, value_name = "IP", requires = "address")]
-    storage_address: Option<IpAddr>,
+    /// IP address or DNS name for the NVMe traffic of hosts and replicas, if it differs from --address.
+    #[arg(long, value_name = "ADDRESS")]
+    storage_address: Option<Address>,
     /// First NVMe/TCP port to try. addax-spdk also uses the port below it.
     #[arg(long, default_value_t = 4420)]
     port: u16,
@@ -281,9 +329,9 @@ struct MachineArgs {
 }
 
 impl MachineArgs {
-    fn into_options(self, nodes: Option<u32>, address: Option<IpAddr>, quiet: bool) -> UpOptions {
+    fn into_options(self, nodes: Option<u32>, address: Option<Address>, quiet: bool) -> UpOptions {
         let Self { storage_address, port, disk_size, data_planes } = self;
-        UpOptions { nodes, address, storage_address, data_port: port, disk_size, data_planes, quiet }
+        UpOptions { nodes, address, storage_address, server: None, data_port: port, disk_size, data_planes, quiet }
     }
 }
 
@@ -330,6 +378,9 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            if let Some(unhealthy) = error.downcast_ref::<commands::status::Unhealthy>() {
+                return ExitCode::from(unhealthy.exit_code);
+            }
             eprintln!("addax: {}", addax_api::redact::text(&format!("{error:#}")));
             ExitCode::FAILURE
         }
@@ -342,10 +393,13 @@ async fn run(cli: Cli) -> Result<()> {
     let kubeconfig = options.kubeconfig.as_deref();
     // Only the commands that await the context need a cluster.
     let cx = options.connect();
+    if let (Command::Apiserver | Command::Agent(_) | Command::Manager { .. }, Ok(layout)) = (&cli.command, &layout) {
+        addax_standalone::logs::keep_bounded(layout);
+    }
     match cli.command {
-        Command::Up { nodes, address, supervise, machine } => {
+        Command::Up { nodes, address, server, supervise, machine } => {
             let layout = layout?;
-            let up = machine.into_options(nodes, address, options.quiet);
+            let up = UpOptions { server, ..machine.into_options(nodes, address, options.quiet) };
             if supervise {
                 return addax_standalone::supervise::run(&layout, &up, serve::on_signals()?).await;
             }
@@ -362,19 +416,17 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::JoinToken { node, lifetime } => output::print_value(
-            options.output,
-            "token",
-            &addax_standalone::join::create_token(&layout?, &node, lifetime).await?,
-        ),
-        Command::Join { token, address, machine } => {
-            let up = machine.into_options(Some(1), Some(address), options.quiet);
-            let node = addax_standalone::join::join(&layout?, &token, &up).await?;
-            if !options.quiet {
-                println!("node {node} has joined the cluster and is ready");
-            }
-            Ok(())
+        Command::JoinToken { node, control_plane, lifetime } => {
+            commands::control_plane::join_token(options, &node, control_plane, lifetime).await
         }
+        Command::Join { token, address, machine } => {
+            let up = machine.into_options(Some(1), address, options.quiet);
+            commands::control_plane::join(options, &token, &up).await
+        }
+        Command::Client { command } => commands::members::run_client(&cx.await?, command).await,
+        Command::User { command } => commands::members::run_user(&cx.await?, command).await,
+        Command::Enroll(args) => commands::members::enroll(options, args).await,
+        Command::ControlPlane { command } => commands::control_plane::run(options, command).await,
         Command::Leave { timeout } => {
             let limit = Duration::from_secs(timeout);
             let vacate =
@@ -383,7 +435,10 @@ async fn run(cli: Cli) -> Result<()> {
                 async |client, node: &str| commands::node::remove_stopped(&options.context(client)?, node).await;
             addax_standalone::join::leave(&layout?, options.quiet, vacate, remove).await
         }
-        Command::Restart => restart::control_plane(options).await,
+        Command::Restart { outdated: None } => restart::control_plane(options).await,
+        Command::Restart { outdated: Some(node) } => {
+            addax_standalone::upgrade::node::restart_outdated(&layout?, &node).await
+        }
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {
@@ -399,6 +454,7 @@ async fn run(cli: Cli) -> Result<()> {
         }
         Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, options.quiet).await,
         Command::Ui(args) => ui::run(options, args).await,
+        Command::Status => commands::status::run(options).await,
         Command::Volume { command } => commands::volume::run(&cx.await?, *command).await,
         Command::BackingImage { command } => commands::backing_image::run(&cx.await?, command).await,
         Command::Snapshot { command } => commands::snapshot::run(&cx.await?, command).await,
@@ -414,6 +470,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::EngineImage { command } => commands::engine_image::run(&cx.await?, command).await,
         Command::Orphan { command } => commands::orphan::run(&cx.await?, command).await,
         Command::Top(args) => commands::top::run(&cx.await?, &args).await,
+        Command::Upgrade(args) => commands::rolling_upgrade::run(options, &args).await,
         Command::PreUpgrade => commands::upgrade::before(&cx.await?).await,
         Command::PostUpgrade { timeout } => commands::upgrade::after(&cx.await?, timeout).await,
         Command::Uninstall(args) => commands::uninstall::run(&cx.await?, &args).await,

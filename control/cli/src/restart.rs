@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_credentials::tls::TlsFiles;
+use addax_standalone::process::Role;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -106,7 +107,7 @@ pub async fn control_plane(options: &GlobalOptions) -> Result<()> {
         pid: i32,
     }
     let mut restarted = Vec::new();
-    for daemon in addax_standalone::restart(&options.layout()?, options.quiet).await? {
+    for daemon in addax_standalone::restart(&options.layout()?, options.quiet, |role| *role != Role::Etcd).await? {
         let process = daemon.role().to_string();
         let found = daemon
             .find()

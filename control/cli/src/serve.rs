@@ -4,6 +4,7 @@
 //! gracefully. When the files in `--tls-dir` change, the manager and the agent shut down gracefully and restart in the
 //! same process.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,10 +13,10 @@ use addax_credentials::client::ControllerClient;
 use addax_credentials::tls::TlsFiles;
 use addax_manager::metrics::MetricsConfig;
 use addax_standalone::data_plane::AgentOptions;
-use addax_standalone::layout::{Layout, NodeLayout};
-use addax_standalone::pki;
+use addax_standalone::layout::{Cluster, Layout, NodeLayout};
+use addax_standalone::member;
 use anyhow::{Context, Result, anyhow};
-use kube::config::Kubeconfig;
+use futures::StreamExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -128,6 +129,8 @@ struct NodeConfig {
     client: kube::Client,
     /// The node's position and configuration in a local cluster.
     local: Option<(usize, NodeLayout)>,
+    /// This machine's part of a cluster without Kubernetes.
+    cluster: Option<Cluster>,
     /// Size of the initial disk, in bytes.
     disk_size: Option<i64>,
     renewal: Renewal,
@@ -152,24 +155,23 @@ impl NodeConfig {
                 controller,
                 client,
                 local: None,
+                cluster: None,
                 disk_size: None,
             });
         }
         let cluster = layout.require()?;
         let node = cluster.node(&args.node)?;
-        let tls = TlsFiles::named(&layout.pki(), &node.name);
-        let renewal = Renewal::of(cluster.is_joined.then_some(&tls))?;
-        let kubeconfig = pki::kubeconfig(&layout.pki(), &node.name, &cluster.api_url())?;
         Ok(Self {
-            renewal,
+            renewal: Renewal::of(None)?,
             agent: cluster.agent_address(node),
             data: SocketAddr::new(node.storage_ip(), cluster.data_port),
             metrics_port: cluster.metrics_port,
-            tls,
+            tls: layout.tls(&node.name),
             controller: None,
-            client: addax_standalone::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
+            client: addax_standalone::node_client(layout, &cluster, &node.name).await?,
             local: cluster.nodes.iter().cloned().enumerate().find(|(_, other)| other == node),
             disk_size: Some(cluster.disk_size),
+            cluster: Some(cluster),
         })
     }
 }
@@ -222,32 +224,13 @@ pub fn on_signals() -> Result<CancellationToken> {
 
 /// Runs the embedded API server, and the join service and the web UI of its cluster.
 pub async fn apiserver(layout: &Layout) -> Result<()> {
-    let cluster = layout.require()?;
-    anyhow::ensure!(
-        !cluster.is_joined,
-        "this machine has joined a cluster whose API server is at {}",
-        cluster.api_url()
-    );
-    let config = addax_apiserver::ServerConfig {
-        listen: cluster.api_address(),
-        data_file: Some(layout.api_file()),
-        tls: Some(TlsFiles::named(&layout.pki(), "apiserver").read()?),
-        crds: addax_api::crds(),
-        hooks: addax_cluster_controller::webhook::hooks(),
-        store: addax_standalone::salvage::store_options(),
-        ..addax_apiserver::ServerConfig::default()
-    };
     let shutdown = on_signals()?;
-    if let Some(host) = cluster.api_host {
-        addax_standalone::join::serve(layout, host).await.context("join service")?;
-    }
-    if let Err(error) = crate::ui::start_local(layout).await {
+    if !layout.require()?.is_joined
+        && let Err(error) = crate::ui::start_local(layout).await
+    {
         tracing::warn!("cannot serve the web UI: {error:#}");
     }
-    let server = addax_apiserver::Server::start(config).await.context("API server")?;
-    shutdown.cancelled().await;
-    server.shutdown().await;
-    Ok(())
+    addax_standalone::control_plane::serve(layout, addax_cluster_controller::webhook::hooks(), shutdown).await
 }
 
 /// Runs a node's agent.
@@ -257,7 +240,8 @@ pub async fn agent(
     kubeconfig: Option<&Path>,
     mut options: AgentOptions,
 ) -> Result<()> {
-    let NodeConfig { agent, data, tls, client, local, renewal, .. } = NodeConfig::of(layout, args, kubeconfig).await?;
+    let NodeConfig { agent, data, tls, client, local, cluster, renewal, .. } =
+        NodeConfig::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
     for directory in [layout.run(), layout.disk_file(name).with_file_name("")] {
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -272,7 +256,12 @@ pub async fn agent(
         runtime_dir: layout.node_dir(name).join("agent"),
         tls: Some(tls),
     };
-    renewal.run(async |shutdown| addax_agent::Agent::run(config, client, shutdown).await.context("agent")).await
+    let shared = cluster.filter(Cluster::is_shared);
+    let callers =
+        shared.map(|cluster| addax_standalone::access::agents::follow(layout, &cluster, &client)).transpose()?;
+    renewal
+        .run(async |shutdown| addax_agent::Agent::run(config, client, callers, shutdown).await.context("agent"))
+        .await
 }
 
 /// Runs a node's manager.
@@ -283,11 +272,8 @@ pub async fn manager(
     MetricsArgs { metrics, metrics_tls_dir }: MetricsArgs,
     first_disk: Option<i64>,
 ) -> Result<()> {
-    let NodeConfig { agent, metrics_port, tls, controller, client, disk_size, renewal, .. } =
+    let NodeConfig { agent, metrics_port, tls, controller, client, cluster, disk_size, renewal, .. } =
         NodeConfig::of(layout, args, kubeconfig).await?;
-    if let Some(cluster) = layout.load().ok().flatten().filter(|cluster| cluster.is_joined) {
-        tokio::spawn(addax_standalone::join::keep_renewing(layout.clone(), cluster));
-    }
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);
     addax_listener::tls::acceptor_from(metrics_tls_dir.as_deref())
@@ -304,15 +290,36 @@ pub async fn manager(
         namespace: addax_api::NAMESPACE.to_owned(),
         metrics,
     };
-    let backups = config.controller.is_none().then(|| addax_backup::Config {
-        client: config.client.clone(),
-        tls: tokio::sync::watch::channel(config.tls.clone()).1,
-        instance: args.node.clone(),
-    });
-    let singleton = backups.map(|backups| -> addax_manager::Singleton {
-        Box::new(move |metrics| addax_backup::run_without_cluster_controller(backups.clone(), metrics))
+    if cluster.is_some() {
+        tokio::spawn(addax_standalone::upgrade::node::serve(layout.clone(), args.node.clone(), config.client.clone()));
+    }
+    // The backup controller reads Secrets, so it needs the rights of an administrator, which only control nodes have.
+    let privileged = match &cluster {
+        Some(cluster) if cluster.is_joined => None,
+        Some(_) => Some(addax_standalone::client(layout).await?),
+        None => config.controller.is_none().then(|| config.client.clone()),
+    };
+    let singleton = privileged.map(|client| {
+        let candidates = control_nodes(cluster.filter(Cluster::is_shared).map(|_| &client));
+        let tls = tokio::sync::watch::channel(config.tls.clone()).1;
+        let backups = addax_backup::Config { client, tls, instance: args.node.clone() };
+        let start = Box::new(move |metrics| addax_backup::run_without_cluster_controller(backups.clone(), metrics));
+        addax_manager::Singleton { start, candidates }
     });
     renewal
         .run(async |shutdown| addax_manager::Manager::run_with(config, shutdown, singleton).await.context("manager"))
         .await
+}
+
+/// Follows the names of the working control nodes. Without a client, the value is `None`, which stands for all nodes.
+fn control_nodes(client: Option<&kube::Client>) -> tokio::sync::watch::Receiver<Option<BTreeSet<String>>> {
+    let (sender, receiver) = tokio::sync::watch::channel(client.map(|_| BTreeSet::new()));
+    if let Some(client) = client {
+        tokio::spawn(member::watch_nodes(client).for_each(move |nodes| {
+            let working = nodes.iter().filter(|node| node.is_control_node());
+            sender.send_replace(Some(working.map(|node| node.short_name().to_owned()).collect()));
+            std::future::ready(())
+        }));
+    }
+    receiver
 }

@@ -143,7 +143,9 @@ impl Bundle {
 
     fn logs(&mut self, layout: &Layout) -> Result<()> {
         let files = self.ok_or_record("logs", fs::read_dir(layout.log()).map_err(Into::into));
-        for file in files.into_iter().flatten().flatten() {
+        // The end of a log includes its previous generation.
+        let is_current = |file: &fs::DirEntry| file.path().extension() == Some("log".as_ref());
+        for file in files.into_iter().flatten().flatten().filter(is_current) {
             self.add(&format!("logs/{}", file.file_name().display()), tail(&file.path()).map_err(Into::into))?;
         }
         Ok(())

@@ -2,7 +2,8 @@
 //!
 //! Logs go to standard error, at level `warn` for client commands and `info` for daemons. `ADDAX_LOG` overrides the
 //! level, and `ADDAX_LOG_FORMAT=json` selects JSON. Daemons export spans to an OpenTelemetry collector if the standard
-//! environment variables configure one. URLs are redacted in every log line, including those of libraries.
+//! environment variables configure one. URLs are redacted in every log line, including those of libraries. Repeated
+//! messages are [rate-limited](crate::repeats).
 //!
 //! *Failures.* Spans are buffered in a bounded queue and exported by a dedicated thread. If the collector is
 //! unavailable, spans are dropped and the daemon is not delayed.
@@ -33,7 +34,7 @@ pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>>
         .any(|name| std::env::var_os(name).is_some());
     let provider = service.filter(|_| has_collector).map(provider).transpose()?;
     let traces = provider.as_ref().map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("addax")));
-    tracing_subscriber::registry().with(logs).with(traces).with(filter).init();
+    tracing_subscriber::registry().with(logs).with(traces).with(crate::repeats::start()).with(filter).init();
     Ok(provider)
 }
 

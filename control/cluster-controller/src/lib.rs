@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use credentials::admin_tls;
-pub use rollout::Rollout;
+pub use rollout::{Rollout, is_unhealthy};
 
 /// Maximum number of changes that one reconcile consumes.
 const CHANGES_MAX: usize = 4096;

@@ -28,6 +28,10 @@ pub enum Identity {
     CsiController,
     /// The owner of a local cluster, or a user who can read the CA's key.
     Admin,
+    /// A client of a cluster without Kubernetes, with its own name.
+    Client(String),
+    /// A user of a cluster without Kubernetes, with the user's name.
+    User(String),
 }
 
 impl fmt::Display for Identity {
@@ -39,6 +43,8 @@ impl fmt::Display for Identity {
             Self::CsiNode(node) => write!(f, "addax:csi-node:{node}"),
             Self::CsiController => f.write_str("addax:csi-controller"),
             Self::Admin => f.write_str("addax:admin"),
+            Self::Client(name) => write!(f, "addax:client:{name}"),
+            Self::User(name) => write!(f, "addax:user:{name}"),
         }
     }
 }
@@ -51,6 +57,8 @@ impl Identity {
             "agent" => Self::Agent,
             "host" => Self::Host,
             "csi-node" => Self::CsiNode,
+            "client" => Self::Client,
+            "user" => Self::User,
             _ => return None,
         };
         Some(variant(node.to_owned()))
@@ -107,6 +115,11 @@ impl Identity {
     }
 }
 
+/// The SubjectPublicKeyInfo of a DER certificate.
+pub fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
+    x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed.public_key().raw.to_vec())
+}
+
 #[cfg(test)]
 mod tests {
     use super::Identity::{self, *};
@@ -115,7 +128,16 @@ mod tests {
     fn an_identity_survives_its_certificate() {
         let node = || "a.example".to_owned();
         let key = rcgen::KeyPair::generate().unwrap();
-        for identity in [Manager(node()), Agent(node()), Host(node()), CsiNode(node()), CsiController, Admin] {
+        for identity in [
+            Manager(node()),
+            Agent(node()),
+            Host(node()),
+            CsiNode(node()),
+            CsiController,
+            Admin,
+            Client(node()),
+            User(node()),
+        ] {
             let certificate = identity.certificate_params().unwrap().self_signed(&key).unwrap();
             assert_eq!(Identity::from_certificate(certificate.der()), Some(identity));
         }

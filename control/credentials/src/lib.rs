@@ -14,7 +14,7 @@ mod identity;
 pub mod tls;
 pub mod validity;
 
-pub use identity::{AGENT_DNS_NAME, CONTROLLER_DNS_NAME, Identity};
+pub use identity::{AGENT_DNS_NAME, CONTROLLER_DNS_NAME, Identity, public_key};
 
 /// An error that is only logged or shown.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

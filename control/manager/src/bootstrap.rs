@@ -5,6 +5,7 @@
 //! reconciles create this node's Node and InstanceManager and any missing Settings. Shutdown runs in reverse: the
 //! controllers stop and finish their reconciles, the streams are closed, and the lease is released.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -83,8 +84,52 @@ pub enum ManagerError {
     Tls(#[source] tonic::transport::Error),
 }
 
-/// Starts a task that runs on one node of the cluster. It receives the metrics that the manager serves.
-pub type Singleton = Box<dyn Fn(Metrics) -> BoxFuture<'static, ()> + Send + Sync>;
+/// A task that runs on one node of the cluster.
+pub struct Singleton {
+    /// Starts the task. It receives the metrics that the manager serves.
+    pub start: Box<dyn Fn(Metrics) -> BoxFuture<'static, ()> + Send + Sync>,
+    /// The nodes that can run the task. `None` stands for all nodes.
+    pub candidates: tokio::sync::watch::Receiver<Option<BTreeSet<String>>>,
+}
+
+impl std::fmt::Debug for Singleton {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Singleton").finish_non_exhaustive()
+    }
+}
+
+impl Singleton {
+    /// Runs the task whenever `node` is the first live candidate.
+    async fn run(self, node: &str, store: &Datastore) {
+        let Self { start, mut candidates } = self;
+        let mut live = store.live_nodes.subscribe();
+        let mut wait_until_elected = async |wanted: bool| loop {
+            let is_elected = {
+                let candidates = candidates.borrow_and_update();
+                let is_candidate = |name: &&String| candidates.as_ref().is_none_or(|all| all.contains(*name));
+                live.borrow_and_update().iter().find(is_candidate).is_some_and(|first| first == node)
+            };
+            if is_elected == wanted {
+                return;
+            }
+            tokio::select! {
+                _ = live.changed() => {}
+                Ok(()) = candidates.changed() => {}
+            }
+        };
+        loop {
+            wait_until_elected(true).await;
+            let work = async {
+                start(store.metrics.clone()).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = work => {}
+                () = wait_until_elected(false) => {}
+            }
+        }
+    }
+}
 
 /// The manager of one node.
 #[derive(Debug)]
@@ -106,7 +151,7 @@ impl Manager {
         Self::run_with(config, shutdown, None)
     }
 
-    /// Like [`Self::run`], and also runs `singleton` for as long as this node is the first live node in the order of
+    /// Like [`Self::run`], and also runs `singleton` for as long as this node is its first live candidate in the order of
     /// names. Two managers may run it at the same time while they disagree about which nodes are alive.
     ///
     /// # Errors
@@ -119,18 +164,9 @@ impl Manager {
         // A boxed future is compiled in this crate, and not in every crate that awaits it.
         Box::pin(async move {
             let manager = Self::new(config)?;
-            let mut is_first = manager.store.is_first.subscribe();
             let elected = async {
-                let Some(singleton) = &singleton else { return };
-                while is_first.wait_for(|is_first| *is_first).await.is_ok() {
-                    let work = async {
-                        singleton(manager.store.metrics.clone()).await;
-                        std::future::pending().await
-                    };
-                    tokio::select! {
-                        () = work => {}
-                        _ = is_first.wait_for(|is_first| !*is_first) => {}
-                    }
+                if let Some(singleton) = singleton {
+                    singleton.run(&manager.config.node, &manager.store).await;
                 }
             };
             tokio::join!(manager.serve(&shutdown), shutdown.run_until_cancelled(elected));

@@ -60,6 +60,9 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.labels = labels(volume);
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
+    let peers = observed.replicas.of_volume(&replica.spec.volume_name);
+    description.nodes.extend(peers.map(|peer| (peer.name_any(), peer.spec.node_id.clone())));
+    description.nodes.retain(|peer, _| config.names(peer));
     description.sources.clone_from(&replica.spec.sources);
     description.deleted_snapshots.clone_from(&status.deleted_snapshots);
     let held_here = |snapshot| describe(snapshot, &name);

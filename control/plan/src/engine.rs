@@ -311,9 +311,11 @@ impl<'a> Pass<'a> {
                     let volume = self.volume.to_owned();
                     actions.push(self.call(AgentCall::SetReplicaCount { volume, count, keep_slow }));
                 }
+                actions.extend(self.address_calls(seen));
                 actions.extend(self.replica_calls(seen));
                 actions
             }
+            InstanceState::Starting => self.address_calls(seen).collect(),
             _ => Vec::new(),
         }
     }
@@ -384,6 +386,17 @@ impl<'a> Pass<'a> {
             return Vec::new();
         }
         vec![self.call(AgentCall::SetAllowedHosts { volume: self.volume.to_owned(), allowed_hosts, access_policy })]
+    }
+
+    /// Passes on the new address of a replica's agent. Unlike a new storage address, it needs no new engine.
+    fn address_calls(&self, seen: &AgentEngine) -> impl Iterator<Item = Action> {
+        let changed = self.engine.spec.replica_addresses.iter().filter(|(name, address)| {
+            seen.agents.get(*name).is_some_and(|agent| *agent != address.agent) && !self.is_leaving(name)
+        });
+        changed.map(|(name, address)| {
+            let volume = self.volume.to_owned();
+            self.unless_failed(name, AgentCall::AddReplica { volume, replica: name.clone(), address: address.clone() })
+        })
     }
 
     fn replica_calls(&self, seen: &AgentEngine) -> Vec<Action> {
@@ -483,6 +496,18 @@ mod tests {
             let status = observed.apply(&actions).engines.get("v-e").unwrap().status.clone().unwrap();
             let shown = &status.replica_modes["a"];
             assert_eq!((shown.mode, shown.cause), (Mode::ERR, Some(FailureCause::OutOfSpace)));
+        }
+    }
+
+    #[test]
+    fn the_engine_learns_the_new_address_of_an_agent_without_a_restart() {
+        let mut observed = running(&[("a", MemberMode::InSync), ("b", MemberMode::InSync)]);
+        let add = AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") };
+        for state in [InstanceState::Running, InstanceState::Starting] {
+            let engine = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+            engine.state = state;
+            engine.agents = [("a".to_owned(), address("a").agent), ("b".to_owned(), "old".to_owned())].into();
+            assert_eq!(calls(&plan(&observed, "v-e", at(0))), std::slice::from_ref(&add));
         }
     }
 

@@ -30,6 +30,7 @@ pub mod image;
 mod injected;
 pub mod instance_manager;
 pub mod loss;
+pub mod missing;
 pub mod model;
 pub mod node;
 mod orphan;

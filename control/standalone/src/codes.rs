@@ -1,4 +1,4 @@
-//! One-time codes: the secrets of login links and join tokens.
+//! One-time codes: the secrets of login links.
 //!
 //! A code is a file in a private directory, so a user who can create that file can grant what the code stands for. A
 //! server that reads the same directory accepts the code.

@@ -97,7 +97,7 @@ pub enum ReactorMode {
 }
 
 /// The data-plane options of `addax up` and `addax demo`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct ClusterOptions {
     /// Data plane of one node or of all nodes: builtin (addax-engine), spdk (addax-spdk), or the path of one of those
     /// executables. A comma-separated list has one value per node. May be repeated. A new cluster

@@ -5,6 +5,8 @@
 //! <dir>/kubeconfig          for kubectl and addax
 //! <dir>/pki/                certificate authority and one certificate per component
 //! <dir>/api/objects.log     data file of the embedded API server, duplicated in objects.log.copy
+//! <dir>/api/snapshot.log    recent copy of the objects, if they are in etcd
+//! <dir>/etcd/<member>/      data of the etcd member
 //! <dir>/nodes/<n>/disks/    disk files of the node, each with an lvstore
 //! <dir>/nodes/<n>/agent/    state of the agent
 //! <dir>/run/*.pid, *.sock   running processes
@@ -21,10 +23,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use addax_credentials::AGENT_DNS_NAME;
+use addax_credentials::tls::TlsFiles;
+use anyhow::{Context, Result, bail, ensure};
+use kube::config::Kubeconfig;
 use serde::{Deserialize, Serialize};
 
+use crate::control_plane::etcd::EtcdMember;
 use crate::data_plane::{DataPlane, ReactorMode};
+use crate::kubeconfig;
+
+/// Default port of the API server.
+pub const API_PORT: u16 = 7443;
 
 /// Maximum number of nodes in a local cluster. Each node has its own address, by default 127.0.0.n.
 pub const NODES_MAX: u32 = 32;
@@ -42,12 +52,15 @@ const DISK_SIZE_MAX: i64 = 256 << 30;
 pub struct Cluster {
     /// Port of the API server.
     pub api_port: u16,
-    /// The machine of the API server, if other machines can reach it. Otherwise the API server listens on 127.0.0.1.
+    /// The address of this machine's API server, if other machines can reach it. Otherwise it listens on 127.0.0.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_host: Option<ApiHost>,
-    /// Whether this machine has joined the cluster, and so has one node and no API server.
+    /// Whether this machine is not a control node, and so has one node and no API server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_joined: bool,
+    /// The etcd member of this machine, if the control plane is replicated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<EtcdMember>,
     /// Port of every agent on its node's address.
     pub agent_port: u16,
     /// NVMe/TCP port on every node's address.
@@ -88,6 +101,12 @@ pub struct NodeLayout {
     /// IP address for NVMe traffic, if it is another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_address: Option<IpAddr>,
+    /// DNS name from which `address` was resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_name: Option<String>,
+    /// DNS name from which `storage_address` was resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_dns_name: Option<String>,
     /// Data plane of the node.
     #[serde(default, skip_serializing_if = "DataPlane::is_default")]
     pub data_plane: DataPlane,
@@ -120,6 +139,8 @@ impl Cluster {
                     IpAddr::V6(first) => Ipv6Addr::from_bits(first.to_bits().wrapping_add(u128::from(n - 1))).into(),
                 },
                 storage_address: None,
+                dns_name: None,
+                storage_dns_name: None,
                 data_plane: DataPlane::Builtin,
                 cores: None,
                 reactor_mode: None,
@@ -135,18 +156,59 @@ impl Cluster {
                 );
             }
         }
-        let address = if first.is_loopback() { Ipv4Addr::LOCALHOST.into() } else { first };
-        let api_port = free_port(&[NodeLayout { address, ..nodes[0].clone() }], 7443)?;
-        let api_host = match first.is_loopback() {
-            true => None,
-            false => Some(ApiHost { address, join_port: free_port(&nodes[..1], api_port + 1)? }),
+        let mut cluster = Self {
+            api_port: 0,
+            api_host: None,
+            is_joined: false,
+            etcd: None,
+            agent_port: free_port(&nodes, 7450)?,
+            data_port: free_port(&nodes, data_port)?,
+            metrics_port: free_port(&nodes, metrics_port())?,
+            disk_size,
+            nodes,
+            preexisting: BTreeSet::new(),
         };
-        let agent_port = free_port(&nodes, 7450)?;
-        let data_port = free_port(&nodes, data_port)?;
-        let metrics_port = free_port(&nodes, metrics_port())?;
-        let is_joined = false;
-        let preexisting = BTreeSet::new();
-        Ok(Self { api_port, api_host, is_joined, agent_port, data_port, metrics_port, disk_size, nodes, preexisting })
+        match first.is_loopback() {
+            true => cluster.api_port = cluster.unused_port(API_PORT)?,
+            false => cluster.plan_api_host()?,
+        }
+        Ok(cluster)
+    }
+
+    /// Places the API server and the join service on free ports at the address of the first node.
+    pub(crate) fn plan_api_host(&mut self) -> Result<()> {
+        let address = self.nodes.first().context("cluster.json has no node")?.address;
+        self.api_port = free_port(&self.nodes[..1], API_PORT)?;
+        self.api_host = Some(ApiHost { address, join_port: free_port(&self.nodes[..1], self.api_port + 1)? });
+        Ok(())
+    }
+
+    /// Makes this machine a node without an API server.
+    pub(crate) fn give_up_control_plane(&mut self) {
+        self.is_joined = true;
+        self.api_host = None;
+        self.etcd = None;
+    }
+
+    /// Returns the first port from `wanted` on that is free on 127.0.0.1 and at the API server's address, and that no
+    /// service of this cluster has.
+    pub(crate) fn unused_port(&self, wanted: u16) -> Result<u16> {
+        let taken = [Some(self.api_port), Some(self.agent_port), self.api_host.map(|host| host.join_port)];
+        let addresses = [Ipv4Addr::LOCALHOST.into(), self.api_address().ip()];
+        let is_free = |port: &u16| addresses.iter().all(|ip| std::net::TcpListener::bind((*ip, *port)).is_ok());
+        let last = wanted.saturating_add(1000);
+        let found = (wanted..=last).filter(|port| !taken.contains(&Some(*port))).find(is_free);
+        found.with_context(|| format!("no free port between {wanted} and {last}"))
+    }
+
+    /// Whether the cluster can have other machines.
+    pub fn is_shared(&self) -> bool {
+        self.is_joined || self.api_host.is_some()
+    }
+
+    /// Whether the API can be unavailable although all processes of this machine are running.
+    pub fn needs_other_machines(&self) -> bool {
+        self.is_joined || self.etcd.is_some()
     }
 
     /// Gives the only node a separate address for NVMe traffic, and a data port that is also free there.
@@ -175,9 +237,17 @@ impl Cluster {
         SocketAddr::new(self.api_host.map_or(Ipv4Addr::LOCALHOST.into(), |host| host.address), self.api_port)
     }
 
-    /// URL of the API server.
+    /// URL of this machine's API server.
     pub fn api_url(&self) -> String {
-        format!("https://{}", self.api_address())
+        self.url(self.api_port)
+    }
+
+    /// URL of a port at the API server's address, with the node's DNS name if it has one.
+    pub(crate) fn url(&self, port: u16) -> String {
+        match self.nodes.first().and_then(|node| node.dns_name.as_ref()) {
+            Some(name) => format!("https://{name}:{port}"),
+            None => format!("https://{}", SocketAddr::new(self.api_address().ip(), port)),
+        }
     }
 
     /// Address of a node's agent.
@@ -191,7 +261,7 @@ impl Cluster {
     }
 }
 
-fn is_own(address: IpAddr) -> bool {
+pub(crate) fn is_own(address: IpAddr) -> bool {
     !address.is_unspecified() && !address.is_multicast() && std::net::TcpListener::bind((address, 0)).is_ok()
 }
 
@@ -246,6 +316,49 @@ impl Layout {
     pub fn api_file(&self) -> PathBuf {
         self.dir.join("api").join("objects.log")
     }
+    /// Path of the snapshot of the objects in etcd.
+    pub fn api_snapshot(&self) -> PathBuf {
+        self.dir.join("api").join("snapshot.log")
+    }
+    /// The directory that contains the data directory of the etcd member.
+    pub fn etcd_dir(&self) -> PathBuf {
+        self.dir.join("etcd")
+    }
+    /// The certificate files of a node, of `admin` or of `apiserver`.
+    pub fn tls(&self, party: &str) -> TlsFiles {
+        TlsFiles { server_name: Some(AGENT_DNS_NAME.to_owned()), ..TlsFiles::named(&self.pki(), party) }
+    }
+
+    /// The URLs of the API servers that this machine knows, beginning with its own.
+    pub fn servers(&self, cluster: &Cluster) -> Vec<String> {
+        let own = (!cluster.is_joined).then(|| cluster.api_url());
+        let file = Kubeconfig::read_from(self.kubeconfig()).ok().filter(|_| cluster.needs_other_machines());
+        let others = file.iter().flat_map(kubeconfig::servers).filter(|url| Some(url) != own.as_ref());
+        own.iter().cloned().chain(others).collect()
+    }
+
+    /// Returns a kubeconfig with the certificate of a node or of `admin`, for all API servers that this machine knows.
+    pub fn kubeconfig_of(&self, cluster: &Cluster, party: &str) -> Result<String> {
+        let servers = self.servers(cluster);
+        ensure!(
+            !servers.is_empty(),
+            "this node knows no API server; name a control node with `addax up --server HOST`"
+        );
+        Ok(kubeconfig::text(party, &self.tls(party).read()?, &servers, cluster.is_shared()))
+    }
+
+    /// Durably renames the API server's data file, if it exists, and deletes its second copy.
+    pub(crate) fn move_api_file(&self, to: &Path) -> Result<()> {
+        let file = self.api_file();
+        // The second copy goes first, because a missing file would be restored from it.
+        crate::delete(&file.with_extension("log.copy"))?;
+        if !file.exists() {
+            return Ok(());
+        }
+        let moved = fs::rename(&file, to).and_then(|()| fs::File::open(self.dir.join("api"))?.sync_all());
+        moved.with_context(|| format!("cannot rename {}", file.display()))
+    }
+
     pub fn node_dir(&self, node: &str) -> PathBuf {
         self.dir.join("nodes").join(node)
     }

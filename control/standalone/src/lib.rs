@@ -7,8 +7,8 @@
 //! the processes that are not running. `down` stops all processes and flushes the disks; `--delete` also deletes the files
 //! that the cluster created. `restart` replaces all processes except the data planes and the supervisor.
 //!
-//! A machine that has [joined](join) another one's cluster has the same layout and flow, without the CA and the API server.
-//! It starts its processes even if the API server does not respond.
+//! A machine that has [joined](join) another one's cluster has the same layout and flow. It has the CA's key and an API server
+//! only if it is a [control node](control_plane), and starts its processes even if no API server responds.
 //!
 //! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status
 //! that an earlier manager or agent left behind.
@@ -17,18 +17,26 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod access;
+pub mod address;
 pub mod codes;
+pub mod control_plane;
 pub mod data_plane;
 mod directory;
+pub mod failover;
 pub mod join;
+pub mod kubeconfig;
 pub mod layout;
+pub mod logs;
+pub mod member;
 pub mod pki;
 pub mod process;
 pub mod salvage;
 pub mod supervise;
+pub mod upgrade;
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -47,6 +55,7 @@ use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
 
+use crate::address::Address;
 use crate::data_plane::ClusterOptions;
 use crate::layout::{Cluster, Layout};
 use crate::process::{Daemon, Role};
@@ -64,14 +73,16 @@ const MINIMAL_AVAILABLE_PERCENTAGE: &str = "1";
 const NODES_DEFAULT: u32 = 3;
 
 /// Options of `up`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct UpOptions {
     /// Number of nodes. Defaults to the current number, or for a new cluster to [`NODES_DEFAULT`] on loopback and to 1 elsewhere.
     pub nodes: Option<u32>,
-    /// Address of the first node of a new cluster. Defaults to 127.0.0.1.
-    pub address: Option<IpAddr>,
-    /// Address of the only node of a new cluster for NVMe traffic. Defaults to `address`.
-    pub storage_address: Option<IpAddr>,
+    /// Address of the first node. Defaults to its current address, or for a new cluster to 127.0.0.1.
+    pub address: Option<Address>,
+    /// Address of the only node for NVMe traffic. Defaults to its current one, or for a new cluster to `address`.
+    pub storage_address: Option<Address>,
+    /// URL of an API server that is added to those that this machine knows.
+    pub server: Option<String>,
     pub data_port: u16,
     /// Size of each node's disk in a new cluster, in bytes.
     pub disk_size: Option<i64>,
@@ -81,13 +92,12 @@ pub struct UpOptions {
 
 /// Starts the processes of the cluster in `layout` that are not running, and waits until the cluster is ready.
 pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
-    start(layout, options, true).await
+    start(layout, options, false).await
 }
 
-/// As [`up`]. Unless `waits_for_api_host` is set, a joined machine that does not reach the API server only starts its
-/// processes.
-async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -> Result<Cluster> {
-    let (_lock, is_new_directory) = loop {
+/// As [`up`]. A supervisor only starts the processes if the API needs other machines and does not respond.
+async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Result<Cluster> {
+    let (lock, is_new_directory) = loop {
         let is_new = !layout.dir().exists();
         // The options are checked before anything is created.
         if is_new {
@@ -100,7 +110,8 @@ async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -
         }
     };
     directory::make_private(layout.dir())?;
-    let cluster = match layout.load()? {
+    let stored = layout.load()?;
+    let cluster = match stored.clone() {
         Some(mut cluster) => {
             let dir = layout.dir().display();
             let nodes = cluster.nodes.len();
@@ -117,21 +128,9 @@ async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -
                      allowed for an existing cluster"
                 );
             }
-            if let Some((wanted, first)) = options.address.zip(cluster.nodes.first().map(|node| node.address)) {
-                ensure!(
-                    wanted == first,
-                    "the cluster in {dir} is at {first}: --address {wanted} is not allowed for an existing cluster; \
-                     omit --address to start it, or choose another --dir"
-                );
-            }
-            if let Some((wanted, node)) = options.storage_address.zip(cluster.nodes.first()) {
-                ensure!(
-                    wanted == node.storage_ip(),
-                    "{} has the storage address {}: --storage-address {wanted} is not allowed for an existing node",
-                    node.name,
-                    node.storage_ip()
-                );
-            }
+            cluster.resolve_names();
+            cluster.change_addresses(options.address.as_ref(), options.storage_address.as_ref())?;
+            cluster.check_addresses()?;
             let before = cluster.clone();
             options.data_planes.apply(&mut cluster)?;
             ensure!(
@@ -149,70 +148,114 @@ async fn start(layout: &Layout, options: &UpOptions, waits_for_api_host: bool) -
             cluster
         }
     };
+    if let Some(stored) = &stored {
+        stop_for_new_addresses(layout, stored, &cluster).await?;
+    }
     layout.save(&cluster)?;
-    if cluster.is_joined {
-        join::renew(layout, &cluster).await?;
-    } else if ensure_certificates(layout, &cluster)? {
+    if ensure_credentials(layout, &cluster, options.server.as_ref())? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
         // Data planes do not use the certificates, and keep serving volumes.
-        process::stop(layout, STOP_TIMEOUT, |role| !matches!(role, Role::DataPlane | Role::Supervisor)).await?;
+        process::stop_in_order(layout, false).await?;
+    } else if options.server.is_some() {
+        process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
     }
-    let api = (!cluster.is_joined).then(|| Daemon::api_server(layout));
-    if api.as_ref().is_some_and(|api| api.find().is_none()) {
+    if !cluster.needs_other_machines() && Daemon::api_server(layout).find().is_none() {
         check_store(layout, &cluster);
     }
-    let progress = progress(options.quiet, "starting the API server".to_owned());
-    if let Some(api) = &api {
-        api.start().await?;
+    // A running supervisor starts the processes itself, so that they have the control groups and the limits of its service.
+    let is_delegated = !is_supervisor && process::is_supervised(layout);
+    let _lock = (!is_delegated).then_some(lock);
+    launch(layout, &cluster, options.quiet, is_supervisor, is_delegated).await.map(|()| cluster)
+}
+
+/// Stops the processes that listen at an address which has changed.
+async fn stop_for_new_addresses(layout: &Layout, old: &Cluster, new: &Cluster) -> Result<()> {
+    let addresses = |cluster: &Cluster| cluster.nodes.first().map(|node| (node.address, node.dns_name.clone()));
+    let storage = |cluster: &Cluster| cluster.nodes.first().map(layout::NodeLayout::storage_ip);
+    if addresses(old) == addresses(new) && storage(old) == storage(new) {
+        return Ok(());
     }
-    let client = client(layout).await?;
-    let daemons = |node: &str| Daemon::of(layout, node);
-    let down_reason = |node: &str| match daemons(node).map(|daemon| daemon.find().is_some()) {
+    process::stop_in_order(layout, storage(old) != storage(new)).await?;
+    // The certificate names the address for programs that do not read the kubeconfig.
+    delete(&layout.tls(pki::API_SERVER).cert)
+}
+
+/// Starts the processes that are not running, unless that `is_delegated` to a supervisor, and waits until the nodes are ready.
+async fn launch(
+    layout: &Layout,
+    cluster: &Cluster,
+    quiet: bool,
+    is_supervisor: bool,
+    is_delegated: bool,
+) -> Result<()> {
+    let started = |daemons: &[Daemon]| if is_delegated { Vec::new() } else { daemons.to_vec() };
+    let start_node = async |node: &str| {
+        let daemons = Daemon::of(layout, node);
+        if daemons[0].find().is_none() {
+            process::forget_foreign_data_planes(layout, node)?;
+        }
+        for daemon in started(&daemons) {
+            daemon.start().await?;
+        }
+        anyhow::Ok(())
+    };
+    let down_reason = |node: &str| match Daemon::of(layout, node).map(|daemon| daemon.find().is_some()) {
         [_, false] => Some("ManagerDown"),
         [false, true] => Some("AgentDown"),
         [true, true] => None,
     };
     let down_reasons: Vec<_> = cluster.nodes.iter().map(|node| down_reason(&node.name)).collect();
-    // The volumes of a joined machine do not need the API server to resume (rule 33).
-    if cluster.is_joined && !api_responds(client.clone()).await {
-        for node in &cluster.nodes {
-            start_node(layout, &node.name).await?;
-        }
-        if !options.quiet {
-            progress.suspend(|| {
-                eprintln!("warning: the node's processes are running, but the API server does not respond")
-            });
-        }
-        if !waits_for_api_host {
-            progress.finish_and_clear();
-            return Ok(cluster);
-        }
+    let progress = progress(quiet, "starting the API server".to_owned());
+    let control_plane = started(&Daemon::control_plane(layout, cluster));
+    for daemon in &control_plane {
+        daemon.start().await?;
     }
-    wait_for(&progress, api.as_slice(), "the API server", || api_responds(client.clone())).await?;
+    let client = client(layout).await?;
+    // Volumes do not need the API server to resume (rule 33).
+    if cluster.needs_other_machines() && !api_responds(client.clone()).await {
+        for node in &cluster.nodes {
+            start_node(&node.name).await?;
+        }
+        if is_supervisor {
+            progress.finish_and_clear();
+            return Ok(());
+        }
+        progress.set_message("the node's processes are running; waiting for an API server");
+    }
+    let reachable = wait_for(&progress, &control_plane, "the API server", || api_responds(client.clone())).await;
+    reachable.map_err(|error| match cluster.needs_other_machines() {
+        true => error.context(
+            "the node's processes are running, but no API server responds; start a majority of the control nodes, or name one \
+             whose address has changed with --server",
+        ),
+        false => error,
+    })?;
+    if !cluster.is_joined {
+        control_plane::register(&client, layout, cluster).await?;
+    }
     lower_free_space_threshold(&client).await?;
     for (node, down_reason) in cluster.nodes.iter().zip(down_reasons) {
         progress.set_message(format!("starting node {}", node.name));
         if let Some(reason) = down_reason {
             mark_not_ready(&client, &node.name, reason).await?;
         }
-        start_node(layout, &node.name).await?;
+        start_node(&node.name).await?;
     }
     for node in &cluster.nodes {
         progress.set_message(format!("waiting until node {} is ready", node.name));
-        wait_for(&progress, &daemons(&node.name), &node.name, || node_ready(client.clone(), node.name.clone())).await?;
+        let daemons = started(&Daemon::of(layout, &node.name));
+        wait_for(&progress, &daemons, &node.name, || node_ready(client.clone(), node.name.clone())).await?;
+    }
+    if cluster.etcd.is_some() && !is_supervisor {
+        progress.set_message("waiting until the API server of this node has a quorum");
+        let config = config_of(Kubeconfig::read_from(layout.kubeconfig())?).await?;
+        let own = failover::single(&config, &cluster.api_url())?;
+        wait_for(&progress, &control_plane, "the control plane of this node", async || {
+            failover::probe(&own).await.is_ok()
+        })
+        .await?;
     }
     progress.finish_and_clear();
-    Ok(cluster)
-}
-
-/// Starts the agent and the manager of a node, unless they are running.
-async fn start_node(layout: &Layout, node: &str) -> Result<()> {
-    let [agent, manager] = Daemon::of(layout, node);
-    if agent.find().is_none() {
-        process::forget_foreign_data_planes(layout, node)?;
-    }
-    agent.start().await?;
-    manager.start().await?;
     Ok(())
 }
 
@@ -234,13 +277,14 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     );
     let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
     let last_with_disks = layout.disk_files().into_iter().map(|(number, _)| number).max();
-    let first = options.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let first = options.address.as_ref().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip);
     let nodes_default = if first.is_loopback() { NODES_DEFAULT } else { 1 };
     let mut cluster =
         Cluster::plan(first, options.nodes.or(last_with_disks).unwrap_or(nodes_default), options.data_port, size)?;
-    if let Some(address) = options.storage_address {
-        cluster.plan_storage_address(address, options.data_port)?;
+    if let Some(address) = &options.storage_address {
+        cluster.plan_storage_address(address.ip, options.data_port)?;
     }
+    cluster.change_addresses(options.address.as_ref(), options.storage_address.as_ref())?;
     options.data_planes.apply_to_new(&mut cluster)?;
     cluster.plan_replica_port()?;
     check_can_start(layout, &cluster).map(|()| cluster)
@@ -298,24 +342,24 @@ async fn lower_free_space_threshold(client: &Client) -> Result<()> {
     let setting = Setting::new(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE, spec);
     match api::<Setting>(client).create(&PostParams::default(), &setting).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        made => made.map(drop).context("cannot create the setting for minimum free disk space"),
+        made => made.map(drop).map_err(api_error).context("cannot create the setting for minimum free disk space"),
     }
 }
 
-/// Restarts the API server, the agents and the managers of this machine, and returns them once they are running and the API
-/// server responds. The data planes keep serving volumes.
-pub async fn restart(layout: &Layout, quiet: bool) -> Result<Vec<Daemon>> {
+/// Restarts the daemons of this machine whose role `matches`, and returns them once they are running and the API server
+/// responds. The data planes keep serving volumes.
+pub async fn restart(layout: &Layout, quiet: bool, matches: impl Fn(&Role) -> bool) -> Result<Vec<Daemon>> {
     let dir = layout.dir().display();
     let lock = directory::lock(layout.dir(), quiet).await?;
-    let daemons = Daemon::all(layout, &layout.require()?);
+    let mut daemons = Daemon::all(layout, &layout.require()?);
+    daemons.retain(|daemon| matches(daemon.role()));
     let is_supervised = process::is_supervised(layout);
     ensure!(
         is_supervised || process::is_serving(layout),
         "the cluster in {dir} is not up; start it with `addax up --dir {dir}`"
     );
     let bar = progress(quiet, "restarting the control plane".to_owned());
-    process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
-    process::stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer).await?;
+    process::stop_matching(layout, |role| *role != Role::DataPlane && matches(role)).await?;
     // A supervisor starts the processes itself, so that they have the control groups and the limits of its service.
     for daemon in daemons.iter().filter(|_| !is_supervised) {
         daemon.start().await?;
@@ -351,10 +395,7 @@ async fn stop_and_delete(layout: &Layout, delete: bool, quiet: bool) -> Result<V
     let cluster = layout.load()?;
     // Without either, the directory may belong to a node of another cluster, whose processes are not ours to stop.
     if cluster.is_some() || Daemon::api_server(layout).find().is_some() {
-        // An agent would restart its data plane, and everything else uses the API server until it exits.
-        process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
-        process::stop(layout, STOP_TIMEOUT, |role| *role == Role::DataPlane).await?;
-        process::stop(layout, STOP_TIMEOUT, |role| *role != Role::Supervisor).await?;
+        process::stop_in_order(layout, true).await?;
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
     for name in nodes.map(|node| &node.name).filter(|_| !delete) {
@@ -394,40 +435,95 @@ fn processes(matches: impl Fn(&[u8]) -> bool) -> Vec<nix::unistd::Pid> {
     process::all_pids().filter(is_match).map(nix::unistd::Pid::from_raw).collect()
 }
 
-/// Returns whether a certificate was replaced.
-fn ensure_certificates(layout: &Layout, cluster: &Cluster) -> Result<bool> {
-    let mut parties = vec![("admin".to_owned(), vec![]), ("apiserver".to_owned(), vec![cluster.api_address().ip()])];
-    parties.extend(cluster.nodes.iter().map(|n| (n.name.clone(), vec![n.address])));
-    let is_replaced = pki::ensure(&layout.pki(), &parties)?;
-    let text = pki::kubeconfig(&layout.pki(), "admin", &cluster.api_url())?;
-    layout::write_durable(&layout.kubeconfig(), text.as_bytes(), 0o600).map(|()| is_replaced)
+/// Issues the certificates that a control node lacks, and writes the kubeconfig, which also gets the `server`. Returns whether
+/// a certificate was replaced.
+fn ensure_credentials(layout: &Layout, cluster: &Cluster, server: Option<&String>) -> Result<bool> {
+    let first = cluster.nodes.first().context("cluster.json has no node")?;
+    let mut is_replaced = false;
+    // Such a node must not create a CA of its own.
+    if cluster.needs_other_machines() {
+        let files = layout.tls(&first.name);
+        let has_ca = layout.pki().join("ca.key").exists() && files.ca.exists();
+        ensure!(
+            if cluster.is_joined { pki::verify(&files, &first.name).is_ok() } else { has_ca },
+            "node {0} has left its cluster or lost its certificates; to add it again with its disks, run `addax join` with a \
+             token from `addax join-token {0}`",
+            first.name
+        );
+    }
+    if !cluster.is_joined {
+        let api_server = (pki::API_SERVER.to_owned(), vec![cluster.api_address().ip()]);
+        let mut parties = vec![(pki::ADMIN.to_owned(), vec![]), api_server];
+        parties.extend(cluster.nodes.iter().map(|node| (node.name.clone(), vec![node.address])));
+        is_replaced = pki::ensure(&layout.pki(), &parties)?;
+    }
+    if cluster.etcd.is_some() {
+        pki::issue_for_etcd(&layout.pki(), first)?;
+    }
+    let party = if cluster.is_joined { &first.name } else { pki::ADMIN };
+    if let Some(server) = server {
+        ensure!(
+            cluster.needs_other_machines(),
+            "--server is not allowed, because this machine is the only control node"
+        );
+        let known = layout.servers(cluster).into_iter().filter(|url| url != server);
+        let servers: Vec<_> = [server.clone()].into_iter().chain(known).collect();
+        kubeconfig::write(&layout.kubeconfig(), &kubeconfig::text(party, &layout.tls(party).read()?, &servers, true))?;
+    }
+    kubeconfig::write(&layout.kubeconfig(), &layout.kubeconfig_of(cluster, party)?).map(|()| is_replaced)
 }
 
-/// Fails with a hint if the cluster's API server belongs on this machine and is not running.
+/// Deletes a file if it exists.
+fn delete(file: &Path) -> Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot delete {}", file.display())),
+    }
+}
+
+/// Fails with a hint if the cluster's only API server belongs on this machine and is not running.
 pub fn require_running(layout: &Layout) -> Result<()> {
     let dir = layout.dir().display();
     match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
-        None if layout.load()?.is_some_and(|cluster| cluster.is_joined) => Ok(()),
+        None if layout.load()?.is_some_and(|cluster| cluster.needs_other_machines()) => Ok(()),
         None => bail!("the cluster in {dir} is not up; start it with `addax up --dir {dir}`"),
     }
 }
 
-/// Returns an API client with the administrator's credentials.
+/// Returns an API client with the rights of the administrator on a control node, and with those of the node elsewhere.
 pub async fn client(layout: &Layout) -> Result<Client> {
     client_from_file(&layout.kubeconfig()).await
 }
 
-/// Returns an API client for a kubeconfig file.
+/// Returns an API client with the rights of one of this machine's nodes.
+pub async fn node_client(layout: &Layout, cluster: &Cluster, node: &str) -> Result<Client> {
+    connect(Kubeconfig::from_yaml(&layout.kubeconfig_of(cluster, node)?)?, Some(layout.kubeconfig())).await
+}
+
+/// Returns an API client for a kubeconfig file. If the file lists the API servers of plain hosts, the client uses any of
+/// them, and keeps that list current.
 pub async fn client_from_file(path: &Path) -> Result<Client> {
-    client_from(Kubeconfig::read_from(path).with_context(|| format!("cannot read {}", path.display()))?).await
+    let source = Kubeconfig::read_from(path).with_context(|| format!("cannot read {}", path.display()))?;
+    connect(source, Some(path.to_owned())).await
 }
 
 /// Returns an API client for a kubeconfig.
-pub async fn client_from(config: Kubeconfig) -> Result<Client> {
-    let options = kube::config::KubeConfigOptions::default();
-    let config = kube::Config::from_custom_kubeconfig(config, &options).await?;
-    Ok(Client::try_from(config)?)
+pub async fn client_from(source: Kubeconfig) -> Result<Client> {
+    connect(source, None).await
+}
+
+async fn connect(source: Kubeconfig, file: Option<PathBuf>) -> Result<Client> {
+    let config = config_of(source.clone()).await?;
+    match kubeconfig::servers(&source).is_empty() {
+        true => Ok(Client::try_from(config)?),
+        false => failover::client(config, source, file),
+    }
+}
+
+/// Returns the client configuration of a kubeconfig's current context.
+pub async fn config_of(source: Kubeconfig) -> Result<kube::Config> {
+    Ok(kube::Config::from_custom_kubeconfig(source, &kube::config::KubeConfigOptions::default()).await?)
 }
 
 /// Returns the typed API for the Addax namespace.
@@ -472,10 +568,14 @@ where
         let exited = daemons.iter().find(|daemon| daemon.has_exited());
         if exited.is_some() || tokio::time::Instant::now() > until {
             bar.finish_and_clear();
-            let how = if exited.is_some() { "exited" } else { "did not become ready in time" };
-            match exited.or(daemons.last()) {
-                Some(daemon) => bail!("{what} {how}; last lines of its log:\n{}", daemon.log_tail()),
-                None => bail!("{what} {how}; check that the API host is running and reachable"),
+            match (exited, daemons.last()) {
+                (Some(daemon), _) => {
+                    bail!("the {} exited; last lines of its log:\n{}", daemon.role(), daemon.log_tail())
+                }
+                (None, Some(daemon)) => {
+                    bail!("{what} did not become ready in time; last lines of its log:\n{}", daemon.log_tail())
+                }
+                (None, None) => bail!("{what} did not become ready in time"),
             }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -483,9 +583,10 @@ where
     Ok(())
 }
 
+/// Whether an API server responds, even if it rejects the client.
 async fn api_responds(client: Client) -> bool {
     let answer = tokio::time::timeout(Duration::from_secs(2), client.apiserver_version()).await;
-    matches!(answer, Ok(Ok(_)))
+    matches!(answer, Ok(Ok(_) | Err(kube::Error::Api(_))))
 }
 
 /// Whether the node is ready and its manager is responsive. A cordoned or unschedulable node counts as ready.

@@ -1,27 +1,37 @@
-//! Certificates of a local cluster: one certificate authority (CA) and one certificate per component, all issued by
-//! `addax up`. Machines that join the cluster receive certificates that expire.
+//! Certificates of a cluster without Kubernetes. Control nodes have the key of the certificate authority (CA), and issue the
+//! certificates of their own components at `addax up`. etcd has a separate CA.
 //!
-//! *Invariants.* Keys are readable only by their owner. Every certificate is valid for both server and client
-//! authentication, because agents act as both. Validity does not depend on the clock at the time of issue. Valid
-//! certificates are kept; those that are missing, not currently valid or not signed by the CA are reissued.
+//! *Invariants.* Keys are readable only by their owner. Certificates do not expire and do not depend on the clock, because
+//! a [Member](crate::member) decides whether a key is accepted. Valid certificates are kept; those that are missing, not
+//! currently valid or not signed by the CA are reissued.
 
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use addax_credentials::Identity;
 use addax_credentials::tls::TlsFiles;
-use addax_credentials::validity::{LIFETIME, is_valid_at};
+use addax_credentials::validity::is_valid_at;
+use addax_credentials::{AGENT_DNS_NAME, Identity, public_key};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use rustls::server::WebPkiClientVerifier;
 
-use crate::layout::write_durable;
+use crate::delete;
+use crate::layout::{NodeLayout, write_durable};
+use crate::member::encode_key;
+
+/// The names of the files of the administrator's certificate and of the API server's.
+pub const ADMIN: &str = "admin";
+pub const API_SERVER: &str = crate::kubeconfig::SERVER_NAME;
+/// The names that no node may have, because other files in the directory use them.
+pub(crate) const RESERVED: [&str; 5] = [ADMIN, API_SERVER, "ca", "etcd", "etcd-ca"];
+/// The files that a new control node receives from an existing one.
+pub(crate) const AUTHORITY_FILES: [&str; 3] = ["ca.key", "etcd-ca.crt", "etcd-ca.key"];
 
 /// Common name of the CA.
 const CA_NAME: &str = "addax local authority";
@@ -29,8 +39,8 @@ const CA_NAME: &str = "addax local authority";
 /// The identity of a certificate's holder, by the name of its files. The API server has none.
 fn identity(party: &str) -> Option<Identity> {
     match party {
-        "apiserver" => None,
-        "admin" => Some(Identity::Admin),
+        API_SERVER => None,
+        ADMIN => Some(Identity::Admin),
         node => Some(Identity::Host(node.to_owned())),
     }
 }
@@ -44,31 +54,92 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     let ca_key = pki.join("ca.key");
     let mut is_replaced = false;
     if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
-        issue_ca(&ca_cert, &ca_key)?;
+        issue_ca(CA_NAME, &ca_cert, &ca_key)?;
     }
-    let issuer = issuer(pki)?;
+    let issuer = issuer(pki, "ca")?;
     for (party, addresses) in parties {
         let files = TlsFiles::named(pki, party);
         if verify(&files, party).is_err() {
             is_replaced |= files.cert.exists();
-            issue_certificate(&files, party, addresses, &issuer)?;
+            issue_certificate(&files, params(party, addresses)?, &issuer)?;
         }
     }
     Ok(is_replaced)
 }
 
-fn issuer(pki: &Path) -> Result<Issuer<'static, KeyPair>> {
-    let key = KeyPair::from_pem(&fs::read_to_string(pki.join("ca.key"))?).context("cannot parse the CA key")?;
-    Issuer::from_ca_cert_pem(&fs::read_to_string(pki.join("ca.crt"))?, key).context("cannot parse the CA certificate")
+fn read(pki: &Path, file: &str) -> Result<String> {
+    let path = pki.join(file);
+    fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Returns a certificate for a joined node and the public key of its signing `request`. It expires after [`LIFETIME`].
-pub fn issue_for_member(pki: &Path, node: &str, address: IpAddr, request: &str) -> Result<String> {
+fn issuer(pki: &Path, ca: &str) -> Result<Issuer<'static, KeyPair>> {
+    let key = KeyPair::from_pem(&read(pki, &format!("{ca}.key"))?).context("cannot parse the CA key")?;
+    Issuer::from_ca_cert_pem(&read(pki, &format!("{ca}.crt"))?, key).context("cannot parse the CA certificate")
+}
+
+/// Returns a certificate for the key of a signing `request`, and that key as a Member stores it.
+pub fn issue_for_member(pki: &Path, identity: &Identity, request: &str) -> Result<(String, String)> {
     let request = CertificateSigningRequestParams::from_pem(request).context("the signing request is invalid")?;
-    let mut params = params(node, &[address])?;
-    let end = (Timestamp::now() + LIFETIME).to_zoned(jiff::tz::TimeZone::UTC);
-    params.not_after = rcgen::date_time_ymd(end.year().into(), end.month().unsigned_abs(), end.day().unsigned_abs());
-    Ok(params.signed_by(&request.public_key, &issuer(pki)?)?.pem())
+    let certificate =
+        always_valid(identity.certificate_params()?).signed_by(&request.public_key, &issuer(pki, "ca")?)?;
+    Ok((certificate.pem(), encode_key(&request.public_key.subject_public_key_info())))
+}
+
+/// Returns the public key in the certificate of a component, as a Member stores it.
+pub fn key_of(pki: &Path, party: &str) -> Result<String> {
+    let path = TlsFiles::named(pki, party).cert;
+    let key = CertificateDer::from_pem_file(&path).ok().and_then(|certificate| public_key(&certificate));
+    key.map(|key| encode_key(&key)).with_context(|| format!("{} is missing or is not a certificate", path.display()))
+}
+
+/// The files with which the etcd member of this machine serves and calls, and with which the API server calls it.
+pub(crate) fn etcd_files(pki: &Path) -> TlsFiles {
+    TlsFiles { ca: pki.join("etcd-ca.crt"), ..TlsFiles::named(pki, "etcd") }
+}
+
+/// Creates the CA of a new etcd cluster.
+pub(crate) fn issue_etcd_ca(pki: &Path) -> Result<()> {
+    issue_ca("addax etcd authority", &pki.join("etcd-ca.crt"), &pki.join("etcd-ca.key"))
+}
+
+/// Issues the certificate of a node's etcd member for its current address. The key is kept, because etcd reads both files
+/// for every connection.
+pub(crate) fn issue_for_etcd(pki: &Path, node: &NodeLayout) -> Result<()> {
+    let params =
+        server_params("etcd", node.dns_name.as_deref().unwrap_or("etcd"), &[[127, 0, 0, 1].into(), node.address])?;
+    issue_certificate(&etcd_files(pki), params, &issuer(pki, "etcd-ca")?)
+}
+
+/// Returns the contents of the [`AUTHORITY_FILES`].
+pub(crate) fn read_authority(pki: &Path) -> Result<[String; 3]> {
+    let [ca_key, etcd_ca, etcd_ca_key] = AUTHORITY_FILES.map(|file| read(pki, file));
+    Ok([ca_key?, etcd_ca?, etcd_ca_key?])
+}
+
+/// Stores the contents of the [`AUTHORITY_FILES`] and the key of the administrator on a new control node.
+pub(crate) fn write_authority(pki: &Path, contents: &[String; 3], admin_key: &KeyPair) -> Result<()> {
+    for (file, text) in AUTHORITY_FILES.iter().zip(contents) {
+        write_durable(&pki.join(file), text.as_bytes(), 0o600)?;
+    }
+    write_durable(&TlsFiles::named(pki, ADMIN).key, admin_key.serialize_pem().as_bytes(), 0o600)
+}
+
+/// Deletes the files of etcd and the keys of the other nodes, when a recovery has revoked the other control nodes.
+pub(crate) fn forget_cluster(pki: &Path) -> Result<()> {
+    let files = ["etcd.crt", "etcd.key", "etcd-ca.crt", "etcd-ca.key", crate::access::agents::FILE];
+    files.into_iter().try_for_each(|file| delete(&pki.join(file)))
+}
+
+/// Deletes the files that only a control node has. The CA of another cluster is renamed instead, because this may be its
+/// only copy.
+pub(crate) fn give_up_authority(pki: &Path, is_same_cluster: bool) -> Result<()> {
+    for file in ["ca.crt", "ca.key"].into_iter().filter(|_| !is_same_cluster && pki.join("ca.key").exists()) {
+        fs::rename(pki.join(file), pki.join(format!("{file}.replaced")))
+            .with_context(|| format!("cannot rename {file}"))?;
+    }
+    let known_nodes = (!is_same_cluster).then_some(crate::access::agents::FILE);
+    let own = ["admin.crt", "admin.key", "apiserver.crt", "apiserver.key", "etcd.crt", "etcd.key"];
+    own.into_iter().chain(AUTHORITY_FILES).chain(known_nodes).try_for_each(|file| delete(&pki.join(file)))
 }
 
 /// Whether the CA in the directory is that of a local cluster.
@@ -78,10 +149,15 @@ pub fn is_local(pki: &Path) -> bool {
 }
 
 /// Checks a certificate as a peer would now.
-fn verify(files: &TlsFiles, party: &str) -> Result<()> {
+pub(crate) fn verify(files: &TlsFiles, party: &str) -> Result<()> {
     let tls = files.read()?;
     let certificate = CertificateDer::from_pem_slice(tls.cert_pem.as_bytes())?;
     ensure!(Identity::from_certificate(&certificate) == identity(party), "the certificate has another identity");
+    let has_agent_name = certificate.windows(AGENT_DNS_NAME.len()).any(|bytes| bytes == AGENT_DNS_NAME.as_bytes());
+    ensure!(
+        has_agent_name || !matches!(identity(party), Some(Identity::Host(_))),
+        "the certificate is not for an agent"
+    );
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(tls.ca_pem.as_bytes())?)?;
     let provider = rustls::crypto::ring::default_provider().into();
@@ -90,17 +166,16 @@ fn verify(files: &TlsFiles, party: &str) -> Result<()> {
     Ok(())
 }
 
-/// Parameters of a certificate that is valid at any time, including on a machine that boots with its clock at zero.
-fn always_valid(names: Vec<String>) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new(names)?;
+/// Makes a certificate valid at any time, including on a machine that boots with its clock at zero.
+fn always_valid(mut params: CertificateParams) -> CertificateParams {
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(4096, 1, 1);
-    Ok(params)
+    params
 }
 
-fn issue_ca(cert: &Path, key: &Path) -> Result<()> {
-    let mut params = always_valid(Vec::new())?;
-    params.distinguished_name.push(DnType::CommonName, CA_NAME);
+fn issue_ca(name: &str, cert: &Path, key: &Path) -> Result<()> {
+    let mut params = always_valid(CertificateParams::default());
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let pair = KeyPair::generate()?;
@@ -109,39 +184,29 @@ fn issue_ca(cert: &Path, key: &Path) -> Result<()> {
     write_durable(cert, made.pem().as_bytes(), 0o600)
 }
 
-fn params(party: &str, addresses: &[IpAddr]) -> Result<CertificateParams> {
-    let mut params = always_valid(vec![party.to_owned()])?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, identity(party).map_or(party.to_owned(), |name| name.to_string()));
+fn server_params(common_name: &str, dns_name: &str, addresses: &[IpAddr]) -> Result<CertificateParams> {
+    let mut params = always_valid(CertificateParams::new([dns_name.to_owned()])?);
+    params.distinguished_name.push(DnType::CommonName, common_name);
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     Ok(params)
 }
 
-fn issue_certificate(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
-    let pair = KeyPair::generate()?;
-    let made = params(party, addresses)?.signed_by(&pair, issuer)?;
-    write_durable(&files.key, pair.serialize_pem().as_bytes(), 0o600)?;
-    write_durable(&files.cert, made.pem().as_bytes(), 0o600)
+fn params(party: &str, addresses: &[IpAddr]) -> Result<CertificateParams> {
+    let Some(identity) = identity(party) else { return server_params(party, party, addresses) };
+    let mut params = always_valid(identity.certificate_params()?);
+    params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
+    Ok(params)
 }
 
-/// Returns a kubeconfig for `party` with embedded credentials.
-pub fn kubeconfig(pki: &Path, party: &str, url: &str) -> Result<String> {
-    use base64::Engine;
-    let encode = |text: String| base64::engine::general_purpose::STANDARD.encode(text);
-    let tls = TlsFiles::named(pki, party).read()?;
-    Ok(format!(
-        "apiVersion: v1\nkind: Config\ncurrent-context: addax\nclusters:\n- name: addax\n  cluster:\n    server: {url}\n    \
-         certificate-authority-data: {}\nusers:\n- name: {party}\n  user:\n    client-certificate-data: {}\n    \
-         client-key-data: {}\ncontexts:\n- name: addax\n  context:\n    cluster: addax\n    user: {party}\n    \
-         namespace: {}\n",
-        encode(tls.ca_pem),
-        encode(tls.cert_pem),
-        encode(tls.key_pem),
-        addax_api::NAMESPACE
-    ))
+/// Issues a certificate. An existing key is kept, because a Member may have it.
+fn issue_certificate(files: &TlsFiles, params: CertificateParams, issuer: &Issuer<'_, KeyPair>) -> Result<()> {
+    let existing = fs::read_to_string(&files.key).ok().and_then(|pem| KeyPair::from_pem(&pem).ok());
+    let pair = existing.map_or_else(KeyPair::generate, Ok)?;
+    let made = params.signed_by(&pair, issuer)?;
+    write_durable(&files.key, pair.serialize_pem().as_bytes(), 0o600)?;
+    write_durable(&files.cert, made.pem().as_bytes(), 0o600)
 }
 
 #[cfg(test)]
@@ -180,8 +245,5 @@ mod tests {
         assert_eq!(first, TlsFiles::named(dir.path(), "node-1").read().unwrap());
         let mode = fs::metadata(dir.path().join("node-1.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0);
-        assert!(
-            kubeconfig(dir.path(), "admin", "https://127.0.0.1:1").unwrap().contains("server: https://127.0.0.1:1")
-        );
     }
 }

@@ -16,10 +16,14 @@ use std::time::Duration;
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use anyhow::{Context, Result, ensure};
 
+use crate::STOP_TIMEOUT;
+use crate::control_plane::etcd;
 use crate::layout::{Cluster, Layout, write_durable};
 
 /// Time that a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The text that the kernel appends to the path of a process's binary when the file is replaced.
+const DELETED: &[u8] = b" (deleted)";
 
 /// What a process does in a cluster, with the name of its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +32,7 @@ pub enum Role {
     Agent(String),
     DataPlane,
     ApiServer,
+    Etcd,
     Supervisor,
 }
 
@@ -38,6 +43,7 @@ impl std::fmt::Display for Role {
             Self::Agent(node) => write!(f, "agent of {node}"),
             Self::DataPlane => f.write_str("data plane"),
             Self::ApiServer => f.write_str("API server"),
+            Self::Etcd => f.write_str("etcd member"),
             Self::Supervisor => f.write_str("supervisor"),
         }
     }
@@ -49,6 +55,10 @@ fn role_of<'a>(args: &[&'a OsStr]) -> Option<(Role, &'a Path)> {
     if let Some(socket) = value("-r").map(Path::new).filter(|_| value("-m").is_some()) {
         let run = socket.parent().filter(|run| run.ends_with("run") && socket.extension() == Some("sock".as_ref()))?;
         return Some((Role::DataPlane, run.parent()?));
+    }
+    if value("--initial-cluster-token").is_some_and(|token| token.as_bytes().starts_with(etcd::TOKEN_PREFIX.as_bytes()))
+    {
+        return Some((Role::Etcd, Path::new(value("--data-dir")?).parent()?.parent()?));
     }
     let node = || Some(value("--node")?.to_string_lossy().into_owned());
     // The subcommand comes first, or directly after the directory.
@@ -116,6 +126,28 @@ pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> b
     results.into_iter().collect()
 }
 
+/// Stops all processes except a supervisor, and except the data planes unless `with_data_planes` is set.
+pub(crate) async fn stop_in_order(layout: &Layout, with_data_planes: bool) -> Result<()> {
+    stop_matching(layout, |role| with_data_planes || *role != Role::DataPlane).await
+}
+
+/// As [`stop_in_order`], for the processes whose role `matches`.
+pub(crate) async fn stop_matching(layout: &Layout, matches: impl Fn(&Role) -> bool) -> Result<()> {
+    // An agent would restart its data plane, and everything else uses the API server until it exits.
+    stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_)) && matches(role)).await?;
+    stop(layout, STOP_TIMEOUT, |role| *role == Role::DataPlane && matches(role)).await?;
+    stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer && matches(role)).await?;
+    stop(layout, etcd::STOP_TIMEOUT, |role| *role == Role::Etcd && matches(role)).await
+}
+
+/// The processes of the cluster, including this one, whose binary was replaced or deleted after they started.
+pub(crate) fn with_replaced_binary(layout: &Layout) -> Vec<(Role, ProcessId)> {
+    let is_replaced = |pid: &i32| {
+        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path.as_os_str().as_bytes().ends_with(DELETED))
+    };
+    all_pids().filter(is_replaced).filter_map(|pid| Some((role_in(layout.dir(), pid)?, ProcessId::of(pid)?))).collect()
+}
+
 /// Removes a node's data-plane PID files that name an unrelated process, which the agent would otherwise adopt or kill.
 pub fn forget_foreign_data_planes(layout: &Layout, node: &str) -> Result<()> {
     let agent = layout.node_dir(node).join("agent");
@@ -134,7 +166,7 @@ fn is_exiting(process: ProcessId) -> bool {
     process.is_alive() && fs::read(format!("/proc/{}/cmdline", process.pid)).is_ok_and(|line| line.is_empty())
 }
 
-/// The API server, or a node's agent or manager.
+/// The API server, the etcd member, or a node's agent or manager.
 #[derive(Debug, Clone)]
 pub struct Daemon {
     layout: Layout,
@@ -159,7 +191,25 @@ impl Daemon {
     /// The daemons of this machine, in the order in which they start.
     pub fn all(layout: &Layout, cluster: &Cluster) -> Vec<Self> {
         let nodes = cluster.nodes.iter().flat_map(|node| Self::of(layout, &node.name));
-        (!cluster.is_joined).then(|| Self::api_server(layout)).into_iter().chain(nodes).collect()
+        Self::control_plane(layout, cluster).into_iter().chain(nodes).collect()
+    }
+
+    /// The etcd member and the API server, as far as this machine has them.
+    pub fn control_plane(layout: &Layout, cluster: &Cluster) -> Vec<Self> {
+        let etcd = cluster.etcd.as_ref().map(|member| member.args(layout, cluster));
+        let etcd = etcd.map(|args| Self { layout: layout.clone(), role: Role::Etcd, name: "etcd".into(), args });
+        etcd.into_iter().chain((!cluster.is_joined).then(|| Self::api_server(layout))).collect()
+    }
+
+    fn command(&self) -> Result<Command> {
+        if self.role == Role::Etcd {
+            let mut command = Command::new(etcd::program()?);
+            command.args(&self.args).env_clear().envs(etcd::ENVIRONMENT);
+            return Ok(command);
+        }
+        let mut command = Command::new(installed_binary()?);
+        command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
+        Ok(command)
     }
 
     pub fn role(&self) -> &Role {
@@ -209,8 +259,10 @@ impl Daemon {
         }
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file());
         let log = log.with_context(|| format!("cannot open {}", self.log_file().display()))?;
-        let mut command = Command::new(installed_binary()?);
-        command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
+        if self.role == Role::Etcd {
+            etcd::adjust_reserve(&self.layout);
+        }
+        let mut command = self.command()?;
         command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Use a separate process group, so that a signal to the shell's group does not stop the data plane.
         command.process_group(0);
@@ -227,16 +279,17 @@ impl Daemon {
 
     /// Returns the last lines of the log, for error messages.
     pub fn log_tail(&self) -> String {
-        let text = fs::read_to_string(self.log_file()).unwrap_or_default();
+        let bytes = addax_agent::logs::tail(&self.log_file(), 16 << 10).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(12)..].join("\n")
     }
 }
 
 /// Returns the path of this binary, which an upgrade may have replaced since this process started.
-fn installed_binary() -> Result<PathBuf> {
+pub(crate) fn installed_binary() -> Result<PathBuf> {
     let path = std::env::current_exe().context("cannot locate the addax binary")?;
-    let original = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    let original = path.as_os_str().as_bytes().strip_suffix(DELETED);
     Ok(original.map_or(path.as_os_str(), OsStr::from_bytes).into())
 }
 
@@ -262,6 +315,8 @@ mod tests {
             ("addax manager --dir /c --node n", Some(Role::Manager("n".into()))),
             ("spdk_tgt -r /c/run/4421-n.sock -m 0x1", Some(Role::DataPlane)),
             ("addax --dir /c up --supervise", Some(Role::Supervisor)),
+            ("etcd --data-dir /c/etcd/n-1 --initial-cluster-token addax-n-1", Some(Role::Etcd)),
+            ("etcd --data-dir /c/etcd/default --initial-cluster-token other", None),
             ("addax --dir /c up", None),
             ("addax --dir /c down", None),
             ("addax --dir /c volume attach agent --node n", None),

@@ -14,7 +14,10 @@ use uuid::Uuid;
 
 /// The options with which a local cluster's store is opened.
 pub fn store_options() -> StoreOptions {
-    StoreOptions { on_salvage: hold, ..StoreOptions::default() }
+    StoreOptions {
+        on_salvage: |objects, salvage| hold(objects, "StoreSalvaged", &message(salvage)),
+        ..StoreOptions::default()
+    }
 }
 
 /// Describes what happened and what the operator should do.
@@ -29,7 +32,8 @@ fn resource<K: Resource<DynamicType = ()>>() -> String {
     format!("{}.{}", K::plural(&()), K::group(&()))
 }
 
-fn hold(objects: &mut BTreeMap<Key, Value>, salvage: &Salvage) {
+/// Puts every volume into recovery hold, and adds a warning event with this reason and message.
+pub(crate) fn hold(objects: &mut BTreeMap<Key, Value>, reason: &str, message: &str) {
     let now = format!("{:.0}", Timestamp::now());
     let metadata =
         |name: &str| json!({"name": name, "namespace": NAMESPACE, "uid": Uuid::new_v4(), "creationTimestamp": now});
@@ -45,10 +49,10 @@ fn hold(objects: &mut BTreeMap<Key, Value>, salvage: &Salvage) {
     setting["spec"]["value"] = json!((current.max(reached).unwrap_or(0) + 1).to_string());
     setting["metadata"]["generation"] = json!(setting["metadata"]["generation"].as_u64().unwrap_or(0) + 1);
 
-    let name = format!("store-salvaged.{}", Uuid::new_v4().simple());
+    let name = format!("recovery-hold.{}", Uuid::new_v4().simple());
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": metadata(&name),
-        "type": "Warning", "reason": "StoreSalvaged", "message": message(salvage),
+        "type": "Warning", "reason": reason, "message": message,
         "firstTimestamp": now, "lastTimestamp": now, "count": 1,
         "involvedObject": {
             "apiVersion": setting["apiVersion"], "kind": setting["kind"], "namespace": NAMESPACE, "name": RECOVERY_GENERATION,
@@ -72,7 +76,7 @@ mod tests {
         let salvage =
             Salvage { path: "f".into(), damage: Damage::Missing, objects: 1, is_from_intact_copy: true, kept: vec![] };
         for expected in ["5", "6"] {
-            hold(&mut objects, &salvage);
+            (store_options().on_salvage)(&mut objects, &salvage);
             let setting = objects[&Key::new("settings.addax.io", NAMESPACE, RECOVERY_GENERATION)].clone();
             assert_eq!(serde_json::from_value::<Setting>(setting).unwrap().spec.value, expected);
         }

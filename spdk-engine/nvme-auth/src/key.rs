@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum};
+use ring::hmac;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -47,10 +48,20 @@ impl Key {
 
     fn random(kind: &str) -> Result<Self, RandomError> {
         let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new()).map_err(|_| RandomError)?;
-        let bytes = Zeroizing::new(random.expose());
-        let crc = checksum(CrcAlgorithm::Crc32IsoHdlc, &*bytes).to_le_bytes();
-        let both = Zeroizing::new([&bytes[..], &crc[..4]].concat());
-        Ok(Self(format!("{kind}:{}:", STANDARD.encode(&*both)).into()))
+        Ok(Self::encode(kind, &*Zeroizing::new(random.expose())))
+    }
+
+    /// Derives a key of the same kind from a generated one. It reveals neither this key nor that of another `label`.
+    #[must_use]
+    pub fn derive(&self, label: &str) -> Self {
+        let kind = self.0.rsplitn(3, ':').last().unwrap_or_default();
+        Self::encode(kind, hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes()), label.as_bytes()).as_ref())
+    }
+
+    fn encode(kind: &str, bytes: &[u8]) -> Self {
+        let crc = checksum(CrcAlgorithm::Crc32IsoHdlc, bytes).to_le_bytes();
+        let both = Zeroizing::new([bytes, &crc[..4]].concat());
+        Self(format!("{kind}:{}:", STANDARD.encode(&*both)).into())
     }
 
     /// The secret text.

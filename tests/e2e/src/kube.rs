@@ -421,14 +421,14 @@ fn free_ports<const N: usize>() -> Result<[u16; N]> {
 
 /// A child process with its log; killed when dropped.
 #[derive(Debug)]
-struct Process {
+pub(crate) struct Process {
     name: &'static str,
-    child: Child,
+    pub(crate) child: Child,
     log: PathBuf,
 }
 
 impl Process {
-    fn spawn(name: &'static str, mut command: Command, directory: &Path) -> Result<Self> {
+    pub(crate) fn spawn(name: &'static str, mut command: Command, directory: &Path) -> Result<Self> {
         let log = directory.join(format!("{name}.log"));
         let file = File::create(&log)?;
         let child = command
@@ -445,7 +445,7 @@ impl Process {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    fn log_tail(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let log = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_TAIL)..]).into_owned()
     }

@@ -31,6 +31,7 @@ pub mod plain_hosts;
 pub mod programs;
 pub mod python;
 pub mod rebuilds;
+pub mod replicated_api;
 pub mod spdk;
 pub mod steps;
 pub mod verify;

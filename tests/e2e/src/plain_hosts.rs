@@ -1,12 +1,13 @@
-//! Three machines for a cluster of plain hosts, each with its own network namespace and directory. Machine 1 becomes the
-//! API host. Dropping the value stops all their processes.
+//! Machines for a cluster of plain hosts, each with its own network namespace and directory. Machine N runs `node-N`, and
+//! machine 1 is the first control node. Dropping the value stops all their processes.
 
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, ensure};
 
-use crate::netns::{HOST_PLACE, Net, command_in};
+use crate::netns::{HOST_PLACE, HUB, Net, command_in};
 use crate::objects::wait;
 use crate::programs::program;
 
@@ -25,12 +26,15 @@ pub struct Hosts {
     /// The kubeconfig of an external API server, which the commands then use.
     pub kubeconfig: Option<PathBuf>,
     root: tempfile::TempDir,
+    count: u32,
+    /// The machine that [`Self::status`] asks first, because it responded last.
+    responder: AtomicU32,
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
         let _ = self.supervisor.take().map(|mut child| child.kill().and_then(|()| child.wait()));
-        for node in 1..=3 {
+        for node in self.installed() {
             if std::thread::panicking() {
                 let _ = Command::new("sh").args(["-c", "tail -n 20 log/*"]).current_dir(self.dir(node)).status();
             }
@@ -44,16 +48,63 @@ impl Drop for Hosts {
 }
 
 impl Hosts {
-    /// Creates the machines.
+    /// Creates three machines.
     ///
     /// # Errors
     /// The namespaces cannot be created, for example without root.
     pub fn new() -> Result<Self> {
-        let hosts = Self { net: Net::new(3)?, supervisor: None, kubeconfig: None, root: tempfile::tempdir()? };
-        for (place, number) in [("node-1", 1), ("node-2", 2), ("node-3", 3), (HOST_PLACE, 100)] {
-            hosts.ip(place, &format!("address add {IPV6}{number}/64 dev eth0 nodad"))?;
+        Self::with_machines(3)
+    }
+
+    /// Creates `count` machines, so that some can replace others.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_machines(count: u32) -> Result<Self> {
+        let net = Net::new(count)?;
+        let root = tempfile::tempdir()?;
+        let hosts = Self { net, supervisor: None, kubeconfig: None, root, count, responder: AtomicU32::new(1) };
+        let machines = (1..=count).map(|node| (format!("node-{node}"), node));
+        for (place, number) in machines.chain([(HOST_PLACE.to_owned(), 100)]) {
+            hosts.ip(&place, &format!("address add {IPV6}{number}/64 dev eth0 nodad"))?;
         }
         Ok(hosts)
+    }
+
+    /// Makes the machines 1 to 3 a cluster of three control nodes, as the guide does. `prefix` is [`IPV4`] or [`IPV6`].
+    ///
+    /// # Errors
+    /// A command fails, for example because etcd is not installed.
+    pub fn start_control_nodes(&self, prefix: &str) -> Result<()> {
+        self.run(1, &format!("up --address {prefix}1 --disk-size 1GiB"))?;
+        [2, 3].into_iter().try_for_each(|node| self.join_control_node(1, node, prefix))
+    }
+
+    /// Joins a new machine as a control node, with a token from the control node `admin`.
+    ///
+    /// # Errors
+    /// A command fails.
+    pub fn join_control_node(&self, admin: u32, node: u32, prefix: &str) -> Result<()> {
+        let token = self.run(admin, &format!("join-token node-{node} --control-plane"))?;
+        self.run(node, &format!("join {token} --address {prefix}{node} --disk-size 1GiB")).map(drop)
+    }
+
+    /// The machines that have a cluster directory.
+    fn installed(&self) -> Vec<u32> {
+        (1..=self.count).filter(|node| self.dir(*node).exists()).collect()
+    }
+
+    /// Sets the contents of `/etc/hosts` on all machines, including the running processes that have started since the
+    /// first call.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_host_names(&self, lines: &str) -> Result<()> {
+        Ok(std::fs::write(self.host_names_file(), format!("127.0.0.1 localhost\n{lines}\n"))?)
+    }
+
+    fn host_names_file(&self) -> PathBuf {
+        self.root.path().join("hosts")
     }
 
     /// Runs `ip` in a place of the network.
@@ -69,6 +120,12 @@ impl Hosts {
     /// The cluster directory of a machine.
     pub fn dir(&self, node: u32) -> PathBuf {
         self.root.path().join(node.to_string())
+    }
+
+    /// The directory for a machine's own `addax`, `addax-engine` and `etcd`. If it does not exist, the machine uses the built
+    /// binaries.
+    pub fn bin_dir(&self, node: u32) -> PathBuf {
+        self.dir(node).with_extension("bin")
     }
 
     fn boot_id_file(&self, node: u32) -> PathBuf {
@@ -90,10 +147,15 @@ impl Hosts {
     /// The binary is not built.
     pub fn command(&self, node: u32, line: &str) -> Result<Command> {
         let mut command = command_in(Some(&self.net.file(&format!("node-{node}"))), "unshare".as_ref());
-        let script = r#"[ ! -e "$0" ] || mount --bind "$0" /proc/sys/kernel/random/boot_id; exec "$@""#;
-        command.args(["--mount", "--propagation", "slave", "sh", "-ec", script]).arg(self.boot_id_file(node));
+        let script = r#"[ ! -e "$0" ] || mount --bind "$0" /proc/sys/kernel/random/boot_id
+            [ ! -e "$1" ] || mount --bind "$1" /etc/hosts
+            shift; exec "$@""#;
+        command.args(["--mount", "--propagation", "slave", "sh", "-ec", script]);
+        command.args([self.boot_id_file(node), self.host_names_file()]);
+        let own = Some(self.bin_dir(node)).filter(|directory| directory.exists());
+        command.envs(own.iter().map(|directory| ("ADDAX_ETCD", directory.join("etcd"))));
         command
-            .arg(program("addax")?)
+            .arg(own.map_or_else(|| program("addax"), |directory| Ok(directory.join("addax")))?)
             .arg("--dir")
             .arg(self.dir(node))
             .args(line.split_whitespace())
@@ -132,6 +194,46 @@ impl Hosts {
         let _ = Command::new("timeout").args(["60", "sh", "-c", &script, &namespace]).status();
     }
 
+    /// Loses a machine permanently, with its disks. Its link goes down first, so no peer sees a connection being closed.
+    ///
+    /// # Errors
+    /// The link or the directory cannot be removed.
+    pub fn wipe(&self, node: u32) -> Result<()> {
+        self.ip(HUB, &format!("link set port{} nomaster", node - 1))?;
+        self.kill(node);
+        Ok(std::fs::remove_dir_all(self.dir(node))?)
+    }
+
+    /// Replaces the last number of a machine's IPv4 address.
+    ///
+    /// # Errors
+    /// The machine does not have the old address.
+    pub fn renumber(&self, node: u32, old: u32, new: u32) -> Result<()> {
+        let place = format!("node-{node}");
+        self.ip(&place, &format!("address delete {IPV4}{old}/24 dev eth0"))?;
+        self.ip(&place, &format!("address add {IPV4}{new}/24 dev eth0"))
+    }
+
+    /// Waits until the machine `asked` reports that the manager of `node` is down.
+    pub fn wait_down(&self, asked: u32, node: u32) {
+        let shown = || self.run(asked, &format!("node show node-{node} -o json")).unwrap_or_default();
+        wait(shown, |text| text.contains("ManagerDown"));
+    }
+
+    /// Checks that an administrator can change and inspect the cluster on the control node `node` while `lost` is down.
+    ///
+    /// # Errors
+    /// A command fails, or `addax status` does not name the lost node.
+    pub fn check_commands(&self, node: u32, lost: u32) -> Result<()> {
+        self.wait_down(node, lost);
+        self.run(node, "volume create probe --size 16MiB --replicas 2 --timeout 120")?;
+        self.run(node, "snapshot create data --timeout 120")?;
+        // The exit code reports the health of the cluster.
+        let status = self.command(node, "status")?.output()?;
+        ensure!(String::from_utf8_lossy(&status.stdout).contains(&format!("node-{lost}")), "addax status: {status:?}");
+        self.run(node, "volume rm probe --yes").map(drop)
+    }
+
     /// Waits until the volume is attached with this number of in-sync replicas.
     pub fn wait_healthy(&self, replicas: u32) {
         let is_healthy = |status: &serde_json::Value| {
@@ -141,10 +243,19 @@ impl Hosts {
         wait(|| self.status(), is_healthy);
     }
 
-    /// The status of the volume, or null if it cannot be read.
+    /// The status of the volume, or null if no control node can read it.
     pub fn status(&self) -> serde_json::Value {
-        let text = self.run(1, "volume show data -o json").unwrap_or_default();
-        serde_json::from_str::<serde_json::Value>(&text).unwrap_or_default()[0]["status"].clone()
+        let mut machines = self.installed();
+        // Any other machine would only ask the same API servers, and may be cut off from them.
+        machines.retain(|node| *node == 1 || self.dir(*node).join("pki/ca.key").exists());
+        let responder = self.responder.load(Ordering::Relaxed);
+        machines.sort_by_key(|node| *node != responder);
+        let text = machines.into_iter().find_map(|node| {
+            let text = self.run(node, "volume show data -o json").ok()?;
+            self.responder.store(node, Ordering::Relaxed);
+            Some(text)
+        });
+        serde_json::from_str::<serde_json::Value>(&text.unwrap_or_default()).unwrap_or_default()[0]["status"].clone()
     }
 
     /// The epoch of the volume.

@@ -98,6 +98,7 @@ const PREFIXES: &[(&str, Tier)] = &[
     // The end-to-end smoke test.
     ("cluster::demo::", Fast),
     ("controllers::embedded::", Fast),
+    ("controllers::etcd::", Kubernetes),
     ("controllers::real::", Kubernetes),
     ("engine::", Engine),
     ("cluster::", Cluster),
@@ -143,6 +144,7 @@ pub const LONGEST: &[&str] = &[
     "spdk::guest_pci",
     "faults::crash_table",
     "controllers::real",
+    "controllers::etcd",
     "guest::guest_nvme",
     "faults::snapshot_deaths",
     "faults::manager_faults",
@@ -166,7 +168,7 @@ pub fn classify(path: &str, ignored: Option<&str>, is_end_to_end: bool) -> Resul
     match ignored {
         Some(CHILD_PROCESS) => Ok(None),
         // The controller suite has its own harness, which cannot report reasons.
-        Some("") if path.starts_with("controllers::real::") => Ok(by_prefix),
+        Some("") if path.starts_with("controllers::") && by_prefix == Some(Kubernetes) => Ok(by_prefix),
         Some(reason) => match REASONS.iter().find(|(known, _)| *known == reason) {
             Some((_, tier)) => Ok(Some(*tier)),
             None => {

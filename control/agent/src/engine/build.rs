@@ -123,7 +123,7 @@ pub(super) async fn attach(
         // stale write that may overwrite newer data.
         addax_no_replay: true,
     };
-    let keys = identity.keys.towards(peers.is_local(&member.replica));
+    let keys = identity.keys.for_replica(&member.replica).towards(peers.is_local(&member.replica));
     let devices = plane.attach(&params, &keys, ATTACH_DEADLINE).await?;
     let expected = leg_bdev(identity, &member.replica);
     if devices.contains(&expected) {

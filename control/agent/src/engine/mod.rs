@@ -612,7 +612,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         movable: request.movable,
         unreachable: request.unreachable,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
-        leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
+        leg_keys: Keys::generate_seed(request.encrypt_replica_traffic)?,
         image: request.image,
         ..DesiredEngine::default()
     })

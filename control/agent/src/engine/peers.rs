@@ -65,8 +65,9 @@ impl Peers {
     /// # Errors
     /// See [`PromoteError`].
     pub async fn promote(&self, member: &DesiredMember, promotion: Promotion) -> Result<pb::Replica, PromoteError> {
-        if self.is_local(&member.replica) {
-            let promotion = Promotion { keys: promotion.keys.towards(true), ..promotion };
+        let is_local = self.is_local(&member.replica);
+        let promotion = Promotion { keys: promotion.keys.for_replica(&member.replica).towards(is_local), ..promotion };
+        if is_local {
             return self.local.promote(&member.replica, promotion).await.map_err(|error| local_error(&error));
         }
         let request = pb::ActivateReplicaRequest {

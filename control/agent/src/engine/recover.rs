@@ -18,6 +18,7 @@
 //!   lease expires (rule 16). The next engine does not wait for that lease if it can fence all in-sync replicas. The
 //!   recovery therefore waits for one lease period after it has fenced the last replica, and only then commits the new
 //!   record. After a clean shutdown, there is no such engine.
+//! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain.
 //! - No data is written to a replica, and unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
 //!   empty.
@@ -316,10 +317,12 @@ impl Work<'_> {
     async fn rebuild(&self) -> Result<String, AgentError> {
         let found = self.query_replicas().await;
         self.check_all_reachable(&found)?;
+        let lost: Vec<String> = self.request.lost.iter().map(|replica| replica.as_str().to_owned()).collect();
         if let Some(record) = self.unused(&found) {
             let message = "the membership record is current: no replica was ever used".to_owned();
-            let entry = self.history_entry(message, Some(record), record, Vec::new());
-            return self.conclude(Some(record), record.clone(), entry).await;
+            let (next, message) = self.without_lost(record, &found).unwrap_or((record.clone(), message));
+            let entry = self.history_entry(message, Some(record), &next, lost);
+            return self.conclude(Some(record), next, entry).await;
         }
         let epoch = fence_epoch(self.epochs(&found));
         let raised = match &self.history.record {
@@ -328,7 +331,6 @@ impl Work<'_> {
         };
         let (reports, reasons) = self.read_all(&found, epoch).await;
         let fenced = Instant::now();
-        let lost: Vec<String> = self.request.lost.iter().map(|replica| replica.as_str().to_owned()).collect();
         let evidence = self.evidence(raised.as_ref(), &reports);
         let keep = |raised: &Config| {
             with_checkpoints(Config { clean: self.is_clean(&reports), ..raised.clone() }, &raised.lineage, &evidence)
@@ -355,6 +357,7 @@ impl Work<'_> {
             (_, Recovery::Wait(unread)) => return Err(AgentError::Forbidden(unread_text(&unread, &reasons))),
             (_, Recovery::Ask(reason)) => return Err(AgentError::Forbidden(undecided_message(&reason, &reports))),
         };
+        let (next, message) = self.without_lost(&next, &found).unwrap_or((next, message));
         let mut entry = self.history_entry(message, self.history.record.as_ref(), &next, lost);
         if entry.from.is_none() {
             // The old record is missing, so use the newest one stored on the replicas.
@@ -365,6 +368,37 @@ impl Work<'_> {
             self.wait_for_lease_expiry(fenced).await;
         }
         self.conclude(raised.as_ref(), next, entry).await
+    }
+
+    /// Removes the lost replicas from a record that would otherwise be kept, and describes the result. An open needs half
+    /// of the in-sync set (rule 33), and would wait for them. The lineage is new, because they may have continued the old one.
+    fn without_lost(&self, record: &Config, found: &BTreeMap<ReplicaId, Found>) -> Option<(Config, String)> {
+        let lost = &self.request.lost;
+        let is_unused = record.epoch == Epoch(0);
+        let has_data = |replica: &ReplicaId| match found.get(replica) {
+            Some(Found::Used { rolled_back, .. }) => !rolled_back,
+            Some(Found::Fresh) => is_unused,
+            _ => false,
+        };
+        let names_lost = !record.in_sync.is_disjoint(lost) || !record.rebuilding.is_disjoint(lost);
+        if !names_lost || !record.in_sync.difference(lost).any(has_data) {
+            return None;
+        }
+        let mut next = Config {
+            lineage: self.lineage.clone(),
+            config_number: record.config_number.next(),
+            in_sync: &record.in_sync - lost,
+            rebuilding: &record.rebuilding - lost,
+            clean: record.clean && is_unused,
+            ..record.clone()
+        };
+        next.checkpoints.retain(|replica, _| !lost.contains(replica));
+        let message = format!(
+            "the lost replicas were removed from the membership record (in sync: {}; configuration {})",
+            names(&next.in_sync),
+            next.config_number
+        );
+        Some((next, message))
     }
 
     /// Rejects the request, before anything changes, if a required replica cannot be read.
@@ -384,11 +418,12 @@ impl Work<'_> {
         !is_quarantined && !self.request.lost.contains(replica)
     }
 
-    /// Returns the record if it and all in-sync replicas show that the volume was never opened.
+    /// Returns the record if it and all in-sync replicas that are not lost show that the volume was never opened.
     fn unused(&self, found: &BTreeMap<ReplicaId, Found>) -> Option<&Config> {
         let record = self.history.record.as_ref().filter(|record| record.epoch == Epoch(0))?;
         let fresh = |member: &ReplicaId| found.get(member) == Some(&Found::Fresh);
-        record.in_sync.iter().all(fresh).then_some(record)
+        let is_unused = record.in_sync.iter().any(fresh) && record.in_sync.difference(&self.request.lost).all(fresh);
+        is_unused.then_some(record)
     }
 
     fn evidence(&self, raised: Option<&Config>, reports: &BTreeMap<ReplicaId, Report>) -> Evidence {
@@ -544,7 +579,7 @@ impl Work<'_> {
             instance: self.author.as_str().to_owned(),
             lineage: self.lineage.as_str().to_owned(),
             // The session only reads superblocks, so it needs no encryption.
-            keys: Keys::generate(false).map_err(|error| error.to_string())?,
+            keys: Keys::generate_seed(false).map_err(|error| error.to_string())?,
         };
         self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
         let attached = build::attach(self.plane, &identity, member, &self.context.peers).await;

@@ -30,7 +30,7 @@ mod snapshots;
 mod tree;
 mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -178,6 +178,8 @@ pub struct Replicas {
     /// Permit that allows one snapshot copy at a time.
     copy_permit: Arc<Semaphore>,
     verifiers: Arc<verify::Verifiers>,
+    /// The public keys of revoked nodes.
+    revoked: watch::Sender<BTreeSet<String>>,
 }
 
 impl Replicas {
@@ -194,6 +196,7 @@ impl Replicas {
             owners: Arc::default(),
             copy_permit: Arc::new(Semaphore::new(1)),
             verifiers: Arc::default(),
+            revoked: watch::Sender::new(BTreeSet::new()),
         };
         for record in blocking(move || state::cached_replicas(&directory)).await? {
             if check_name("name", &record.replica).is_ok() && replicas.owner_on(&record.replica, &record.disk).is_ok() {
@@ -337,6 +340,22 @@ impl Replicas {
     /// # Errors
     /// See [`AgentError`].
     pub async fn promote(&self, name: &str, promotion: Promotion) -> Result<pb::Replica, AgentError> {
+        self.promote_by(name, promotion, None).await
+    }
+
+    /// Sets the public keys of the revoked nodes. A replica that has admitted an engine of one of them ends its session, and
+    /// admits no host until it is fenced again.
+    pub(crate) fn set_revoked(&self, keys: BTreeSet<String>) {
+        self.revoked.send_replace(keys);
+    }
+
+    /// Like [`Self::promote`], for the node whose public key is `caller`.
+    pub(crate) async fn promote_by(
+        &self,
+        name: &str,
+        promotion: Promotion,
+        caller: Option<String>,
+    ) -> Result<pb::Replica, AgentError> {
         if promotion.epoch == 0 {
             return Err(invalid("epoch", "0", "epochs count from 1"));
         }
@@ -355,7 +374,7 @@ impl Replicas {
             SnapshotId::new(&desired.of).map_err(|error| invalid("head_parent", &desired.of, error))?;
         }
         let handle = self.owner(name)?;
-        call_owner(&handle, |reply| Command::Promote { promotion, reply }).await
+        call_owner(&handle, |reply| Command::Promote { promotion, caller, reply }).await
     }
 
     /// Stores the facts, given as JSON, that the admitted engine records about a replica's volume.

@@ -12,6 +12,7 @@
 //!   been lost (acknowledgement, rule 1).
 //! - A fence request for the same epoch and incarnation ID also drains existing sessions, so every session starts with
 //!   no I/O in flight.
+//! - The session of an engine whose node was revoked is ended, and the allow-list is emptied. The record does not change.
 //! - Whether the replica should run is durable, so the agent and data plane can restart without a manager.
 //! - A record is created before its lvol, and only if no lvol has that name. Therefore, if an lvol has the replica's
 //!   name but the record does not have its UUID yet, the lvol was created for this replica and is empty. An lvol that
@@ -75,7 +76,7 @@ pub(super) enum Command {
     Delete { permit: Option<Permit>, reply: Reply<()> },
     Find { reply: Reply<()> },
     Describe { description: String, reply: Reply<pb::Replica> },
-    Promote { promotion: Promotion, reply: Reply<pb::Replica> },
+    Promote { promotion: Promotion, caller: Option<String>, reply: Reply<pb::Replica> },
     RecordFacts { instance: String, facts: Box<VolumeFacts>, reply: Reply<()> },
     Snapshot { request: SnapshotRequest, reply: Reply<pb::ReplicaSnapshot> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<()> },
@@ -124,6 +125,8 @@ pub(super) struct Owner {
     pub(super) checked: Option<Rollback>,
     /// Whether the activated epoch is known not to have rolled back (rule 25).
     fenced: bool,
+    /// Whether the session of the admitted engine was ended because its node was revoked.
+    is_shut_out: bool,
     export: Export,
     /// Whether an unwanted export may still exist, because no data plane has confirmed its removal.
     may_linger: bool,
@@ -177,6 +180,7 @@ impl Owner {
             check: None,
             checked: None,
             fenced: false,
+            is_shut_out: false,
             export: Export::Stopped,
             may_linger: true,
             listing: Listing::default(),
@@ -200,7 +204,9 @@ impl Owner {
         let [mut retry_timer, mut cleanup_timer, mut tree_timer, mut flatten_timer] = [const { Timer(None) }; 4];
         let mut retained_timer = Timer(None);
         let mut merge_timer = Timer(None);
+        let mut revoked = self.replicas.revoked.subscribe();
         loop {
+            self.shut_out_revoked().await;
             self.end_if_gone().await;
             if exit_without_record && self.record.is_none() {
                 return self.end(&mut commands);
@@ -210,6 +216,7 @@ impl Owner {
             let has_spares = ready && self.record.as_ref().is_some_and(|record| !record.heads.is_empty());
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
+            let retry = retry || self.admits_revoked();
             let tree_pause = self.reshaping.pause().filter(|_| ready && self.opening().is_some());
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
             let has_retained = ready && self.has_retained();
@@ -226,6 +233,7 @@ impl Owner {
                     Err(_) => return,
                 },
                 Ok(()) = self.disk_usage.changed() => self.tell(),
+                Ok(()) = revoked.changed() => {}
                 checked = rollback::result(&mut self.check) => {
                     self.checked = checked;
                     self.tell();
@@ -277,8 +285,8 @@ impl Owner {
             Command::Stop { reply } => {
                 let _ = reply.send(self.stop().await);
             }
-            Command::Promote { promotion, reply } => {
-                let _ = reply.send(self.promote(promotion).await);
+            Command::Promote { promotion, caller, reply } => {
+                let _ = reply.send(self.promote(promotion, caller).await);
             }
             Command::RecordFacts { instance, facts, reply } => {
                 let _ = reply.send(self.record_facts(&instance, facts).await);
@@ -611,7 +619,32 @@ impl Owner {
         }
     }
 
-    async fn promote(&mut self, promotion: Promotion) -> Result<pb::Replica, AgentError> {
+    /// Whether the export may still admit an engine of a revoked node. Only the record of an exported replica has been
+    /// compared with its disk, and an older one may name an earlier engine.
+    fn admits_revoked(&self) -> bool {
+        let key = self.record.as_ref().and_then(|record| record.activated_by.as_ref());
+        !self.is_shut_out
+            && self.opening().is_some()
+            && key.is_some_and(|key| self.replicas.revoked.borrow().contains(key))
+    }
+
+    /// Ends the session of a revoked node's engine, which leaves the export as a restart of the data plane does (rule 13).
+    async fn shut_out_revoked(&mut self) {
+        if !self.admits_revoked() {
+            return;
+        }
+        let Ok(disk) = self.require_disk() else { return };
+        match export::drain_all(&disk.plane, &self.name).await {
+            Ok(()) => {
+                self.is_shut_out = true;
+                self.tell();
+                tracing::info!(replica = %self.name, "the node of the last engine was revoked, so no host is admitted");
+            }
+            Err(error) => tracing::warn!(replica = %self.name, %error, "cannot end the session of a revoked node yet"),
+        }
+    }
+
+    async fn promote(&mut self, promotion: Promotion, caller: Option<String>) -> Result<pb::Replica, AgentError> {
         self.check_promotion(&promotion)?;
         let plane = self.require_disk()?.plane.clone();
         plane.check_can_enforce(&promotion.keys)?;
@@ -635,6 +668,7 @@ impl Owner {
         let mut next = ReplicaRecord {
             activated_epoch: promotion.epoch,
             activated_incarnation: promotion.instance.clone(),
+            activated_by: caller,
             lineage: promotion.lineage.clone(),
             ..record.clone()
         };
@@ -664,6 +698,7 @@ impl Owner {
         }
         // Admit the new engine last, when its epoch is durable and the export serves the requested head.
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
+        self.is_shut_out = false;
         plane.add_host(&replica_nqn(&self.name), &host, &promotion.keys).await?;
         tracing::info!(replica = %self.name, epoch = promotion.epoch, instance = %promotion.instance, "promoted");
         self.tell();
@@ -935,6 +970,10 @@ impl Owner {
         let (state, message, instance) = match &self.export {
             Export::Stopped => (pb::State::Stopped, String::new(), String::new()),
             Export::Waiting(reason) => (pb::State::Starting, reason.clone(), String::new()),
+            // An engine fences a replica again only if this ID has changed, and its node may have joined with a new key.
+            Export::Running { instance, .. } if self.is_shut_out => {
+                (pb::State::Running, String::new(), format!("{instance}-revoked"))
+            }
             Export::Running { instance, .. } => (pb::State::Running, String::new(), instance.clone()),
             Export::Damaged(reason) => (pb::State::Error, reason.clone(), String::new()),
         };

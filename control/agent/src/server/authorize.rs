@@ -43,7 +43,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "CompareSnapshots"
         ),
         Identity::CsiController => method == "CompareSnapshots",
-        Identity::CsiNode(_) => false,
+        Identity::CsiNode(_) | Identity::Client(_) | Identity::User(_) => false,
     }
 }
 

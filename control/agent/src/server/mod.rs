@@ -183,6 +183,7 @@ impl pb::replicas_server::Replicas for Services {
     }
 
     async fn activate_replica(&self, request: Request<pb::ActivateReplicaRequest>) -> Answer<pb::Replica> {
+        let caller = request.extensions().get::<crate::run::CallerKey>().and_then(|key| key.0.clone());
         let request = request.into_inner();
         let keys = match Keys::parse(request.keys.unwrap_or_default()) {
             Ok(keys) => keys,
@@ -197,7 +198,7 @@ impl pb::replicas_server::Replicas for Services {
             expected: request.expected_boot_id,
             head: request.head.map(|head| DesiredHead { head, of: request.head_parent, member: request.in_sync }),
         };
-        answer(self.replicas.promote(&request.name, promotion).await)
+        answer(self.replicas.promote_by(&request.name, promotion, caller).await)
     }
 
     async fn record_facts(&self, request: Request<pb::RecordFactsRequest>) -> Answer<pb::RecordFactsResponse> {

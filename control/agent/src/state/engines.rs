@@ -78,7 +78,7 @@ pub struct DesiredEngine {
     /// Replicas for which the requested open does not wait.
     #[serde(skip)]
     pub unreachable: Vec<String>,
-    /// Keys with which all engines of this attachment and their replicas authenticate each other.
+    /// Keys from which all engines of this attachment derive those of each replica.
     #[serde(default)]
     pub leg_keys: Keys,
     /// Port of the engine's dedicated process. `None` if it runs in the node's process.

@@ -271,6 +271,9 @@ pub struct ReplicaRecord {
     /// Instance of the admitted engine.
     #[serde(default, rename = "promotedInstance")]
     pub activated_incarnation: String,
+    /// Public key of the node that runs the admitted engine, in Base64. `None` for this node, and where keys are not pinned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub activated_by: Option<String>,
     /// Creation time, in seconds since the Unix epoch.
     #[serde(default)]
     pub created: u64,

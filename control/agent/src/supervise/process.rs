@@ -11,7 +11,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -27,8 +27,6 @@ use crate::state::reserve;
 pub const PID_FILE: &str = "data-plane.pid";
 /// Name of the data plane's log in the runtime directory.
 pub const LOG_FILE: &str = "data-plane.log";
-/// A log larger than this is rotated to `data-plane.log.1` at the next start.
-pub const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 const POLL: Duration = Duration::from_millis(10);
 
@@ -114,7 +112,7 @@ pub fn write_pid_file(runtime_dir: &Path, process: &ProcessId) -> io::Result<()>
 /// # Errors
 /// Fails if the binary cannot be executed or the runtime directory cannot be written.
 pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String]) -> io::Result<(Child, ProcessId)> {
-    let log = open_log(runtime_dir)?;
+    let log = fs::OpenOptions::new().create(true).append(true).open(runtime_dir.join(LOG_FILE))?;
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::null())
@@ -134,14 +132,6 @@ pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String]) -> io::Result<
     Ok((child, process))
 }
 
-fn open_log(runtime_dir: &Path) -> io::Result<fs::File> {
-    let path: PathBuf = runtime_dir.join(LOG_FILE);
-    if fs::metadata(&path).is_ok_and(|meta| meta.len() > LOG_BYTES_MAX) {
-        fs::rename(&path, runtime_dir.join(format!("{LOG_FILE}.1")))?;
-    }
-    fs::OpenOptions::new().create(true).append(true).open(path)
-}
-
 /// Stops a process with SIGTERM, and with SIGKILL after `grace`. Returns false if it is still alive.
 pub async fn end(process: &ProcessId, grace: Duration) -> bool {
     process.signal(Signal::SIGTERM);
@@ -156,9 +146,8 @@ pub async fn end(process: &ProcessId, grace: Duration) -> bool {
 
 /// The last lines of the data plane's log, for messages.
 pub fn log_tail(runtime_dir: &Path) -> String {
-    let text = fs::read(runtime_dir.join(LOG_FILE)).unwrap_or_default();
-    let tail = &text[text.len().saturating_sub(512)..];
-    let text = String::from_utf8_lossy(tail);
+    let text = crate::logs::tail(&runtime_dir.join(LOG_FILE), 512).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
     text.lines().rev().take(2).collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join(" | ")
 }
 

@@ -33,7 +33,14 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use crate::{discovery, error::ApiError, fault::FaultHook, openapi, rest::Api};
+use crate::{
+    auth::Authorizer,
+    discovery,
+    error::{About, ApiError},
+    fault::{FaultHook, RequestInfo},
+    openapi,
+    rest::Api,
+};
 
 /// Bounds and intervals of the service.
 #[derive(Debug, Clone)]
@@ -69,6 +76,10 @@ impl Default for Limits {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Client(pub String);
 
+/// The verified certificate of the client, in DER. The connection handler stores it in the request's extensions.
+#[derive(Debug, Clone)]
+pub struct Certificate(pub Arc<[u8]>);
+
 /// The service. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct ApiService {
@@ -80,16 +91,25 @@ struct Inner {
     api: Api,
     limits: Limits,
     faults: FaultHook,
+    authorizer: Option<Arc<dyn Authorizer>>,
     requests: Semaphore,
     watches: Mutex<HashMap<Client, usize>>,
     shutdown: CancellationToken,
 }
 
 impl ApiService {
-    /// A service on an API.
-    pub fn new(api: Api, limits: Limits, faults: FaultHook, shutdown: CancellationToken) -> Self {
+    /// A service on an API. Without an `authorizer`, it allows every request.
+    pub fn new(
+        api: Api,
+        limits: Limits,
+        faults: FaultHook,
+        authorizer: Option<Arc<dyn Authorizer>>,
+        shutdown: CancellationToken,
+    ) -> Self {
         let requests = Semaphore::new(limits.requests_max);
-        Self { inner: Arc::new(Inner { api, limits, faults, requests, watches: Mutex::default(), shutdown }) }
+        Self {
+            inner: Arc::new(Inner { api, limits, faults, authorizer, requests, watches: Mutex::default(), shutdown }),
+        }
     }
 
     /// Serves one request.
@@ -108,9 +128,13 @@ impl ApiService {
         if route != Route::Unknown && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(ApiError::method_not_allowed(parts.method.as_str()));
         }
+        if route == Route::Ready {
+            self.refresh().await?;
+        }
+        self.authorize(&parts, None)?;
         let registry = &self.inner.api.registry;
         let found = match (route, form) {
-            (Route::Health, _) => return Ok(plain("ok")),
+            (Route::Health | Route::Ready, _) => return Ok(plain("ok")),
             (Route::CoreVersions, Ok(Form::Discovery(version))) => return Ok(self.discovery(true, &version)),
             (Route::Groups, Ok(Form::Discovery(version))) => return Ok(self.discovery(false, &version)),
             (Route::CoreVersions, _) => Some(discovery::core_versions()),
@@ -123,6 +147,27 @@ impl ApiService {
             (Route::Resource(_) | Route::Unknown, _) => None,
         };
         found.map(|value| json_response(StatusCode::OK, &value, &[])).ok_or_else(ApiError::no_such_path)
+    }
+
+    /// Makes the reads of the current request linearizable.
+    async fn refresh(&self) -> Result<(), ApiError> {
+        self.inner.api.store.refresh().await.map_err(|error| ApiError::from_store(error, About::default()))
+    }
+
+    /// Returns the API with the rights that the client has for this request.
+    fn authorize(&self, parts: &Parts, request: Option<&RequestInfo>) -> Result<Api, ApiError> {
+        let Inner { api, authorizer, .. } = self.inner.as_ref();
+        let Some(authorizer) = authorizer else { return Ok(api.clone()) };
+        let certificate = parts.extensions.get::<Certificate>();
+        let certificate = certificate.ok_or_else(|| ApiError::unauthorized("the request has no client certificate"))?;
+        Ok(Api { permit: Some(authorizer.authorize(api, &certificate.0, request)?), ..api.clone() })
+    }
+
+    /// Returns when the permit of `api` is revoked, or when that can no longer be detected.
+    async fn revoked(&self, api: &Api) {
+        let Some(authorizer) = &self.inner.authorizer else { return std::future::pending().await };
+        let Ok(mut changes) = api.store.watch(authorizer.scope(), api.store.revision()) else { return };
+        while !api.is_revoked() && changes.next().await.is_ok() {}
     }
 
     fn discovery(&self, is_core: bool, api_version: &str) -> Response<Body> {

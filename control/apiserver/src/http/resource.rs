@@ -23,7 +23,7 @@ use crate::{
     fault::{Outcome, RequestInfo},
     patch::Patch,
     registry::{Access, Kind},
-    rest::{DeleteOptions, FieldValidation, ListOptions, Propagation, Subresource, VersionMatch, WriteOptions},
+    rest::{Api, DeleteOptions, FieldValidation, ListOptions, Propagation, Subresource, VersionMatch, WriteOptions},
     selector::Selector,
     table::{IncludeObject, partial, table},
     watch::{QUEUE_EVENTS_MAX, Watch, WatchEvent, WatchEventType, WatchOptions},
@@ -34,6 +34,8 @@ const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A parsed request for an object or a collection.
 struct Call {
+    /// The API, with the rights of the client once the request is authorized.
+    api: Api,
     kind: Arc<Kind>,
     path: ResourcePath,
     query: Query,
@@ -53,13 +55,15 @@ impl Call {
     }
 
     fn info(&self) -> RequestInfo {
+        let is_read = matches!(self.verb, "list" | "watch");
+        let selected = || Some(selector(self).ok().filter(|_| is_read)?.name()?.to_owned());
         RequestInfo {
             verb: self.verb,
             group: self.path.group.clone(),
             version: self.path.version.clone(),
             resource: self.path.resource.clone(),
             namespace: self.namespace().to_owned(),
-            name: self.name().to_owned(),
+            name: self.path.name.clone().or_else(selected).unwrap_or_default(),
             subresource: self.path.subresource.clone().unwrap_or_default(),
         }
     }
@@ -74,8 +78,11 @@ impl ApiService {
         body: Body,
     ) -> Result<Response<Body>, ApiError> {
         let client = parts.extensions.get::<Client>().cloned().unwrap_or_default();
-        let call = self.call(path, form, &parts)?;
-        let fault = self.inner.faults.decide(&call.info());
+        let mut call = self.call(path, form, &parts)?;
+        let info = call.info();
+        self.refresh().await?;
+        call.api = self.authorize(&parts, Some(&info))?;
+        let fault = self.inner.faults.decide(&info);
         match fault.outcome {
             Outcome::Conflict => return Err(ApiError::stale(call.kind.about(call.name()))),
             Outcome::TooManyRequests => return Err(ApiError::too_many_requests("injected fault", 1)),
@@ -129,27 +136,44 @@ impl ApiService {
         if part == Subresource::Status && verb == "delete" {
             return Err(ApiError::method_not_allowed(verb));
         }
-        Ok(Call { kind, path, query, form, verb, part, media_type: media_type(&parts.headers) })
+        Ok(Call {
+            api: self.inner.api.clone(),
+            kind,
+            path,
+            query,
+            form,
+            verb,
+            part,
+            media_type: media_type(&parts.headers),
+        })
     }
 
     async fn serve(&self, call: &Call, body: Body) -> Result<Response<Body>, ApiError> {
         match call.verb {
             "get" => self.get(call),
             "list" => self.list(call),
-            "create" => self.create(call, self.read(body).await?).await,
-            "update" => self.update(call, self.read(body).await?).await,
+            "create" => self.create(call, self.read(call, body).await?).await,
+            "update" => self.update(call, self.read(call, body).await?).await,
             "patch" if call.media_type == "application/apply-patch+yaml" => {
-                self.apply(call, self.read(body).await?).await
+                self.apply(call, self.read(call, body).await?).await
             }
-            "patch" => self.patch(call, self.read(body).await?).await,
-            "delete" => self.delete(call, self.read(body).await?).await,
-            _ => self.delete_collection(call, self.read(body).await?).await,
+            "patch" => self.patch(call, self.read(call, body).await?).await,
+            "delete" => self.delete(call, self.read(call, body).await?).await,
+            _ => self.delete_collection(call, self.read(call, body).await?).await,
         }
     }
 
-    async fn read(&self, body: Body) -> Result<Bytes, ApiError> {
+    async fn read(&self, call: &Call, body: Body) -> Result<Bytes, ApiError> {
         let limit = self.inner.limits.body_bytes_max;
-        axum::body::to_bytes(body, limit).await.map_err(|error| {
+        let bytes = axum::body::to_bytes(body, limit).await;
+        // A client could otherwise hold back a body, and complete its write after a revocation.
+        if call.api.is_revoked() {
+            return Err(ApiError::too_many_requests(
+                "the rights of the client have changed; send the request again",
+                0,
+            ));
+        }
+        bytes.map_err(|error| {
             // The limit is reported as a source of the error; everything else is a broken connection.
             match std::error::Error::source(&error) {
                 Some(source) if source.to_string().contains("limit") => ApiError::too_large(limit),
@@ -159,7 +183,9 @@ impl ApiService {
     }
 
     fn get(&self, call: &Call) -> Result<Response<Body>, ApiError> {
-        let object = self.inner.api.get(&call.kind, call.namespace(), call.name())?;
+        let object = call.api.get(&call.kind, call.namespace(), call.name())?;
+        let object =
+            call.api.view(&call.kind, object).ok_or_else(|| ApiError::not_found(call.kind.about(call.name())))?;
         let value = match call.form {
             Form::Table => self.table(call, std::slice::from_ref(&object), list_metadata(&object)),
             Form::Partial => partial(&object),
@@ -169,7 +195,7 @@ impl ApiService {
     }
 
     fn list(&self, call: &Call) -> Result<Response<Body>, ApiError> {
-        let list = self.inner.api.list(&call.kind, call.path.namespace.as_deref(), &list_options(call)?)?;
+        let list = call.api.list(&call.kind, call.path.namespace.as_deref(), &list_options(call)?)?;
         let metadata = list.metadata();
         let value = match call.form {
             Form::Table => self.table(call, &list.items, metadata),
@@ -188,15 +214,14 @@ impl ApiService {
 
     async fn create(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
         let object = parse_object(&call.media_type, &body)?;
-        let written = self.inner.api.create(&call.kind, call.namespace(), object, write_options(call)?).await?;
+        let written = call.api.create(&call.kind, call.namespace(), object, write_options(call)?).await?;
         Ok(json_response(StatusCode::CREATED, &written.object, &written.warnings))
     }
 
     async fn update(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
         let object = parse_object(&call.media_type, &body)?;
         let options = write_options(call)?;
-        let written =
-            self.inner.api.update(&call.kind, call.namespace(), call.name(), call.part, object, options).await?;
+        let written = call.api.update(&call.kind, call.namespace(), call.name(), call.part, object, options).await?;
         Ok(json_response(StatusCode::OK, &written.object, &written.warnings))
     }
 
@@ -204,8 +229,7 @@ impl ApiService {
         let is_builtin = !call.kind.has_generation;
         let patch = Patch::parse(&call.media_type, &body, is_builtin)?;
         let options = write_options(call)?;
-        let written =
-            self.inner.api.patch(&call.kind, call.namespace(), call.name(), call.part, &patch, options).await?;
+        let written = call.api.patch(&call.kind, call.namespace(), call.name(), call.part, &patch, options).await?;
         Ok(json_response(StatusCode::OK, &written.object, &written.warnings))
     }
 
@@ -220,13 +244,13 @@ impl ApiService {
             .map_err(|error| ApiError::bad_request(format!("error decoding YAML: {error}")))?;
         let applied = (manifest, call.query.flag("force"));
         let (written, is_new) =
-            self.inner.api.apply(&call.kind, call.namespace(), call.name(), call.part, applied, options).await?;
+            call.api.apply(&call.kind, call.namespace(), call.name(), call.part, applied, options).await?;
         Ok(json_response(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &written.object, &written.warnings))
     }
 
     async fn delete(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
         let options = delete_options(call, &body)?;
-        let deleted = self.inner.api.delete(&call.kind, call.namespace(), call.name(), &options).await?;
+        let deleted = call.api.delete(&call.kind, call.namespace(), call.name(), &options).await?;
         if !deleted.gone {
             return Ok(json_response(StatusCode::OK, &deleted.object, &[]));
         }
@@ -244,7 +268,7 @@ impl ApiService {
         let list = list_options(call)?;
         let options = delete_options(call, &body)?;
         let namespace = call.path.namespace.as_deref();
-        let deleted = self.inner.api.delete_collection(&call.kind, namespace, &list, &options).await?;
+        let deleted = call.api.delete_collection(&call.kind, namespace, &list, &options).await?;
         let metadata = json!({"resourceVersion": self.inner.api.store.revision().to_string()});
         Ok(json_response(StatusCode::OK, &list_object(&call.kind, metadata, &deleted), &[]))
     }
@@ -269,11 +293,15 @@ impl ApiService {
             timeout: watch_timeout,
             cut_after,
         };
-        let watch = Watch::start(&self.inner.api, call.kind.clone(), call.path.namespace.as_deref(), options)?;
+        let watch = Watch::start(&call.api, call.kind.clone(), call.path.namespace.as_deref(), options)?;
         let (sink, events) = mpsc::channel(QUEUE_EVENTS_MAX);
-        let shutdown = self.inner.shutdown.clone();
+        let service = self.clone();
+        let api = call.api.clone();
         tokio::spawn(async move {
-            watch.run(sink, shutdown).await;
+            tokio::select! {
+                () = watch.run(sink, service.inner.shutdown.clone()) => {}
+                () = service.revoked(&api) => {}
+            }
             drop(guard);
         });
         let clock = self.inner.api.clock.clone();

@@ -15,8 +15,10 @@ pub enum Route {
     Resources(String, String),
     /// `/version`.
     Version,
-    /// `/healthz`, `/readyz`, `/livez` and below.
+    /// `/healthz`, `/livez` and below.
     Health,
+    /// `/readyz` and below.
+    Ready,
     /// `/openapi/v3`.
     OpenApiIndex,
     /// `/openapi/v3/api/v1`, `/openapi/v3/apis/<group>/<version>`.
@@ -54,7 +56,8 @@ impl Route {
             ["api"] => Self::CoreVersions,
             ["apis"] => Self::Groups,
             ["version"] => Self::Version,
-            ["healthz" | "readyz" | "livez", ..] => Self::Health,
+            ["healthz" | "livez", ..] => Self::Health,
+            ["readyz", ..] => Self::Ready,
             ["openapi", "v3"] => Self::OpenApiIndex,
             ["openapi", "v3", "api", version] => Self::OpenApi(String::new(), (*version).to_owned()),
             ["openapi", "v3", "apis", group, version] => Self::OpenApi((*group).to_owned(), (*version).to_owned()),

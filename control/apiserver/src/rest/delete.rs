@@ -69,6 +69,7 @@ impl Api {
         for _ in 0..ATTEMPTS_MAX {
             let entry = self.entry(kind, namespace, name)?;
             check_preconditions(kind, name, &entry.value, options)?;
+            self.check_permit(kind, &entry.value, &Value::Null)?;
             Review { api: self, old: &entry.value, new: &Value::Null, field_manager: "" }.admit()?;
             let marked = self.marked(kind, &entry, options, is_namespace);
             let gone = meta::finalizers(&marked).is_empty() && !is_namespace;

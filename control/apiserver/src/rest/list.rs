@@ -75,7 +75,10 @@ impl Api {
         let (after, at) = self.place(kind, options)?;
         let listing =
             self.store.list(&scope, after.as_ref(), at).map_err(|error| ApiError::from_store(error, kind.about("")))?;
-        let selected = listing.entries.into_iter().map(|(key, entry)| (key, kind.served(&entry.value)));
+        let selected = listing
+            .entries
+            .into_iter()
+            .filter_map(|(key, entry)| Some((key, self.view(kind, kind.served(&entry.value))?)));
         let mut selected = selected.filter(|(_, object)| options.selector.matches(object));
         let mut page =
             List { revision: listing.revision, items: Vec::new(), continue_token: String::new(), remaining: None };

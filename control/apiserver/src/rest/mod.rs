@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 pub use write::{FieldValidation, Subresource, WriteOptions, Written};
 
 use crate::{
+    auth::Permit,
     clock::Clock,
     error::ApiError,
     hooks::Hooks,
@@ -43,6 +44,8 @@ pub struct Api {
     pub clock: Clock,
     /// Admission.
     pub hooks: Hooks,
+    /// The rights of the client on whose behalf this value acts. `None` allows everything.
+    pub permit: Option<Arc<dyn Permit>>,
 }
 
 impl Api {
@@ -51,6 +54,18 @@ impl Api {
     /// # Errors
     /// If the store cannot be written.
     pub async fn seed(&self) -> Result<(), StoreError> {
+        let mut result = Ok(());
+        for _ in 0..ATTEMPTS_MAX {
+            result = self.seed_once().await;
+            // Another server on the same etcd may be doing the same.
+            if !matches!(result, Err(StoreError::Conflict { .. })) {
+                break;
+            }
+        }
+        result
+    }
+
+    async fn seed_once(&self) -> Result<(), StoreError> {
         for name in builtin::PROTECTED_NAMESPACES {
             let key = crate::store::Key::new(builtin::NAMESPACES, "", name);
             if self.store.get(&key).is_none() {

@@ -156,6 +156,7 @@ impl Api {
     ) -> Result<Arc<Value>, ApiError> {
         let key = kind.key(namespace, name);
         let stored = kind.stored(object);
+        self.check_permit(kind, &Value::Null, &stored)?;
         Review { api: self, old: &Value::Null, new: &stored, field_manager: options.field_manager }.admit()?;
         if options.dry_run {
             return match self.store.get(&key) {
@@ -291,6 +292,7 @@ impl Api {
             }
             let gone = meta::is_deleting(&new) && meta::finalizers(&new).is_empty() && !is_namespace(kind);
             let stored = kind.stored(new);
+            self.check_permit(kind, &entry.value, &stored)?;
             if part == Subresource::Main {
                 Review { api: self, old: &entry.value, new: &stored, field_manager: options.field_manager }.admit()?;
             }

@@ -19,7 +19,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use serde_json::Value;
 
 use super::{
-    Key, Salvage, SalvageHook, Shared, StoreError,
+    Key, Listing, Salvage, SalvageHook, Scope, Shared, StoreError, StoreOptions,
     log::{self, FILE_MAGIC, FrameKind, PAYLOAD_BYTES_MAX},
     open_error,
     salvage::{self, Damage},
@@ -30,9 +30,6 @@ use super::{
 const COPY_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a failed attempt to rewrite the files is repeated.
 const REWRITE_BACKOFF: Duration = Duration::from_secs(60);
-/// A salvage skips this many revisions, because running clients may have seen revisions that were lost. Their watches expire
-/// and their conditional writes fail, so they read every object again.
-const REVISION_GAP: u64 = 1_000_000_000;
 /// The unit in which a file with unreadable sectors is read.
 const SECTOR_BYTES: usize = 4096;
 /// Space reserved after the end of each file, enough for a few thousand changes.
@@ -300,9 +297,7 @@ fn salvage_file(
         kept: old.map(|old| keep(&old)).collect::<Result<_, _>>().map_err(failed)?,
     };
     hook(&mut objects, &salvaged);
-    let first = recovered.revision + REVISION_GAP;
-    let numbered = objects.iter().zip(first..).map(|((key, value), revision)| (key, revision, value));
-    let bytes = encode_base(numbered, first + objects.len() as u64).map_err(failed)?;
+    let bytes = encode_listing(&Listing::restored(objects, recovered.revision)).map_err(failed)?;
     replace(path, &bytes).map_err(failed)?;
     Ok((bytes, salvaged))
 }
@@ -369,6 +364,34 @@ fn beside(path: &Path, extension: &str) -> PathBuf {
     name.push(".");
     name.push(extension);
     PathBuf::from(name)
+}
+
+/// Atomically replaces the file at `path` with a data file that holds `objects`.
+///
+/// # Errors
+/// When the file cannot be written.
+pub fn write_snapshot(path: &Path, objects: &Listing) -> io::Result<()> {
+    replace(path, &encode_listing(objects)?).map(drop)
+}
+
+/// Reads the objects of a data file without changing it.
+///
+/// # Errors
+/// [`StoreError::Open`] or [`StoreError::Corrupt`].
+pub fn read_snapshot(path: &Path) -> Result<Listing, StoreError> {
+    let bytes = fs::read(path).map_err(|source| open_error(path, source))?;
+    let scan = salvage::check(Some(&bytes), None)
+        .map_err(|damage| StoreError::Corrupt { offset_bytes: 0, what: format!("{} {damage}", path.display()) })?;
+    let mut state = State::new(StoreOptions::default(), false);
+    load(scan.frames, &mut state)?;
+    state.list(&Scope::all(), None, None)
+}
+
+fn encode_listing(objects: &Listing) -> io::Result<Vec<u8>> {
+    encode_base(
+        objects.entries.iter().map(|(key, entry)| (key, entry.revision, entry.value.as_ref())),
+        objects.revision,
+    )
 }
 
 /// The contents of a data file that holds only these objects, each with its revision.

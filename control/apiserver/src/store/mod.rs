@@ -1,4 +1,4 @@
-//! The object store: a crash-safe, ordered, watchable map from [`Key`] to JSON object, on disk or in memory.
+//! The object store: a crash-safe, ordered, watchable map from [`Key`] to JSON object, on disk, in etcd or in memory.
 //!
 //! There is one global revision counter. Every change takes the next revision and is conditional on the revision that
 //! the writer expects. The store writes the revision into `metadata.resourceVersion`, so stored values must be objects
@@ -6,7 +6,8 @@
 //!
 //! *Flow.* [`Store::commit`] checks the expected revision, stages the change and waits. One flusher thread writes all
 //! staged changes as one frame, syncs the file, and only then publishes them to readers, watchers and writers (group
-//! commit). An in-memory store publishes immediately.
+//! commit). An in-memory store publishes immediately. A store on [`etcd`] is a cache, so a reader that must see the
+//! commits of other servers calls [`Store::refresh`] first.
 //!
 //! *Invariants.*
 //! - An acknowledged commit is on disk. Readers and watchers never see a change that a crash could undo.
@@ -18,6 +19,7 @@
 //! a failed sync or rollback the file's state is unknown, and all writes are rejected until the store is reopened. A
 //! data file that is corrupt, missing or older than its second copy is salvaged when it is opened: see [`Salvage`].
 
+pub mod etcd;
 mod file;
 mod key;
 pub mod log;
@@ -33,6 +35,7 @@ use std::{
     thread::JoinHandle,
 };
 
+pub use file::{read_snapshot, write_snapshot};
 pub use key::{Key, Scope};
 pub use salvage::Damage;
 use serde_json::Value;
@@ -45,6 +48,10 @@ const STAGED_MAX: usize = 4096;
 pub const OBJECT_BYTES_MAX: usize = 3 << 19;
 /// Maximum number of events per call of [`Watcher::next`], so that no watcher holds the lock for long.
 const WATCH_BATCH_MAX: usize = 256;
+
+/// A salvage, an import into etcd and a restore skip this many revisions, because running clients may have seen revisions
+/// that were lost. Their watches expire and their conditional writes fail, so they read every object again.
+const REVISION_GAP: u64 = 1_000_000_000;
 
 /// Errors of the store.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -119,6 +126,12 @@ pub enum StoreError {
         /// Its size.
         bytes: usize,
     },
+    /// etcd cannot be read. Nothing was changed.
+    #[error("etcd is unavailable: {0}")]
+    Unavailable(String),
+    /// etcd has not confirmed a change, which may or may not take effect.
+    #[error("etcd has not confirmed the change, which may still take effect: {0}")]
+    Unconfirmed(String),
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -167,6 +180,16 @@ pub struct Listing {
     pub entries: Vec<(Key, Entry)>,
 }
 
+impl Listing {
+    /// The listing of a store that replaces one whose last known revision is `after`, and whose later changes may be lost.
+    pub fn restored(objects: BTreeMap<Key, Value>, after: u64) -> Self {
+        let first = after + REVISION_GAP;
+        let revision = first + objects.len() as u64;
+        let entry = |((key, value), revision)| (key, Entry { revision, value: Arc::new(value), bytes: 0 });
+        Self { revision, entries: objects.into_iter().zip(first..).map(entry).collect() }
+    }
+}
+
 /// The report of a salvage, which replaces a damaged data file with the objects that could be recovered.
 #[derive(Debug, Clone)]
 pub struct Salvage {
@@ -210,6 +233,9 @@ pub struct StoreOptions {
     pub history_events_max: usize,
     /// Maximum bytes of objects kept in the history.
     pub history_bytes_max: usize,
+    /// Bytes that the history may always keep. Beyond them, it is no larger than the objects themselves, because a watcher
+    /// that is further behind catches up faster with a new list.
+    pub history_bytes_min: usize,
     /// The file is compacted when its log part is larger than this and than four times the live objects.
     pub compact_bytes_min: u64,
     /// Called during a salvage.
@@ -222,6 +248,8 @@ impl Default for StoreOptions {
         Self {
             history_events_max: 4096,
             history_bytes_max: 16 << 20,
+            // This holds a change of the largest object, which counts twice.
+            history_bytes_min: 4 << 20,
             compact_bytes_min: 8 << 20,
             on_salvage: |_, _| {},
         }
@@ -250,12 +278,34 @@ pub struct Store {
     shared: Arc<Shared>,
     flusher: Mutex<Option<JoinHandle<()>>>,
     salvage: Option<Salvage>,
+    etcd: Option<etcd::Backend>,
 }
 
 impl Store {
     /// A store that lives in memory only.
     pub fn in_memory(options: StoreOptions) -> Self {
-        Self { shared: shared(State::new(options, false)), flusher: Mutex::new(None), salvage: None }
+        Self { shared: shared(State::new(options, false)), flusher: Mutex::new(None), salvage: None, etcd: None }
+    }
+
+    /// A store on an etcd cluster into which objects were [imported](etcd::import).
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if etcd has no quorum, or the import is incomplete.
+    pub async fn on_etcd(client: etcd_client::Client, options: StoreOptions) -> Result<Self, StoreError> {
+        let mut store = Self::in_memory(options);
+        store.etcd = Some(etcd::Backend::connect(client, store.shared.clone()).await?);
+        Ok(store)
+    }
+
+    /// Waits until reads return every change that any server committed before this call.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if etcd has no quorum.
+    pub async fn refresh(&self) -> Result<(), StoreError> {
+        match &self.etcd {
+            Some(etcd) => etcd.refresh().await,
+            None => Ok(()),
+        }
     }
 
     /// Opens the data file, creating it when neither it nor its second copy exists. A torn tail is cut, and damage is salvaged.
@@ -274,7 +324,7 @@ impl Store {
                 move || file.flush_loop(&shared)
             })
             .map_err(|source| open_error(path, source))?;
-        Ok(Self { shared, flusher: Mutex::new(Some(flusher)), salvage })
+        Ok(Self { shared, flusher: Mutex::new(Some(flusher)), salvage, etcd: None })
     }
 
     /// The salvage that took place when the store was opened, if any.
@@ -304,12 +354,16 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Conflict`] when the expectation does not hold; [`StoreError::Busy`], [`StoreError::Write`],
-    /// [`StoreError::Failed`] or [`StoreError::Closed`] when the change cannot be made durable.
+    /// [`StoreError::Failed`] or [`StoreError::Closed`] when the change cannot be made durable;
+    /// [`StoreError::Unconfirmed`] when its outcome is unknown.
     pub async fn commit(&self, key: Key, expect: Expect, value: Option<Value>) -> Result<Entry, StoreError> {
         let encoded = match &value {
             Some(value) => Some(encode(value)?),
             None => None,
         };
+        if let Some(etcd) = &self.etcd {
+            return etcd.commit(&key, expect, value.zip(encoded), self.get(&key)).await;
+        }
         let durable = {
             let mut state = self.shared.lock();
             let (staged, durable) = Staged::new(key, value, encoded);

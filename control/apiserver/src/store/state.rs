@@ -200,15 +200,27 @@ impl State {
         self.forgotten = self.published;
     }
 
+    /// Replaces all objects with those of a later revision. The changes in between are unknown, so every watcher expires.
+    pub(super) fn replace(&mut self, objects: BTreeMap<Key, Entry>, revision: u64) {
+        self.live_bytes = objects.values().map(|entry| entry.bytes as u64).sum();
+        self.objects = objects;
+        self.forget_until(revision);
+        self.start_history_at(revision);
+        for watched in self.watched.values_mut() {
+            watched.forgotten = revision;
+            watched.changed.send_replace(revision);
+        }
+    }
+
     fn remember(&mut self, event: Event) {
         if let Some(watched) = self.watched.get(&event.key.resource) {
             watched.changed.send_replace(event.revision);
         }
         self.history_bytes += event.bytes;
         self.history.push_back(Arc::new(event));
-        while self.history.len() > self.options.history_events_max
-            || self.history_bytes > self.options.history_bytes_max
-        {
+        let live_bytes = usize::try_from(self.live_bytes).unwrap_or(usize::MAX);
+        let bytes_max = live_bytes.max(self.options.history_bytes_min).min(self.options.history_bytes_max);
+        while self.history.len() > self.options.history_events_max || self.history_bytes > bytes_max {
             if !self.forget_oldest() {
                 break;
             }

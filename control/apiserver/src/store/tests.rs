@@ -90,6 +90,36 @@ fn a_watcher_that_falls_behind_expires() {
 }
 
 #[test]
+fn the_retained_versions_level_off_in_proportion_to_the_objects() {
+    run(async {
+        let value = json!({"metadata": {}, "payload": "x".repeat(1000)});
+        let bytes = value.to_string().len();
+        let options =
+            StoreOptions { history_bytes_min: 20 * bytes, history_bytes_max: 80 * bytes, ..StoreOptions::default() };
+        // A change counts the old and the new version, and N changes of one object retain N + 1 versions.
+        for (objects, retained) in [(1, 11), (40, 21), (200, 41)] {
+            let store = Store::in_memory(options.clone());
+            for n in 0..objects {
+                store.commit(key(&n.to_string()), Expect::Absent, Some(value.clone())).await.unwrap();
+            }
+            let mut stalled = store.watch(Scope::all(), store.revision()).unwrap();
+            let mut revision = 1;
+            let mut versions = Vec::new();
+            for _ in 0..3 {
+                for _ in 0..100 {
+                    let entry = store.commit(key("0"), Expect::Revision(revision), Some(value.clone())).await.unwrap();
+                    revision = entry.revision;
+                    versions.push(Arc::downgrade(&entry.value));
+                }
+                assert_eq!(versions.iter().filter(|version| version.strong_count() > 0).count(), retained);
+            }
+            assert!(matches!(stalled.take_ready(), Err(StoreError::Expired { .. })));
+            assert_eq!(store.list(&Scope::all(), None, Some(revision - 10)).unwrap().entries.len(), objects);
+        }
+    });
+}
+
+#[test]
 fn changes_of_other_resources_neither_wake_nor_expire_a_watcher() {
     run(async {
         let store = Store::in_memory(StoreOptions { history_events_max: 2, ..StoreOptions::default() });
@@ -452,4 +482,71 @@ fn every_truncation_opens_as_the_newest_whole_state() {
         assert_eq!(payloads(&store), models[expected], "cut at {cut}");
         assert_eq!(store.revision() as usize, expected);
     }
+}
+
+#[test]
+fn a_snapshot_keeps_objects_and_revisions_and_is_a_data_file() {
+    run(async {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("snapshot");
+        let store = Store::in_memory(StoreOptions::default());
+        for name in ["c", "b", "a"] {
+            store.commit(key(name), Expect::Absent, Some(object(1))).await.unwrap();
+            write_snapshot(&path, &store.list(&Scope::all(), None, None).unwrap()).unwrap();
+        }
+        // After a deletion, no object has the revision of the store.
+        store.commit(key("b"), Expect::Revision(2), None).await.unwrap();
+        let written = store.list(&Scope::all(), None, None).unwrap();
+        write_snapshot(&path, &written).unwrap();
+
+        let contents = |listing: Listing| {
+            let entries = listing.entries.into_iter().map(|(key, entry)| (key, entry.revision, entry.value));
+            (listing.revision, entries.collect::<Vec<_>>())
+        };
+        assert_eq!(contents(read_snapshot(&path).unwrap()), contents(written));
+        let opened = Store::open(&path, StoreOptions::default()).unwrap();
+        assert!(opened.salvage().is_none());
+        assert_eq!(payloads(&opened), payloads(&store));
+        assert_eq!(opened.commit(key("d"), Expect::Absent, Some(object(2))).await.unwrap().revision, 5);
+    });
+}
+
+#[test]
+fn a_missing_truncated_or_corrupt_snapshot_is_an_error() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("snapshot");
+    assert!(matches!(read_snapshot(&path), Err(StoreError::Open { .. })));
+    write_snapshot(&path, &Listing::restored([(key("a"), object(1)), (key("b"), object(2))].into(), 0)).unwrap();
+    let intact = std::fs::read(&path).unwrap();
+    for offset in 0..intact.len() {
+        let mut flipped = intact.clone();
+        flipped[offset] ^= 1;
+        for damaged in [&intact[..offset], &flipped[..]] {
+            std::fs::write(&path, damaged).unwrap();
+            assert!(matches!(read_snapshot(&path), Err(StoreError::Corrupt { .. })), "damage at byte {offset}");
+        }
+    }
+}
+
+#[test]
+fn replacing_the_objects_wakes_and_expires_every_watcher() {
+    run(async {
+        let store = Store::in_memory(StoreOptions::default());
+        let entry = store.commit(key("a"), Expect::Absent, Some(object(1))).await.unwrap();
+        let scopes = [Scope::all(), Scope::resource("things.test", None), Scope::resource("other.test", None)];
+        let mut watchers = scopes.map(|scope| store.watch(scope, 1).unwrap());
+        watchers.iter_mut().for_each(|watcher| watcher.wake.mark_unchanged());
+        store.shared.lock().replace([(key("b"), Entry { revision: 7, ..entry })].into(), 9);
+
+        // The caller of `replace` wakes the watchers of all resources.
+        assert!(watchers[1..].iter().all(|watcher| watcher.wake.has_changed().unwrap()));
+        for mut watcher in watchers {
+            assert!(matches!(watcher.take_ready(), Err(StoreError::Expired { .. })));
+        }
+        assert_eq!(payloads(&store), BTreeMap::from([("b".to_owned(), (7, 1))]));
+        assert!(matches!(store.list(&Scope::all(), None, Some(8)), Err(StoreError::Expired { .. })));
+        let mut watcher = store.watch(Scope::resource("things.test", None), 9).unwrap();
+        store.commit(key("b"), Expect::Revision(7), None).await.unwrap();
+        assert_eq!(watcher.next().await.unwrap()[0].revision, 10);
+    });
 }

@@ -15,6 +15,7 @@ use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, LvolReference, VolumeState};
 use addax_api::{InstanceManager, Node, Orphan, Replica, Volume, VolumeSpec, condition, name};
 use addax_plan::adoption::FoundVolume;
+use addax_plan::missing::Survey;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt;
 use kube::api::{DeleteParams, PostParams};
@@ -23,13 +24,12 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::lost_nodes::{self, CONCURRENCY};
 use super::recovery::{self, RecoveryParams};
 use super::{api, api_error, list, reason_and_message};
 use crate::context::Context;
 use crate::output;
 
-/// Number of volumes that are adopted concurrently.
-const CONCURRENCY: usize = 4;
 /// Maximum wait for disks that are still being opened and searched.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Minimum wait while nothing has been found: a disk is reported as ready a moment before its replicas are.
@@ -47,13 +47,16 @@ pub struct AdoptArgs {
     #[arg(long, requires = "name")]
     uuid: Option<String>,
     /// Permanently lost replica to exclude. Writes that only this replica has are lost. May be repeated.
-    #[arg(long, requires = "name", value_name = "REPLICA")]
+    #[arg(long, group = "exclusion", requires = "name", conflicts_with = "all", value_name = "REPLICA")]
     lost: Vec<String>,
-    /// Confirm --lost in a script, by repeating the volume's name.
-    #[arg(long, requires = "lost", value_name = "NAME")]
+    /// Permanently lost node whose replicas are excluded. The command asks before it risks any write. May be repeated.
+    #[arg(long, group = "exclusion", value_name = "NODE", value_delimiter = ',')]
+    lost_node: Vec<String>,
+    /// Confirm in a script, by repeating the volume's name for --lost, or the comma-separated nodes for --lost-node.
+    #[arg(long, requires = "exclusion", value_name = "NAME")]
     yes_i_lose_writes: Option<String>,
     /// Unmanaged lvol that becomes the volume, as listed by `addax disk show`. It is renamed, and so are its snapshots.
-    #[arg(long, requires = "name", conflicts_with_all = ["uuid", "lost"], value_name = "NODE/DISK/LVOL", value_parser = parse_lvol)]
+    #[arg(long, requires = "name", conflicts_with_all = ["uuid", "lost", "lost_node"], value_name = "NODE/DISK/LVOL", value_parser = parse_lvol)]
     lvol: Option<LvolReference>,
     /// Number of replicas of a volume that is adopted from an lvol, 1 to 20. Defaults to 1.
     #[arg(long, requires = "lvol", value_parser = clap::value_parser!(u32).range(1..=20))]
@@ -158,7 +161,7 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
                 "no replica of volume {name} was found; import its disks with `addax disk import`, and see `addax orphan ls`"
             )
         }
-        _ if cx.quiet => {}
+        _ if cx.quiet || !args.lost_node.is_empty() => {}
         _ => eprintln!("{}\n", output::table(&HEADER, listed.iter().map(Listed::row))),
     }
     if let Some(name) = args.name.as_ref().filter(|_| !args.lost.is_empty()) {
@@ -166,13 +169,19 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
             format!("Volume {name} is adopted without {}. Writes that only they have are lost.", args.lost.join(", "));
         recovery::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
     }
+    let exclusions = if args.lost_node.is_empty() {
+        found.iter().map(|_| Ok(args.lost.clone())).collect()
+    } else {
+        let surveys: Vec<Survey> = found.iter().map(Survey::of_found).collect();
+        lost_nodes::decide(cx, "adopt", &surveys, &args.lost_node, args.yes_i_lose_writes.clone()).await?
+    };
     adopt_images(client, &orphans, &found, args.name.is_none()).await?;
     let bar = cx.progress(format!("adopting {} volumes", found.len()));
     let found = &found;
-    let lost = &args.lost;
     let sector_size = args.sector_size;
-    let adoptions = futures::stream::iter(found).map(|one| async move {
+    let adoptions = futures::stream::iter(found.iter().zip(exclusions)).map(|(one, lost)| async move {
         let adopted = async {
+            let lost = &lost?;
             check(one, found, existing(one.name), lost)?;
             let mut volume = one.volume();
             volume.spec.sector_size = sector_size.or(one.sector_size()).unwrap_or(volume.spec.sector_size);
@@ -185,14 +194,7 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
     });
     let outcomes: Vec<(&str, Result<()>)> = adoptions.buffered(CONCURRENCY).collect().await;
     bar.finish_and_clear();
-    let adopted: Vec<&str> = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(name, _)| *name).collect();
-    super::volume::print_some(cx, &adopted).await?;
-    let failure = |(name, outcome): &(&str, Result<()>)| {
-        Some(format!("volume {name} was not adopted: {:#}", outcome.as_ref().err()?))
-    };
-    let failures: Vec<String> = outcomes.iter().filter_map(failure).collect();
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+    lost_nodes::report(cx, "adopted", &outcomes).await
 }
 
 /// Rejects an adoption that needs a decision of the operator.
@@ -216,7 +218,7 @@ fn check(found: &FoundVolume<'_>, all: &[FoundVolume<'_>], existing: Option<&Vol
     ensure!(
         missing.iter().all(|replica| lost.iter().any(|lost| lost == replica)),
         "replica {} was not found and may hold newer writes; import its disk, or, if it is lost, run \
-         `addax volume adopt {name} --lost {}`",
+         `addax volume adopt {name} --lost {}`, or `addax volume adopt --all --lost-node NODE` for all volumes of a lost node",
         missing.join(", "),
         missing.join(" --lost ")
     );

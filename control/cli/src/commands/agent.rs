@@ -25,7 +25,9 @@ pub async fn connect(cx: &Context, node: &str) -> Result<BackupsClient<Channel>>
         admin_tls(&cx.client).await.map_err(|error| anyhow!("cannot obtain a certificate for agents: {error}"))?;
     let tls = match issued {
         Some(tls) => tls.client(node),
-        None => TlsFiles::named(&cx.pki, "admin").client().context("pass the cluster's directory with --dir")?,
+        None => (TlsFiles::named(&cx.pki, addax_standalone::pki::ADMIN).client())
+            .context("run this command on a control node, and pass its directory with --dir")?
+            .domain_name(format!("{node}.{}", addax_credentials::AGENT_DNS_NAME)),
     };
     let address = api::<Node>(&cx.client).get(node).await.map_err(api_error)?.status.unwrap_or_default().agent_address;
     let connected = async {

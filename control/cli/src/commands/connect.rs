@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <state>/hostnqn, hostid    the identity of this host
+//! <state>/kubeconfig         the credentials of a client, from `addax enroll`
 //! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
 //! <state>/VOLUME.lock        held while the volume's connections change
 //! ```
@@ -14,7 +15,10 @@
 //! is removed when the volume's contents were replaced. The VolumeAttachment lists the contents of each device, so that no
 //! engine admits the host before that, because the kernel reconnects by itself.
 //!
-//! *Failures.* Without the API server, the last endpoint and keys are used. I/O waits while no engine is reachable.
+//! A Secret with a pre-shared key is never used without TLS.
+//!
+//! *Failures.* Without the API server, or when it denies a request, the last endpoint and keys are used, and no device is
+//! removed. I/O waits while no engine is reachable.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,10 +31,12 @@ use addax_api::contents::ContentsVersion;
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Endpoint;
-use addax_api::volume_attachment::TicketParameters;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
+use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::PlainHost;
+use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, host_of, name_in, replace_host};
+use addax_standalone::client_from_file as client;
 use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, bail, ensure};
 use futures::StreamExt;
@@ -44,14 +50,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::tickets::{self, HostArgs};
-use super::{api, api_error, host_secret, ignore_not_found, progress, volume, wait_until};
+use super::{api, api_error, existing, host_secret, ignore_not_found, members, progress, volume, wait_until};
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-const STATE_DEFAULT: &str = "/var/lib/addax-connect";
-/// The start of the NQN that stands in for a host during its [readmission](readmit). The host's own NQN follows.
-const PLACEHOLDER_PREFIX: &str = "nqn.2026-11.io.addax:detaching:";
+pub(super) const STATE_DEFAULT: &str = "/var/lib/addax-connect";
+const ENROLL: &str =
+    "run `addax client add NAME --volume VOLUME` on a control node, and `addax enroll TOKEN` on this machine";
 const SERVICE: &str = "addax-connect.service";
 
 #[derive(Debug, clap::Args)]
@@ -62,8 +68,12 @@ pub struct ConnectArgs {
     /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
     #[arg(long)]
     node: Option<String>,
+    /// Connect only with TLS. An administrator's kubeconfig generates the key. A client uses TLS if its grant has a key, even
+    /// without this option.
+    #[arg(long)]
+    tls: bool,
     /// Keep all connected volumes connected, until interrupted. The service addax-connect runs this.
-    #[arg(long, conflicts_with_all = ["volume", "node"])]
+    #[arg(long, conflicts_with_all = ["volume", "node", "tls"])]
     pub follow: bool,
     #[command(flatten)]
     state: State,
@@ -92,7 +102,18 @@ struct Record {
     contents: Option<ContentsVersion>,
 }
 
+/// The path of a client's kubeconfig in its state directory.
+pub(super) fn kubeconfig_in(state_dir: &Path) -> PathBuf {
+    state_dir.join("kubeconfig")
+}
+
 impl State {
+    /// The names of the volumes that have a record.
+    fn volumes(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.state_dir).into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
+    }
+
     fn record_file(&self, volume: &str) -> PathBuf {
         self.state_dir.join(format!("{volume}.json"))
     }
@@ -112,18 +133,41 @@ impl State {
 
     /// Returns the NQN of this host, which is chosen at the first call.
     fn nqn(&self) -> Result<String> {
+        self.update_nqn(|stored| Ok(stored.map_or_else(random_nqn, str::to_owned)))
+    }
+
+    /// Stores and returns the NQN that `choose` derives from the stored one.
+    fn update_nqn(&self, choose: impl FnOnce(Option<&str>) -> Result<String>) -> Result<String> {
         let path = self.state_dir.join("hostnqn");
         fs::create_dir_all(&self.state_dir).with_context(|| format!("cannot create {}", self.state_dir.display()))?;
         let directory = File::open(&self.state_dir)?;
         directory.lock()?;
-        if !path.exists() {
-            write_durable(
-                &path,
-                format!("nqn.2014-08.org.nvmexpress:uuid:{}", uuid::Uuid::new_v4()).as_bytes(),
-                0o600,
-            )?;
+        let stored = path.exists().then(|| fs::read_to_string(&path)).transpose();
+        let stored = stored.with_context(|| format!("cannot read {}", path.display()))?;
+        let stored = stored.as_deref().map(str::trim);
+        let nqn = choose(stored)?;
+        if stored != Some(nqn.as_str()) {
+            write_durable(&path, nqn.as_bytes(), 0o600)?;
         }
-        Ok(fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?.trim().to_owned())
+        Ok(nqn)
+    }
+
+    /// Returns the NQN for a new connection: the one that the cluster has `assigned` to a client, or else one of this host's
+    /// own. The NQN cannot change while volumes are connected, because their controllers would no longer be found.
+    fn use_nqn(&self, assigned: Option<String>) -> Result<String> {
+        self.update_nqn(|stored| {
+            let own = || stored.filter(|nqn| name_in(nqn).is_none()).map_or_else(random_nqn, str::to_owned);
+            let nqn = assigned.unwrap_or_else(own);
+            let volumes = self.volumes();
+            if let Some(old) = stored.filter(|old| *old != nqn && !volumes.is_empty()) {
+                bail!(
+                    "this machine has connected the volumes {} as host {old}, but this kubeconfig needs another NQN; unmount \
+                     them and run `addax disconnect` first, or pass the kubeconfig with which they were connected",
+                    output::list(&volumes)
+                );
+            }
+            Ok(nqn)
+        })
     }
 
     /// Runs `work` on a blocking thread while it holds the volume's lock.
@@ -170,15 +214,25 @@ impl State {
             }
             let key = |entry| record.keys.get(entry).map(|text| Key::new(text.trim()));
             let keys = HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR) };
-            Ok(host.converge(volume, &record.endpoint, &keys)?)
+            Ok(host.converge(volume, &record.endpoint, &keys, key(ENTRY_PSK).as_ref())?)
         })
         .await
     }
 }
 
-async fn client(kubeconfig: &Path) -> Result<Client> {
-    let config = kube::config::Kubeconfig::read_from(kubeconfig);
-    addax_standalone::client_from(config.with_context(|| format!("cannot read {}", kubeconfig.display()))?).await
+fn random_nqn() -> String {
+    format!("nqn.2014-08.org.nvmexpress:uuid:{}", uuid::Uuid::new_v4())
+}
+
+/// Returns the NQN that the cluster has assigned to the holder of the kubeconfig, or `None` for a user.
+async fn assigned_nqn(client: &Client, kubeconfig: &Path) -> Result<Option<String>> {
+    match addax_standalone::kubeconfig::identity(&kube::config::Kubeconfig::read_from(kubeconfig)?) {
+        Some(Identity::Client(name)) => Ok(Some(host_nqn(&members::find_client(client, &name).await?))),
+        Some(Identity::Host(_)) => {
+            bail!("{} has the rights of a node, which cannot connect volumes; {ENROLL}", kubeconfig.display())
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Returns the record of an attached volume, or `None` while it has no endpoint.
@@ -190,7 +244,6 @@ async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -
     let mut keys = BTreeMap::new();
     if let Some(secret) = secret {
         for (entry, key) in host_secret::find(client, &secret).await?.data.unwrap_or_default() {
-            ensure!(entry != ENTRY_PSK, "Secret {secret} requires TLS, which `addax connect` does not support");
             keys.insert(entry, String::from_utf8(key.0)?);
         }
     }
@@ -213,7 +266,7 @@ async fn choose_node(client: &Client, volume: &str) -> Result<String> {
 async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
     let tickets = tickets::get(client, volume).await?.spec.tickets;
     let hosts = tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts);
-    Ok(hosts.map(|host| host.trim_start_matches(PLACEHOLDER_PREFIX).to_owned()).collect())
+    Ok(hosts.map(|host| host_of(&host).to_owned()).collect())
 }
 
 /// Limits the time of requests to the API server.
@@ -264,9 +317,18 @@ async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) ->
 }
 
 /// Requests an attachment with failover for the host `nqn`, unless that host is already allowed.
-async fn attach(client: &Client, state: &State, name: &str, node: Option<String>, nqn: &str) -> Result<()> {
+async fn attach(client: &Client, state: &State, name: &str, node: Option<String>, nqn: &str, tls: bool) -> Result<()> {
     let hosts = hosts_of(client, name).await?;
     if hosts.iter().any(|host| host == nqn) {
+        // A client keeps its NQN when it enrolls on another machine, and when its kubeconfig is copied.
+        let is_elsewhere = name_in(nqn).is_some()
+            && !state.record_file(name).exists()
+            && tickets::get(client, name).await?.spec.devices.contains_key(nqn);
+        ensure!(
+            !is_elsewhere,
+            "volume {name} is attached for host {nqn}, but another machine or state directory has its device; disconnect it \
+             there, or run `addax volume detach {name}`"
+        );
         return Ok(());
     }
     // Two hosts that mount one file system destroy it.
@@ -279,24 +341,17 @@ async fn attach(client: &Client, state: &State, name: &str, node: Option<String>
     // outdated, and does not show whether another host has written to it.
     state.locked(name, |_, volume, host| State::remove_device(volume, &host, "the volume was detached")).await?;
     let node = if let Some(node) = node { node } else { choose_node(client, name).await? };
-    let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], failover: true, ..HostArgs::default() };
+    let host_secret = match tls && name_in(nqn).is_none() {
+        true => Some(tickets::tls_secret(client, &existing::<Volume>(client, name).await?, nqn).await?),
+        false => None,
+    };
+    let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, failover: true, ..HostArgs::default() };
     volume::request_attachment(client, name, &node, &hosts).await
 }
 
 fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
     let status = engine.and_then(|engine| engine.status.as_ref());
     status.is_some_and(|status| status.denied_hosts.iter().any(|host| host == nqn))
-}
-
-/// Replaces a host in a ticket, and returns whether the ticket allowed it. The new host takes over the Secret, because
-/// any client could otherwise connect with its NQN.
-fn replace_host(parameters: &mut TicketParameters, old: &str, new: &str) -> bool {
-    let Some(host) = parameters.allowed_hosts.iter_mut().find(|host| *host == old) else { return false };
-    new.clone_into(host);
-    if let Some(secret) = parameters.host_secrets.remove(old) {
-        parameters.host_secrets.insert(new.to_owned(), secret);
-    }
-    true
 }
 
 /// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.
@@ -339,16 +394,20 @@ pub async fn connect(
     quiet: bool,
 ) -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "only root can connect NVMe devices; run this command with sudo");
-    let ConnectArgs { volume, node, state, .. } = args;
+    let ConnectArgs { volume, node, tls, state, .. } = args;
     let Some(name) = volume else { return follow(state).await };
     validate_volume_name(&name)?;
-    let kubeconfig = std::path::absolute(kubeconfig.map_or_else(|| layout.map(|found| found.kubeconfig()), Ok)?)?;
+    let defaults = [Some(kubeconfig_in(&state.state_dir)), layout.ok().map(|found| found.kubeconfig())];
+    let kubeconfig = kubeconfig.or_else(|| defaults.into_iter().flatten().find(|path| path.exists()));
+    let kubeconfig =
+        kubeconfig.with_context(|| format!("this machine has no kubeconfig; pass --kubeconfig, or {ENROLL}"))?;
+    let kubeconfig = std::path::absolute(kubeconfig)?;
     let client = client(&kubeconfig).await?;
-    let nqn = state.nqn()?;
-    let bar = progress(quiet, format!("{name}: attaching"));
     let limit = Duration::from_secs(state.timeout);
+    let nqn = state.use_nqn(within(limit, assigned_nqn(&client, &kubeconfig)).await?)?;
+    let bar = progress(quiet, format!("{name}: attaching"));
     let volumes = api::<Volume>(&client);
-    within(limit, attach(&client, &state, &name, node, &nqn)).await?;
+    within(limit, attach(&client, &state, &name, node, &nqn, tls)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
     remove_stale_device(&client, &state, &attached).await?;
@@ -359,14 +418,23 @@ pub async fn connect(
     }
     let record = within(limit, fetch(&client, &kubeconfig, &attached, &nqn)).await?;
     let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
+    ensure!(
+        !tls || record.keys.contains_key(ENTRY_PSK),
+        "volume {name} is attached for this host without a key for TLS; detach it first, and for a client, revoke the grant \
+         and repeat it with --tls"
+    );
     within(limit, declare_device(&client, &name, &nqn, record.contents.as_ref())).await?;
     state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
 
     bar.set_message(format!("{name}: connecting"));
     let deadline = Instant::now() + limit;
+    let is_unsupported = |error: &std::io::Error| error.kind() == std::io::ErrorKind::Unsupported;
     let device = loop {
         match state.converge(&name, None).await {
             Ok(Some(device)) => break device,
+            Err(error) if error.downcast_ref().is_some_and(is_unsupported) => {
+                return Err(error.context(format!("volume {name} has no device")));
+            }
             _ if Instant::now() < deadline => sleep(POLL_INTERVAL / 4).await,
             result => bail!(
                 "volume {name} has no device: {:#}",
@@ -388,11 +456,8 @@ async fn follow(state: State) -> Result<()> {
     let mut tasks = BTreeMap::<String, tokio::task::JoinHandle<()>>::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
-        for entry in fs::read_dir(&state.state_dir).into_iter().flatten().flatten() {
-            if let Some(volume) = entry.file_name().to_string_lossy().strip_suffix(".json") {
-                let start = || tokio::spawn(follow_volume(state.clone(), volume.to_owned()));
-                tasks.entry(volume.to_owned()).or_insert_with(start);
-            }
+        for volume in state.volumes() {
+            tasks.entry(volume).or_insert_with_key(|volume| tokio::spawn(follow_volume(state.clone(), volume.clone())));
         }
         if signalled.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
             return Ok(());
@@ -412,11 +477,28 @@ fn endpoint_changes(client: &Client, name: &str) -> BoxStream<'static, ()> {
     changes.chain(stream::pending()).boxed()
 }
 
+/// Returns the record with rotated keys once the engine that serves the volume can be expected to have them. The kernel
+/// authenticates as soon as it gets new keys, and deletes the controller if the engine keeps rejecting them. The keys must
+/// therefore have been `seen` by the previous call, and the manager that delivers them must be running.
+async fn rotated(
+    client: &Client,
+    volume: &Volume,
+    record: &Record,
+    nqn: &str,
+    seen: &mut Option<Record>,
+) -> Option<Record> {
+    let newer = fetch(client, &record.kubeconfig, volume, nqn).await.ok()?.filter(|newer| newer.keys != record.keys)?;
+    let was_seen = seen.replace(newer.clone()).as_ref() == Some(&newer);
+    let node = api::<Node>(client).get(&volume.status.as_ref()?.current_node_id).await.ok()?;
+    (was_seen && condition::is_true(&node.status?.conditions, CONDITION_READY)).then_some(newer)
+}
+
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
     let mut cached = None::<Client>;
     let mut changes = stream::pending::<()>().boxed();
     let mut reported = String::new();
+    let mut seen = None;
     let mut is_serving = false;
     while state.record_file(&name).exists() {
         let is_new_client = cached.is_none();
@@ -428,7 +510,7 @@ async fn follow_volume(state: State, name: String) {
             let is_current =
                 volume.status.as_ref().and_then(|status| status.endpoint.as_ref()) == Some(&record.endpoint);
             let newer = match is_serving && is_current {
-                true => None,
+                true => rotated(&client, &volume, &record, &state.nqn()?, &mut seen).await,
                 false => fetch(&client, &record.kubeconfig, &volume, &state.nqn()?).await?,
             };
             anyhow::Ok((client, newer, volume, record))
@@ -487,6 +569,13 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
     let detach = async {
         let client = client(&record.ok().context("its record was damaged")?.kubeconfig).await?;
         let nqn = state.nqn()?;
+        let found = api::<Volume>(&client).get_opt(name).await;
+        // The API servers remove the ticket of a client that has lost its grant.
+        if name_in(&nqn).is_some() && matches!(found, Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
+        {
+            eprintln!("warning: this client no longer has access to volume {name}, so only the device was removed");
+            return Ok(());
+        }
         declare_device(&client, name, &nqn, None).await?;
         if hosts_of(&client, name).await? == [nqn] {
             volume::detach(&client, name, limit).await?;
@@ -503,15 +592,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_placeholder_authenticates_with_the_secret_of_its_host() {
-        let allowing = |host: &str| TicketParameters {
-            allowed_hosts: vec![host.to_owned()],
-            host_secrets: [(host.to_owned(), "keys".to_owned())].into(),
-            failover: true,
-        };
-        let mut parameters = allowing("host");
-        assert!(!replace_host(&mut parameters, "other", "placeholder"));
-        assert!(replace_host(&mut parameters, "host", "placeholder"));
-        assert_eq!(parameters, allowing("placeholder"));
+    fn the_nqn_follows_the_kubeconfig_unless_a_volume_is_connected() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
+        let assigned = |uid: u32| Some(format!("nqn.2026-11.io.addax:client:a:{uid}"));
+        let own = state.use_nqn(None).unwrap();
+        assert_eq!(state.use_nqn(None).unwrap(), own);
+        assert_eq!(state.use_nqn(assigned(1)).ok(), assigned(1));
+
+        fs::write(state.record_file("v"), "").unwrap();
+        assert!(state.use_nqn(assigned(2)).is_err() && state.use_nqn(None).is_err());
+        assert_eq!(state.use_nqn(assigned(1)).ok(), assigned(1));
+        assert_eq!(state.nqn().ok(), assigned(1));
+
+        fs::remove_file(state.record_file("v")).unwrap();
+        assert_eq!(name_in(&state.use_nqn(None).unwrap()), None);
     }
 }

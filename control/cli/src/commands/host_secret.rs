@@ -9,12 +9,11 @@ use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use addax_agent::keys::Key;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::{Engine, ObjectMeta, Volume};
+use addax_standalone::access::grants::new_keys;
 use anyhow::{Context as _, Result, ensure};
 use clap::Subcommand;
-use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
@@ -140,26 +139,25 @@ pub(super) fn entries(secret: &Secret) -> Vec<&'static str> {
     ENTRIES.into_iter().filter(|entry| secret.data.as_ref().is_some_and(|data| data.contains_key(*entry))).collect()
 }
 
-fn new_keys(entries: impl IntoIterator<Item = &'static str>) -> Result<BTreeMap<String, ByteString>> {
-    let new = |entry: &str| {
-        let key = if entry == ENTRY_PSK { Key::new_psk() } else { Key::new_dhchap() }?;
-        Ok((entry.to_owned(), ByteString(key.text().into())))
-    };
-    entries.into_iter().map(new).collect()
-}
-
-/// Creates a Secret with keys for bidirectional DH-HMAC-CHAP that is deleted with `volume`. An existing one is kept as it is.
-pub(super) async fn generate(client: &Client, name: &str, volume: &Volume) -> Result<()> {
+/// Creates a Secret with keys for bidirectional DH-HMAC-CHAP, and for TLS if `tls` is set. It is deleted with `volume`. An
+/// existing one is kept as it is.
+pub(super) async fn generate(client: &Client, name: &str, volume: &Volume, tls: bool) -> Result<()> {
     // The second owner keeps the garbage collector from deleting the Secret while the volume's deletion is pending.
     let attachment = api::<addax_api::VolumeAttachment>(client).get_opt(&volume.name_any()).await.map_err(api_error)?;
     let owners = volume.owner_ref(&()).into_iter().chain(attachment.and_then(|found| found.owner_ref(&())));
     let owner_references = Some(owners.collect());
     let secret = Secret {
         metadata: ObjectMeta { name: Some(name.to_owned()), owner_references, ..ObjectMeta::default() },
-        data: Some(new_keys([ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR])?),
+        data: Some(new_keys([ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR].into_iter().chain(tls.then_some(ENTRY_PSK)))?),
         ..Secret::default()
     };
-    match api::<Secret>(client).create(&PostParams::default(), &secret).await {
+    create_if_absent(client, &secret).await
+}
+
+/// Creates a Secret. An existing one is kept as it is.
+pub(super) async fn create_if_absent(client: &Client, secret: &Secret) -> Result<()> {
+    let name = secret.name_any();
+    match api::<Secret>(client).create(&PostParams::default(), secret).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         result => result.map(drop).map_err(api_error).with_context(|| format!("cannot create Secret {name}")),
     }
@@ -186,7 +184,7 @@ pub(super) fn export(secret: &Secret, dir: &Path, stem: &str) -> Result<BTreeMap
 }
 
 /// Maps each Secret to the volumes that reference it or are attached with it.
-async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
+pub(super) async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
     let volumes = list::<Volume>(client).await?;
     let engines = list::<Engine>(client).await?;
     let named = volumes.iter().map(|volume| (volume.name_any(), &volume.spec.host_secrets));

@@ -78,12 +78,23 @@ fn interrupted(engine: &EngineStatus, is_removed: impl Fn(&String) -> bool) -> V
 pub(super) async fn confirm_removal(client: &Client, volume: &Volume, new: Option<&[String]>) -> Result<()> {
     let name = volume.name_any();
     let attachment = tickets::get(client, &name).await?;
+    let repeat = if new.is_some() { "keep the host by repeating its --host-nqn, " } else { "" };
+    confirm_loss(client, &name, |host| !stays(volume, &attachment, new, host), repeat).await
+}
+
+/// Asks for confirmation if a host for which `is_removed` holds uses the volume `name`. `advice` is part of the error.
+pub(super) async fn confirm_loss(
+    client: &Client,
+    name: &str,
+    is_removed: impl Fn(&String) -> bool,
+    advice: &str,
+) -> Result<()> {
     let has_terminal = std::io::stdin().is_terminal();
     let deadline = Instant::now() + if has_terminal { PROMPT_DELAY } else { FAILURE_DELAY };
     let uses = loop {
-        let engine = api::<Engine>(client).get_opt(&engine_name(&name)).await.map_err(api_error)?;
+        let engine = api::<Engine>(client).get_opt(&engine_name(name)).await.map_err(api_error)?;
         let status = engine.and_then(|engine| engine.status).unwrap_or_default();
-        let uses = interrupted(&status, |host| !stays(volume, &attachment, new, host));
+        let uses = interrupted(&status, &is_removed);
         if uses.is_empty() {
             return Ok(());
         }
@@ -92,17 +103,16 @@ pub(super) async fn confirm_removal(client: &Client, volume: &Volume, new: Optio
         }
         sleep(POLL_INTERVAL).await;
     };
-    let repeat = if new.is_some() { "keep the host by repeating its --host-nqn, " } else { "" };
     ensure!(
         has_terminal,
         "volume {name} is in use, so nothing was changed: {uses}; unmount and disconnect the volume there first, \
-         {repeat}or pass --yes to remove the host's access"
+         {advice}or pass --yes to remove the host's access"
     );
     let warning = format!(
         "Volume {name} is in use: {uses}. If you continue, its I/O fails and writes that it has cached are lost. Unmount \
          and disconnect the volume there first."
     );
-    recovery::confirm(&name, &warning, None)
+    recovery::confirm(name, &warning, None)
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
         }
     }
     notes.push("Other disks keep their data.".to_owned());
-    if cluster.is_joined {
+    if cluster.needs_other_machines() {
         notes
             .push("These may be the last replicas of the volumes. `addax leave` moves them to other nodes.".to_owned());
     } else if cluster.api_host.is_some() {

@@ -61,7 +61,7 @@ pub enum NodeCommand {
     },
     /// Remove a permanently lost node. Lists the volumes and snapshots that would be lost, and asks for confirmation.
     ///
-    /// Its replicas are deleted and rebuilt on other nodes. To retire a node that is still running, use `addax node
+    /// Its replicas are deleted and rebuilt on other nodes. Without Kubernetes, its certificates are revoked too. To retire a node that is still running, use `addax node
     /// evict` first.
     #[command(
         alias = "remove",
@@ -96,7 +96,7 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
             cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
         NodeCommand::Rm { name, confirmation, timeout } => {
-            removal::node(cx, &name, confirmation, Duration::from_secs(timeout)).await
+            removal::node(cx, &name, confirmation, Duration::from_secs(timeout), false).await
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
             evict(cx, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
@@ -141,7 +141,7 @@ pub async fn remove_stopped(cx: &Context, name: &str) -> Result<()> {
         (ready.reason == NodeReason::ManagerDown).then_some(())
     })
     .await?;
-    removal::node(cx, name, removal::Confirmation::IF_SAFE, LIMIT).await
+    removal::node(cx, name, removal::Confirmation::IF_SAFE, LIMIT, true).await
 }
 
 fn condition(node: &Node, type_: &str) -> String {

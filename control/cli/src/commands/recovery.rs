@@ -2,7 +2,8 @@
 //!
 //! Each command writes a request to the Volume's `spec.recovery` and waits for its history entry in
 //! `status.recoveries`. The user confirms an operation that loses data by typing the volume name. A script passes the
-//! name as the value of a flag that states what is lost. There is deliberately no flag that confirms for any volume.
+//! name as the value of a flag that states what is lost. There is deliberately no flag that confirms for any volume:
+//! `recover --all` is confirmed by the names of the lost nodes, and excludes only their replicas.
 //!
 //! *Failures.* A rejected request fails the command with the reason from the history entry. A request that times out is
 //! withdrawn. It also carries an expiry time, so it cannot be executed later.
@@ -10,19 +11,51 @@
 use std::time::Duration;
 
 use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, find};
-use addax_api::{Time, Volume, name};
+use addax_api::setting::RECOVERY_GENERATION;
+use addax_api::{InstanceState, Replica, Setting, Time, Volume, name};
+use addax_plan::missing::Survey;
+use addax_plan::model::predicates::held;
 use anyhow::{Context as _, Result, bail, ensure};
+use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
-use kube::Api;
 use kube::api::{Patch, PatchParams};
+use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use super::{api, api_error, existing};
+use super::lost_nodes::{self, CONCURRENCY};
+use super::{api, api_error, existing, list};
 use crate::context::Context;
 use crate::output::Format;
 
 /// Interval between polls of the volume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between polls of all volumes and replicas.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The arguments of `addax volume recover`.
+#[derive(Debug, clap::Args)]
+pub struct RecoverArgs {
+    /// Name of the volume.
+    #[arg(required_unless_present = "all")]
+    name: Option<String>,
+    /// Recover all volumes that are in recovery hold.
+    #[arg(long, conflicts_with = "name")]
+    all: bool,
+    /// Permanently lost replica to exclude. May be repeated.
+    #[arg(long, conflicts_with = "all", value_name = "REPLICA")]
+    lost: Vec<String>,
+    /// With --all, a permanently lost node whose replicas are excluded. The command asks before it risks any write. May be
+    /// repeated.
+    #[arg(long, conflicts_with = "name", value_name = "NODE", value_delimiter = ',')]
+    lost_node: Vec<String>,
+    /// Confirm in a script, by repeating the volume's name for --lost, or the comma-separated nodes for --lost-node.
+    #[arg(long, value_name = "NAME")]
+    yes_i_lose_writes: Option<String>,
+    /// Maximum time to wait for each volume, in seconds.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    timeout: u64,
+}
 
 /// Parameters of a recovery operation, without the confirmation.
 #[derive(Debug, Clone)]
@@ -63,6 +96,81 @@ pub async fn run(cx: &Context, ask: RecoveryParams, given: Option<String>) -> Re
         }
         _ => cx.print(&[], &[account], |_| Vec::new()),
     }
+}
+
+/// Runs `addax volume recover`.
+pub async fn recover(cx: &Context, args: RecoverArgs) -> Result<()> {
+    let limit = Duration::from_secs(args.timeout);
+    let ask = |volume: &str, lost| RecoveryParams {
+        volume: volume.to_owned(),
+        action: RecoveryAction::Recover,
+        replica: String::new(),
+        lost,
+        limit,
+    };
+    if let Some(name) = &args.name {
+        return run(cx, ask(name, args.lost), args.yes_i_lose_writes).await;
+    }
+    let bar = cx.progress("checking the volumes in recovery hold".to_owned());
+    let surveys = survey(&cx.client, &args.lost_node, limit).await?;
+    bar.finish_and_clear();
+    let exclusions = lost_nodes::decide(cx, "recover", &surveys, &args.lost_node, args.yes_i_lose_writes).await?;
+    let bar = cx.progress(format!("recovering {} volumes", surveys.len()));
+    let recoveries = futures::stream::iter(surveys.iter().zip(exclusions)).map(|(survey, lost)| async move {
+        let recovered = async { end_hold(&cx.client, &ask(&survey.volume, lost?)).await };
+        (survey.volume.as_str(), recovered.await)
+    });
+    let outcomes: Vec<(&str, Result<()>)> = recoveries.buffered(CONCURRENCY).collect().await;
+    bar.finish_and_clear();
+    lost_nodes::report(cx, "recovered", &outcomes).await
+}
+
+/// Examines the volumes in recovery hold. Restored objects describe the past until the leases of the lost nodes have
+/// expired and the hold has stopped the engines, so the function waits up to `limit` for that.
+async fn survey(client: &Client, lost_nodes: &[String], limit: Duration) -> Result<Vec<Survey>> {
+    let until = tokio::time::Instant::now() + limit;
+    loop {
+        let setting = api::<Setting>(client).get_opt(RECOVERY_GENERATION).await.map_err(api_error)?;
+        let generation = setting.and_then(|setting| setting.spec.value.parse().ok()).unwrap_or(0);
+        let mut volumes: Vec<Volume> = list(client).await?;
+        volumes.retain(|volume| {
+            let status = volume.status.as_ref().filter(|status| status.config.is_some());
+            let is_behind = status.is_some_and(|status| status.recovery_generation < generation);
+            (is_behind || held(volume).is_some()) && !volume.is_adopting() && !volume.is_being_erased()
+        });
+        let is_closed = |volume: &Volume| {
+            held(volume).is_some() && volume.status.as_ref().is_some_and(|status| status.current_node_id.is_empty())
+        };
+        let replicas: Vec<Replica> = list(client).await?;
+        let ready = lost_nodes::ready_nodes(client).await?;
+        let names: std::collections::BTreeSet<String> = volumes.iter().map(ResourceExt::name_any).collect();
+        let is_current = |replica: &Replica| match replica.status.as_ref().map(|status| status.current_state) {
+            _ if !names.contains(&replica.spec.volume_name) => true,
+            Some(InstanceState::Running) => {
+                ready.contains(&replica.spec.node_id) && !lost_nodes.contains(&replica.spec.node_id)
+            }
+            Some(InstanceState::Error) => true,
+            _ => !ready.contains(&replica.spec.node_id),
+        };
+        if (volumes.iter().all(is_closed) && replicas.iter().all(is_current)) || tokio::time::Instant::now() > until {
+            return Ok(volumes.iter().map(|volume| Survey::of_held(volume, &replicas)).collect());
+        }
+        tokio::time::sleep(SURVEY_INTERVAL).await;
+    }
+}
+
+/// Recovers a volume, unless its hold ends by itself because all its replicas have been read.
+async fn end_hold(client: &Client, ask: &RecoveryParams) -> Result<()> {
+    let is_held = async || anyhow::Ok(held(&existing::<Volume>(client, &ask.volume).await?).is_some());
+    if !is_held().await? {
+        return Ok(());
+    }
+    let volumes = api::<Volume>(client);
+    let request = request(ask);
+    put(&volumes, &ask.volume, &json!(request)).await?;
+    let account = outcome(&volumes, ask, &request.id).await?;
+    ensure!(account.outcome == RecoveryOutcome::Done || !is_held().await?, "{}", account.message);
+    Ok(())
 }
 
 /// Returns the name of the `addax volume` subcommand that requests the action.

@@ -15,6 +15,7 @@ use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, Volume, condition};
 use addax_plan::loss::{self, Loss};
 use addax_plan::model::observed::Observed;
+use addax_standalone::member::{self, Role};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -22,7 +23,7 @@ use kube::Client;
 use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, capacity, ignore_not_found, list, reason_and_message, wait_until, with_reason};
+use super::{api, capacity, ignore_not_found, list, members, reason_and_message, wait_until, with_reason};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -66,6 +67,9 @@ impl Removal {
         output::print(format, &["volume", "replicas", "data", "lost snapshots"], &self.losses, |loss| {
             let data = match (loss.remaining.len(), loss.healthy) {
                 _ if !self.has_data(loss) => "not created yet".to_owned(),
+                (1.., 1..) if self.is_held(loss) && loss.quarantined.is_empty() => {
+                    "in recovery hold; `addax volume recover` shows whether writes are at risk".to_owned()
+                }
                 (0, _) => "LOST: no other replica is in sync".to_owned(),
                 (_, 0) => format!("AT RISK: only on {}, which is not healthy", loss.remaining.join(", ")),
                 _ if !loss.quarantined.is_empty() => {
@@ -81,6 +85,11 @@ impl Removal {
     fn has_data(&self, loss: &Loss) -> bool {
         let mut replicas = loss.replicas.iter().filter_map(|name| self.observed.replicas.get(name));
         self.observed.config_of(&loss.volume).is_some() || replicas.any(Replica::holds_image)
+    }
+
+    /// Whether the volume is in recovery hold, during which its membership record cannot release a replica.
+    fn is_held(&self, loss: &Loss) -> bool {
+        self.observed.volumes.get(&loss.volume).and_then(addax_plan::model::predicates::held).is_some()
     }
 
     /// Whether the replica is in sync and no in-sync replica remains without it.
@@ -135,19 +144,32 @@ impl Removal {
                 // In this order an interrupted command leaves no confirmation on a replica that stays.
                 ignore_not_found(replicas.delete(name, &DeleteParams::default()).await)?;
                 ignore_not_found(replicas.patch(name, &PatchParams::default(), &confirmed).await)?;
-                awaited.extend((loss.healthy > 0).then_some(name.as_str()));
+                awaited.extend((loss.healthy > 0 && !self.is_held(loss)).then_some(name.as_str()));
             }
         }
         Ok(awaited)
     }
 }
 
-/// Removes a node that is permanently lost.
-pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: Duration) -> Result<()> {
+/// Removes a node that is permanently lost, or that `is_leaving`. The latter needs its own rights until the end, so its
+/// caller revokes it.
+pub(super) async fn node(
+    cx: &Context,
+    name: &str,
+    given: Confirmation,
+    limit: Duration,
+    is_leaving: bool,
+) -> Result<()> {
     let client = &cx.client;
+    addax_standalone::join::check_removable(client, name).await?;
     let removal = Removal::of(client, name, None).await?;
     match removal.observed.nodes.get(name) {
-        None => ensure!(!removal.losses.is_empty(), "node {name:?} does not exist"),
+        // A node that has not completed its join has only a Member.
+        None if removal.losses.is_empty() => {
+            ensure!(member::revoke(client, Role::Node, name).await?, "node {name:?} does not exist");
+            return members::revoke_keys_of_node(client, name).await;
+        }
+        None => {}
         Some(node) => {
             let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
             ensure!(
@@ -159,10 +181,17 @@ pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: D
     }
     removal.print(cx.format)?;
     removal.confirm("node", name, given)?;
+    if !is_leaving && member::is_served(client).await {
+        member::revoke(client, Role::Node, name).await?;
+        members::revoke_keys_of_node(client, name).await?;
+    }
     let awaited = removal.delete_replicas(client).await?;
     ignore_not_found(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;
     ignore_not_found(api::<Lease>(client).delete(name, &DeleteParams::default()).await)?;
     removal.stranded().iter().for_each(|advice| eprintln!("{advice}"));
+    if removal.losses.iter().any(|loss| removal.is_held(loss)) {
+        eprintln!("volumes stay in recovery hold until you run `addax volume recover --all --lost-node {name}`");
+    }
     for volume in
         removal.observed.volumes.on_node(name).filter(|volume| volume.status.as_ref().is_none_or(|s| !s.maintenance))
     {

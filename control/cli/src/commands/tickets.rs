@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use addax_api::access::{ENTRY_PSK, Frontend};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType, VolumeAttachmentSpec};
 use addax_api::{GROUP, Volume, VolumeAttachment, VolumeSpec};
+use addax_standalone::access::client::name_in;
 use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -126,7 +127,14 @@ async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: 
         eprintln!("warning: Secret {name} no longer exists, so host {host} needs other keys to connect");
     }
     let name = generated_name(volume, host);
-    host_secret::generate(client, &name, volume).await?;
+    host_secret::generate(client, &name, volume, false).await?;
+    Ok(name)
+}
+
+/// Returns the host's generated Secret with a key for TLS, which is created if necessary.
+pub(super) async fn tls_secret(client: &Client, volume: &Volume, host: &str) -> Result<String> {
+    let name = format!("{}-tls", generated_name(volume, host));
+    host_secret::generate(client, &name, volume, true).await?;
     Ok(name)
 }
 
@@ -143,6 +151,13 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
     let mut secrets = Secrets::new();
     for host in &args.host_nqn {
         let secret = match choose(volume, &old, node, args, host) {
+            _ if name_in(host).is_some() => {
+                ensure!(
+                    !args.no_auth && args.host_secret.is_none(),
+                    "host {host} is a client, which always uses the keys of its grant; omit --no-auth and --host-secret"
+                );
+                Some(super::members::secret_of_grant(client, volume, host).await?)
+            }
             Choice::Unauthenticated => None,
             Choice::Named(secret) => {
                 if args.no_auth || args.host_secret.as_ref().is_some_and(|given| *given != secret) {
@@ -184,7 +199,8 @@ fn request_patch(volume: &Volume, old: &VolumeAttachment, node: &str, secrets: &
     let mut host_secrets: Secrets = earlier.map(|host| (host.clone(), None)).collect();
     host_secrets.extend(secrets.clone());
     let mut annotations = Map::new();
-    for (host, secret) in secrets {
+    // The grant records the Secret of a client.
+    for (host, secret) in secrets.iter().filter(|(host, _)| name_in(host).is_none()) {
         let Some(secret) = secret else { continue };
         annotations
             .insert(annotation(volume, host), json!((*secret != generated_name(volume, host)).then_some(secret)));

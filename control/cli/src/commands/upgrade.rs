@@ -36,7 +36,7 @@ async fn observe(client: &Client, kinds: &[Kind]) -> Result<Observed> {
     Ok(observed)
 }
 
-fn report(checks: &[Check], format: Format) -> Result<()> {
+pub(super) fn report(checks: &[Check], format: Format) -> Result<()> {
     output::print(format, &["check", "result"], checks, |check| {
         vec![
             check.check.to_owned(),
@@ -55,8 +55,13 @@ async fn agent_pods(rollout: &mut Rollout) -> Result<Check> {
     Ok(Check { check: "no agent pod rollout is in progress", failed: failed.flatten() })
 }
 
+/// Runs the checks that must pass before an upgrade to this release.
+pub(super) async fn checks_before(client: &Client) -> Result<Vec<Check>> {
+    Ok(upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE))
+}
+
 pub async fn before(cx: &Context) -> Result<()> {
-    report(&upgrade::before(&observe(&cx.client, &Kind::ALL).await?, RELEASE), cx.format)
+    report(&checks_before(&cx.client).await?, cx.format)
 }
 
 pub async fn after(cx: &Context, seconds: u32) -> Result<()> {

@@ -330,7 +330,7 @@ pub enum VolumeCommand {
     /// The command lists the volumes that it finds among the orphans, and then recreates their Volume, Replica and Snapshot
     /// objects. It never deletes data. Without a name and without --all, it only lists them. Import the disks first.
     #[command(
-        after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt data \
+        after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt --all --lost-node node-1\n         addax volume adopt data \
      --lost data-r-1a2b3c4d\n         addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\nExits \
      with 0 when all requested volumes can be attached. Otherwise exits with 1 and prints the reason."
     )]
@@ -356,22 +356,11 @@ pub enum VolumeCommand {
     },
     /// Rebuild a volume's missing or stale membership record from the metadata on its replicas.
     ///
-    /// Every known replica is read, so no data is lost. Use --lost to exclude permanently lost replicas. Writes that
+    /// Every known replica is read, so no data is lost. Use --lost or --lost-node to exclude permanently lost replicas. Writes that
     /// only they have are lost, and they are quarantined if they reappear.
-    #[command(after_help = "Example: addax volume recover data")]
-    Recover {
-        /// Name of the volume.
-        name: String,
-        /// Permanently lost replica to exclude. May be repeated.
-        #[arg(long, value_name = "REPLICA")]
-        lost: Vec<String>,
-        /// Skip the confirmation prompt of --lost. The value must be the name of the volume.
-        #[arg(long, value_name = "NAME")]
-        yes_i_lose_writes: Option<String>,
-        /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
-    },
+    #[command(after_help = "Example: addax volume recover data\n         addax volume recover --all --lost-node \
+     node-1,node-2\n\nExits with 0 when all requested volumes were recovered. Otherwise exits with 1 and prints the reason.")]
+    Recover(recovery::RecoverArgs),
     /// Delete a quarantined replica and its data.
     #[command(after_help = "Example: addax volume purge-quarantined data --replica data-r-1a2b3c4d")]
     PurgeQuarantined {
@@ -582,10 +571,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
             recovery::run(cx, ask, yes_i_lose_writes).await
         }
-        VolumeCommand::Recover { name, lost, yes_i_lose_writes, timeout } => {
-            let ask = RecoveryParams { lost, ..ask(name, RecoveryAction::Recover, timeout) };
-            recovery::run(cx, ask, yes_i_lose_writes).await
-        }
+        VolumeCommand::Recover(args) => recovery::recover(cx, args).await,
         VolumeCommand::PurgeQuarantined { name, replica, yes_i_lose_data, timeout } => {
             let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::Purge, timeout) };
             recovery::run(cx, ask, yes_i_lose_data).await

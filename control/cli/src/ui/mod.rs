@@ -129,7 +129,10 @@ fn url_file(layout: &Layout) -> PathBuf {
 /// Returns the URL of the UI of a running local cluster.
 pub fn local_url(layout: &Layout) -> Result<String> {
     addax_standalone::require_running(layout)?;
-    ensure!(!layout.require()?.is_joined, "the API host serves the web UI; run this command there, or run `addax ui`");
+    ensure!(
+        !layout.require()?.is_joined,
+        "the control nodes serve the web UI; run this command on one of them, or run `addax ui`"
+    );
     fs::read_to_string(url_file(layout)).or_else(|_| {
         files()?;
         Err(anyhow!("the cluster was started without the web UI; restart the cluster, or run `addax ui`"))

@@ -268,7 +268,7 @@ fn is_updated(set: &DaemonSet) -> bool {
 }
 
 /// Whether the volume is in use or about to be, and is not both attached and healthy.
-fn is_unhealthy(volume: &Volume) -> bool {
+pub fn is_unhealthy(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|status| match status.state {
         VolumeState::Attached => status.robustness != Robustness::Healthy,
         VolumeState::Attaching => true,

@@ -183,6 +183,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         movable: engine.movable,
         verdict_wait: engine.verdict_wait.map(|wait| verdict_wait(wait, now)),
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
+        agents: engine.agents.into_iter().collect(),
         allowed_hosts: engine.allowed_hosts,
         access: AgentAccess {
             connected: engine.connected_hosts,

@@ -147,7 +147,7 @@ impl Datastore {
                 }
                 self.wake(keys);
                 self.agents_changed.notify_one();
-                self.is_first.send_replace(self.read(|observed| alive.first() == Some(&observed.this_node.name)));
+                self.live_nodes.send_replace(alive.clone());
                 known = alive;
             }
             tokio::select! {

@@ -57,8 +57,8 @@ pub struct Datastore {
     pub(crate) leases_changed: Notify,
     /// The watches have stalled and must be restarted.
     pub(crate) watches_stale: Arc<Notify>,
-    /// Whether this node is the first live node in the order of names.
-    pub(crate) is_first: tokio::sync::watch::Sender<bool>,
+    /// The names of the live nodes.
+    pub(crate) live_nodes: tokio::sync::watch::Sender<std::collections::BTreeSet<String>>,
     /// The metrics of reconciles and watches.
     pub(crate) metrics: Metrics,
 }
@@ -121,7 +121,7 @@ impl Datastore {
             attachments_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Arc::default(),
-            is_first: tokio::sync::watch::Sender::new(false),
+            live_nodes: tokio::sync::watch::Sender::default(),
             metrics: Metrics::default(),
         }
     }

@@ -142,6 +142,17 @@ fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks()
 }
 
 #[test]
+fn rule_25_the_remaining_replicas_know_the_node_of_a_missing_one() {
+    use crate::missing::{Survey, Verdict};
+    let mut seen = cluster(3);
+    disaster(&mut seen, &ALL[..1]);
+    let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
+    let survey = Survey::of_found(&FoundVolume::all(&orphans)[0]);
+    assert_eq!(survey.in_sync, ALL[1..]);
+    assert_eq!(["n1", "n2"].map(|node| survey.verdict(&[node.to_owned()])), [Verdict::AtRisk, Verdict::NotLost]);
+}
+
+#[test]
 fn rule_21_a_stale_replica_does_not_win_while_a_replica_that_it_knows_is_missing() {
     for epoch in [0, 3] {
         let mut seen = cluster(epoch);

@@ -333,6 +333,8 @@ pub struct AgentEngine {
     pub epoch: u64,
     /// Incarnation ID, which changes at every start.
     pub engine_incarnation: String,
+    /// The address at which it calls the agent of each replica.
+    pub agents: BTreeMap<String, String>,
     /// The engine cannot open the volume because the membership record is stale.
     pub stale_record: bool,
     /// The facts about the volume, while it is open.

@@ -439,7 +439,8 @@ mod tests {
 
     #[test]
     fn added_and_removed_disks_are_sent_to_the_agent() {
-        let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
+        let mut observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
+        observed.edit::<Node>("n1", |node| node.status.get_or_insert_default().data_plane = "reported".to_owned());
         let asked = calls(&plan(&observed, "n1", at(0)));
         let desired = DesiredDisk {
             path: "/disks/d".to_owned(),

@@ -289,6 +289,7 @@ impl AgentBuilder {
 
     pub(crate) fn running_engine(mut self, volume: &str, epoch: u64, members: &[(&str, MemberMode)]) -> Self {
         let engine = AgentEngine {
+            agents: Default::default(),
             facts: None,
             state: InstanceState::Running,
             message: String::new(),

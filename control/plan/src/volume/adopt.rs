@@ -306,8 +306,6 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
         (None, _) => {}
     }
     call.lost = excluded.iter().map(|name| (*name).to_owned()).collect();
-    call.replicas
-        .extend(call.lost.iter().filter(|name| !pass.replicas.contains_key(*name)).map(|name| (name.clone(), None)));
     match pass.observed.agent(&pass.observed.this_node.name) {
         Some(_) => recovery::ask(pass, call),
         None => recovery::poll_agent_later(pass),

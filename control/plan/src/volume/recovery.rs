@@ -147,7 +147,9 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
             return Err(why.to_owned());
         }
     }
-    if let Some(name) = request.lost.iter().find(|name| !is_known(name)) {
+    // A replica that was created after the objects were saved is named only by the superblocks.
+    let is_own = |name: &str| is_known(name) || addax_api::name::volume_of_replica(name) == Some(pass.name);
+    if let Some(name) = request.lost.iter().find(|name| !is_own(name)) {
         return Err(format!("the volume has no replica {name:?} to declare lost (its replicas: {allowed})"));
     }
     if known.is_empty() {
@@ -184,7 +186,9 @@ fn replica_addresses(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
     pass.replicas.keys().map(|name| (name.clone(), attach::address_of(pass, name))).collect()
 }
 
-pub(super) fn ask(pass: &mut Pass<'_>, recovery: Recovery) {
+pub(super) fn ask(pass: &mut Pass<'_>, mut recovery: Recovery) {
+    let unknown = recovery.lost.iter().filter(|name| !pass.replicas.contains_key(*name));
+    recovery.replicas.extend(unknown.map(|name| (name.clone(), None)));
     let node = pass.observed.this_node.name.clone();
     pass.actions.push(Action::Agent { node, call: AgentCall::RecoverVolume(recovery) });
 }
@@ -347,7 +351,8 @@ fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     let tried = failure(pass, &id).map(|failure| format!(" ({})", failure.message)).unwrap_or_default();
     let compared = format!(
         "the volume is on hold until its membership record has been checked against all replicas, which is \
-         retried{tried}; to exclude a permanently lost replica, run `{command} --lost REPLICA`"
+         retried{tried}; to exclude a permanently lost replica, run `{command} --lost REPLICA`, or \
+         `addax volume recover --all --lost-node NODE` for all volumes"
     );
     let (reason, message) = match hold {
         Hold::Missing(used) => (

@@ -35,12 +35,17 @@ pub struct Fabrics {
     id_file: Mutex<PathBuf>,
 }
 
-/// Checks that NVMe/TCP is available, including authentication if `keys` is set.
-pub(crate) fn check(keys: bool) -> Result<(), String> {
+/// Whether the kernel has a connection option.
+pub(super) fn has_option(name: &str) -> bool {
     // Reading the device before writing to it returns the supported options.
     let mut known = [0; 4096];
     let length = File::open(DEVICE).and_then(|mut file| file.read(&mut known)).unwrap_or(0);
-    match String::from_utf8_lossy(&known[..length]).contains(OWN_KEY) {
+    String::from_utf8_lossy(&known[..length]).split([',', '=']).any(|word| word.trim() == name)
+}
+
+/// Checks that NVMe/TCP is available, including authentication if `keys` is set.
+pub(crate) fn check(keys: bool) -> Result<(), String> {
+    match has_option(OWN_KEY) {
         _ if !Path::new(DEVICE).exists() => Err(format!("{DEVICE} does not exist")),
         false if keys => {
             Err("the kernel does not support DH-HMAC-CHAP (added in Linux 6.0); pass --no-host-keys to connect \
@@ -64,6 +69,11 @@ pub fn write_attribute(controller: &str, file: &str, text: &str) -> io::Result<(
         Err(error) if path.exists() => Err(super::about(&path)(error)),
         _ => Ok(()),
     }
+}
+
+/// Whether a live controller uses TLS.
+pub(super) fn is_encrypted(controller: &str) -> bool {
+    attribute(Path::new(CONTROLLERS).join(controller).join("tls_key")).is_some_and(|key| !key.is_empty())
 }
 
 pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
@@ -90,7 +100,13 @@ impl Fabrics {
         Ok(id)
     }
 
-    pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
+    /// The NQN of this host.
+    pub(super) fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Creates a controller. With `tls`, the kernel looks up the pre-shared key in its keyring at every connection.
+    pub fn connect(&self, to: &TransportId, keys: &HostKeys, tls: bool) -> io::Result<()> {
         let TransportId { transport, traddr, trsvcid, nqn } = to;
         let transport = transport.as_str();
         let host = &self.host;
@@ -99,8 +115,13 @@ impl Fabrics {
         options.push_str(&format!(
             "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
+        options.extend(tls.then_some(",tls"));
         named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
+            Err(error) if tls && error.raw_os_error() == Some(nix::libc::ESRCH) => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "TLS is required, but tlshd is not running; install the package ktls-utils, and start the service tlshd",
+            )),
             Err(error) if error.raw_os_error() != Some(nix::libc::EALREADY) => Err(io::Error::new(
                 io::ErrorKind::ConnectionRefused,
                 format!("cannot connect to {traddr}:{trsvcid} over {transport}: {error}"),

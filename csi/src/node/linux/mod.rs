@@ -154,7 +154,7 @@ impl Linux {
             self.load_module("nvme-rdma", "/sys/module/nvme_rdma")
                 .map_err(|why| io::Error::other(format!("cannot load the kernel module nvme-rdma: {why}")))?;
         }
-        self.fabrics.connect(to, keys)
+        self.fabrics.connect(to, keys, false)
     }
 
     fn program(&self, name: &str) -> Program<'_> {

@@ -1,19 +1,23 @@
 //! The connections of a host without Kubernetes, for `addax connect`. They follow the same rules as those of the node
 //! plugin. All functions block, and need root.
+//!
+//! *Invariant.* With a pre-shared key, no connection is made without TLS.
 
-use std::io;
+use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
+use nvme_auth::psk::Psk;
 
 use super::fabrics::{self, Fabrics};
 use super::{attribute, find_namespace};
-use crate::node::host::{Connection, HostKeys, TransportId};
+use crate::node::host::{Connection, HostKeys, Key, TransportId};
 use crate::node::paths;
 
 /// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
@@ -50,26 +54,60 @@ impl PlainHost {
         Ok(is_missing)
     }
 
-    /// Takes one step towards a single connection to `endpoint`. Returns the block device once that connection serves I/O.
+    /// Adds the TLS key for a subsystem to the kernel's keyring. Its identity has version 0, which does not depend on the
+    /// key, so it replaces the key from before a rotation.
+    fn install_psk(&self, subsystem: &str, psk: &Key) -> io::Result<()> {
+        let unsupported = |why: &str| io::Error::new(io::ErrorKind::Unsupported, format!("TLS is required, but {why}"));
+        if !fabrics::has_option("tls") {
+            return Err(unsupported("the kernel does not support it; use Linux 6.7 or later with CONFIG_NVME_TCP_TLS"));
+        }
+        let psk = Psk::parse(psk.text().as_bytes()).map_err(io::Error::other)?;
+        let key = psk.offer(self.0.host(), subsystem).ok_or_else(|| unsupported("the NQN of this host is too long"))?;
+        // nvme-cli would take the key as an argument, which every user can read.
+        let mut keyctl = Command::new("keyctl");
+        keyctl.args(["padd", "psk", &key.identity, "%:.nvme"]);
+        let child = keyctl.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = child
+            .map_err(|error| unsupported(&format!("keyctl cannot be run: {error}; install the package keyutils")))?;
+        let written = child.stdin.take().map(|mut input| input.write_all(&key.bytes)).transpose();
+        let output = child.wait_with_output()?;
+        if !output.status.success() {
+            let why = String::from_utf8_lossy(&output.stderr);
+            return Err(io::Error::other(format!("cannot add the TLS key to the keyring .nvme: {}", why.trim())));
+        }
+        written.map(drop)
+    }
+
+    /// Takes one step towards a single connection to `endpoint`, which uses TLS if there is a `psk`. Returns the block device
+    /// once that connection serves I/O. An existing connection gets changed keys at once.
     ///
     /// # Errors
-    /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails.
-    pub fn converge(&self, volume: &str, endpoint: &Endpoint, keys: &HostKeys) -> io::Result<Option<PathBuf>> {
+    /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails. The kind is
+    /// [`io::ErrorKind::Unsupported`] if a prerequisite of TLS is missing.
+    pub fn converge(
+        &self,
+        volume: &str,
+        endpoint: &Endpoint,
+        keys: &HostKeys,
+        psk: Option<&Key>,
+    ) -> io::Result<Option<PathBuf>> {
         let to = paths::address(volume, endpoint).map_err(|status| io::Error::other(status.message()))?;
         if [&keys.own, &keys.controller].into_iter().flatten().any(|key| key.text().contains([',', '\n'])) {
             return Err(io::Error::other("a key is not of the form DHHC-1:…; replace the host's Secret"));
         }
         let is_missing = self.delete_obsolete(volume, &to)?;
+        let install_psk = || psk.map_or(Ok(()), |psk| self.install_psk(&to.nqn, psk));
         if is_missing {
             // The module may be built in or already loaded, and the check reports its absence.
-            let _ = std::process::Command::new("modprobe").arg(format!("nvme-{}", to.transport.as_str())).output();
+            let _ = Command::new("modprobe").arg(format!("nvme-{}", to.transport.as_str())).output();
             fabrics::check(keys.own.is_some()).map_err(io::Error::other)?;
+            install_psk()?;
             if to.transport == addax_api::access::Transport::Tcp {
                 let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);
                 TcpStream::connect_timeout(&address, PROBE_TIMEOUT)
                     .map_err(|error| io::Error::new(error.kind(), format!("cannot reach {address}: {error}")))?;
             }
-            self.0.connect(&to, keys)?;
+            self.0.connect(&to, keys, psk.is_some())?;
             // I/O stays on the path to a lost node until that path is deleted, so this must not wait for the next step.
             let deadline = Instant::now() + SCAN_TIMEOUT;
             let is_scanning = |one: &Connection| one.to == to && !one.serves;
@@ -81,8 +119,19 @@ impl PlainHost {
         let Some(current) = self.connections(volume)?.into_iter().find(|one| one.to == to) else { return Ok(None) };
         // A process that was killed while it connected may have left the keys readable.
         self.0.hide_keys()?;
-        if !current.serves && current.keys != *keys {
+        // The kernel deletes a controller whose keys are rejected, so a rotation cannot wait for the next reconnection. It
+        // accepts only those kinds of keys that the controller was created with.
+        let kinds = |keys: &HostKeys| [keys.own.is_some(), keys.controller.is_some()];
+        let must_rekey = current.keys != *keys && (!current.serves || kinds(&current.keys) == kinds(keys));
+        if must_rekey || !current.serves {
+            install_psk()?;
+        }
+        if must_rekey {
             fabrics::rekey(&current.name, keys)?;
+        }
+        if current.serves && psk.is_some() && !fabrics::is_encrypted(&current.name) {
+            let why = "TLS is required, but the existing connection does not use it; disconnect the volume, and connect it again";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         let device = find_namespace(&to.nqn)?.filter(|(_, uuid)| current.serves && *uuid == endpoint.uuid);
         Ok(device.map(|(device, _)| device.path))

@@ -14,7 +14,7 @@ use anyhow::{Result, bail, ensure};
 use nix::unistd::{SysconfVar, sysconf};
 
 use super::clients::{Clients, LIGHT_LOAD};
-use super::{API_HOST, ENGINE_NODE, NODES, Options, Testbed, history};
+use super::{CONTROL_NODE, ENGINE_NODE, NODES, Options, Testbed, history};
 use crate::cluster::cpu_ticks;
 
 /// The names of the measurements.
@@ -42,7 +42,9 @@ pub fn measure(parts: &[&str], runs: usize) -> Result<String> {
     for part in parts {
         let (what, goal, unit, mut results) = match *part {
             "engine" => ("Pause when the engine's node dies", 5.0, "s", repeat(|| pause_without(ENGINE_NODE))?),
-            "api" => ("Pause when a replica dies with the API server", 3.0, "s", repeat(|| pause_without(API_HOST))?),
+            "api" => {
+                ("Pause when a replica dies with the API server", 3.0, "s", repeat(|| pause_without(CONTROL_NODE))?)
+            }
             "slow" => ("Time until the rate is 0.8 with one disk ten times slower", 30.0, "s", repeat(slow_disk)?),
             "idle" => ("CPU time of three idle nodes with three attached volumes", 1.0, "%", idle(runs)?),
             _ => bail!("{part:?} is not a measurement; use some of {PARTS:?}"),

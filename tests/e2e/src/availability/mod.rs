@@ -33,7 +33,7 @@ use crate::programs::built;
 /// The numbers of the machines.
 pub const NODES: [u32; 3] = [1, 2, 3];
 /// The machine with the API server.
-pub const API_HOST: u32 = 1;
+pub const CONTROL_NODE: u32 = 1;
 /// The machine on which the volume is attached at first.
 pub const ENGINE_NODE: u32 = 2;
 /// The NQN of the volume.
@@ -148,7 +148,7 @@ impl Testbed {
 
     fn install(&self, node: u32, options: Options) -> Result<()> {
         let verb = match node {
-            API_HOST => "up".to_owned(),
+            CONTROL_NODE => "up".to_owned(),
             _ => format!("join {}", self.run(&format!("join-token node-{node}"))?),
         };
         let addresses = format!("--address {IPV4}{node} --storage-address {}", storage_address(node).ip());
@@ -191,12 +191,12 @@ impl Testbed {
         NODES.into_iter().try_for_each(|node| self.set_disk_latency(node, DISK_LATENCY))
     }
 
-    /// Runs an `addax` command on the API host, and returns its output.
+    /// Runs an `addax` command on the control node, and returns its output.
     ///
     /// # Errors
     /// The command fails.
     pub fn run(&self, line: &str) -> Result<String> {
-        self.hosts.run(API_HOST, line)
+        self.hosts.run(CONTROL_NODE, line)
     }
 
     /// Reads the membership record.

@@ -16,8 +16,22 @@ fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed(
     run("snapshot create data --name kept").unwrap();
     assert!(run("node rm node-2 --yes").unwrap_err().contains("its manager is running"));
 
+    // The disk files share a file system with the machine, which may be nearly full.
+    let status = || {
+        let output = cluster.command(&["status", "-o", "json"]).unwrap().output().unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        let mut findings = report[0]["findings"].as_array().unwrap().clone();
+        findings.retain(|finding| finding["cause"] != "diskNearlyFull");
+        (output.status.code(), report[0]["health"] == "ok", findings)
+    };
+    wait(status, |(code, is_ok, findings)| findings.is_empty() && *code == Some(if *is_ok { 0 } else { 3 }));
+
     cluster.kill_node("node-2").unwrap();
     cluster.wait("only", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
+    wait(status, |(code, _, findings)| {
+        let [finding] = &findings[..] else { return false };
+        *code == Some(4) && finding["object"] == "node-2" && finding["volumes"]["faulted"]["examples"][0] == "only"
+    });
     let attach = || run("volume attach only --node node-1 --timeout 5").unwrap_err();
     wait(attach, |why| why.contains("does not respond") && why.contains("`addax node rm node-2`"));
     run("volume detach only").unwrap();

@@ -17,6 +17,7 @@ use control_sim::manager::RunningManager;
 use e2e::kube::{RealApi, install_definitions};
 pub use e2e::objects::wait;
 use e2e::objects::{FOREIGN, Objects, matches};
+use e2e::replicated_api::ReplicatedApi;
 pub use serde_json::{Value, json};
 pub use tonic::Code;
 
@@ -29,6 +30,15 @@ pub const E: &str = "engines/v-e";
 pub const A: &str = "volumeattachments/v";
 pub const GONE: Value = Value::Null;
 
+/// The API server of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    Embedded,
+    /// Three embedded servers on etcd, which take turns to serve the requests.
+    Etcd,
+    Real,
+}
+
 pub struct Cluster {
     pub managers: BTreeMap<&'static str, RunningManager>,
     pub fleet: Fleet,
@@ -37,6 +47,7 @@ pub struct Cluster {
     tls: AgentTls,
     objects: Objects,
     real: Option<RealApi>,
+    _replicated: Option<ReplicatedApi>,
 }
 
 impl Deref for Cluster {
@@ -48,7 +59,7 @@ impl Deref for Cluster {
 }
 
 /// The embedded API server, with schemaless CRDs in place of the Kubernetes kinds that a local cluster does not need.
-fn embedded() -> Objects {
+fn server_config() -> ServerConfig {
     let stand_in = |[_, version, kind, plural, namespace]: &[&str; 5]| {
         let group = version.trim_end_matches("v1").trim_end_matches('/');
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -60,17 +71,27 @@ fn embedded() -> Objects {
         serde_json::from_value(json!({"metadata": {"name": format!("{plural}.{group}")}, "spec": spec})).unwrap()
     };
     let crds = addax_api::crds().into_iter().chain(FOREIGN[..5].iter().map(stand_in)).collect();
+    ServerConfig { crds, ..ServerConfig::default() }
+}
+
+fn embedded() -> Objects {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let server = runtime.block_on(Server::start(ServerConfig { crds, ..ServerConfig::default() })).unwrap();
+    let server = runtime.block_on(Server::start(server_config())).unwrap();
     Objects::new(runtime, kube::Config::new(format!("http://{}", server.address()).parse().unwrap())).unwrap()
 }
 
-fn real() -> (Objects, Option<RealApi>) {
+fn replicated() -> (Objects, ReplicatedApi) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let api = runtime.block_on(ReplicatedApi::start(server_config())).unwrap();
+    (Objects::new(runtime, kube::Config::new(api.front.cluster_url.clone())).unwrap(), api)
+}
+
+fn real() -> (Objects, RealApi) {
     let mut api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap();
     let objects = Objects::of(&api.kubeconfig()).unwrap();
     objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
     api.start_controllers().unwrap();
-    (objects, Some(api))
+    (objects, api)
 }
 
 pub fn name(object: &Value) -> String {
@@ -78,13 +99,24 @@ pub fn name(object: &Value) -> String {
 }
 
 impl Cluster {
-    pub fn start(is_real: bool) -> Self {
-        let (objects, real) = if is_real { real() } else { (embedded(), None) };
+    pub fn start(backend: Backend) -> Self {
+        let (objects, real, _replicated) = match backend {
+            Backend::Embedded => (embedded(), None, None),
+            Backend::Etcd => {
+                let (objects, api) = replicated();
+                (objects, None, Some(api))
+            }
+            Backend::Real => {
+                let (objects, api) = real();
+                (objects, Some(api), None)
+            }
+        };
         let fleet = Fleet::new(objects.client.clone());
         let tls = control_sim::pki::certificates().unwrap();
         let agents =
             NODES.map(|node| (node, objects.runtime.block_on(fleet.add(node, &tls)).unwrap().to_string())).into();
-        let mut cluster = Self { managers: BTreeMap::new(), fleet, link: Link::default(), agents, tls, objects, real };
+        let mut cluster =
+            Self { managers: BTreeMap::new(), fleet, link: Link::default(), agents, tls, objects, real, _replicated };
         cluster.tidy();
         cluster
     }

@@ -1,9 +1,9 @@
-//! The controller suite: every scenario runs on the embedded API server and on a real kube-apiserver with its
-//! controller manager, with real managers and modelled agents (`control/sim`).
+//! The controller suite: every scenario runs on the embedded API server, on three of them that share etcd, and on a real
+//! kube-apiserver with its controller manager, with real managers and modelled agents (`control/sim`).
 //!
 //! A server is slow to start, so the scenarios of each server run sequentially on one cluster, which is
-//! [reset](Cluster::tidy) after each scenario and recreated after a failure. The scenarios on the real server need Go,
-//! so they are ignored by default and belong to the `kubernetes` tier.
+//! [reset](Cluster::tidy) after each scenario and recreated after a failure. The scenarios on etcd and on the real server need
+//! etcd and Go, so they are ignored by default and belong to the `kubernetes` tier.
 //! `RUST_LOG=addax_manager=debug,addax_reconcile=debug` shows what the managers do.
 #![allow(clippy::unwrap_used)]
 
@@ -29,14 +29,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 
-use cluster::Cluster;
+use cluster::{Backend, Cluster};
 use libtest_mimic::{Arguments, Trial};
 
-static CLUSTERS: [Mutex<Option<Cluster>>; 2] = [Mutex::new(None), Mutex::new(None)];
+static CLUSTERS: [Mutex<Option<Cluster>>; 3] = [const { Mutex::new(None) }; 3];
 
-fn run(is_real: bool, scenario: fn(&mut Cluster)) {
-    let mut place = CLUSTERS[usize::from(is_real)].lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cluster = place.take().unwrap_or_else(|| Cluster::start(is_real));
+fn run(backend: Backend, scenario: fn(&mut Cluster)) {
+    let mut place = CLUSTERS[backend as usize].lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = place.take().unwrap_or_else(|| Cluster::start(backend));
     if let Err(failure) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) {
         // This output must be enough to diagnose a rare failure.
         for kind in ["volumes", "engines", "replicas", "nodes"] {
@@ -65,12 +65,15 @@ fn main() -> ExitCode {
     ]
     .concat()
     {
-        for (server, is_real) in [("embedded", false), ("real", true)] {
+        for (server, backend) in [("embedded", Backend::Embedded), ("etcd", Backend::Etcd), ("real", Backend::Real)] {
             let test = move || {
-                run(is_real, scenario);
+                run(backend, scenario);
                 Ok(())
             };
-            trials.push(Trial::test(name.replacen("controllers", server, 1), test).with_ignored_flag(is_real));
+            trials.push(
+                Trial::test(name.replacen("controllers", server, 1), test)
+                    .with_ignored_flag(backend != Backend::Embedded),
+            );
         }
     }
     let test = || {

@@ -47,7 +47,7 @@ fn create_workload(c: &Cluster) {
 }
 
 pub fn kubernetes_attaches_the_volume_for_the_replacement_while_the_lost_node_is_still_ready() {
-    let mut c = Cluster::start(true);
+    let mut c = Cluster::start(Backend::Real);
     c.start_controllers("statefulset,attachdetach");
     c.set("fast-pod-failover", "true");
     c.set("hold-back-max-seconds", "0");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use e2e::availability::clients::{Clients, LIGHT_LOAD};
 use e2e::availability::hang::HungReactor;
-use e2e::availability::{API_HOST, DISK_LATENCY, ENGINE_NODE, JUMBO_MTU, NODES, Options, Testbed, history, wait};
+use e2e::availability::{CONTROL_NODE, DISK_LATENCY, ENGINE_NODE, JUMBO_MTU, NODES, Options, Testbed, history, wait};
 use e2e::cluster::arguments;
 use serde_json::Value;
 
@@ -34,17 +34,17 @@ fn finish(testbed: &Testbed, clients: Clients) {
 }
 
 #[test]
-fn the_volume_serves_without_the_api_host_and_leaves_a_node_without_storage_link() {
+fn the_volume_serves_without_the_control_node_and_leaves_a_node_without_storage_link() {
     let (testbed, clients) = start(Options::default(), LIGHT_LOAD);
     let first = testbed.membership().unwrap();
 
-    testbed.power_off(API_HOST).unwrap();
+    testbed.power_off(CONTROL_NODE).unwrap();
     clients.wait_served(&[ENGINE_NODE]).unwrap();
     testbed.crash_data_plane(ENGINE_NODE).unwrap();
     clients.wait_served(&[ENGINE_NODE]).unwrap();
     testbed.crash_agent_and_data_plane(ENGINE_NODE).unwrap();
     clients.wait_served(&[ENGINE_NODE]).unwrap();
-    testbed.power_on(API_HOST).unwrap();
+    testbed.power_on(CONTROL_NODE).unwrap();
     // The record lists three replicas until it has caught up with the ejection.
     testbed.wait_changed(first).unwrap();
     let node = testbed.wait_healthy().unwrap();

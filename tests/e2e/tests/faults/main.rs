@@ -4,9 +4,12 @@
 mod availability;
 mod backups;
 mod chaos;
+mod control_plane;
+mod control_plane_loss;
 mod crash_table;
 mod delta_blocks;
 mod devices;
+mod etcd_store;
 mod fencing;
 mod force_open;
 mod frozen;
@@ -14,4 +17,5 @@ mod manager_faults;
 mod plain_hosts;
 mod postgres;
 mod power;
+mod rolling_upgrade;
 mod snapshot_deaths;

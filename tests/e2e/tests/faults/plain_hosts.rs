@@ -26,26 +26,29 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     hosts.fails(3, &join(&token, 2), "this machine does not have that address");
     hosts.fails(1, &join(&token, 1), "already has a cluster");
     hosts.fails(1, "join-token node-2", "already exists");
-    hosts.fails(2, "join-token node-3", "only the API host");
+    hosts.fails(2, "join-token node-3", "run the command on a control node");
     hosts.run(3, &join(&hosts.run(1, "join-token node-3").unwrap(), 3)).unwrap();
 
     hosts.run(1, "volume create data --size 16MiB --replicas 3 --timeout 120").unwrap();
-    hosts.run(2, &format!("volume attach data --node node-2 --host-nqn {HOST} --timeout 120")).unwrap();
+    hosts.run(1, &format!("volume attach data --node node-2 --host-nqn {HOST} --timeout 120")).unwrap();
     hosts.wait_healthy(3);
+    assert!(hosts.run(2, "volume ls").unwrap().contains("data"));
     let target = Target {
         address: SocketAddr::new(format!("{storage}2").parse().unwrap(), 4420).to_string(),
         nqn: "nqn.2026-11.io.addax:volume:data".to_owned(),
         volume: "data".to_owned(),
         namespace: Some(hosts.net.file(HOST_PLACE)),
-        cluster_dir: Some(hosts.dir(2)),
+        cluster_dir: Some(hosts.dir(1)),
     };
     let log = hosts.dir(0).with_file_name("writes");
     let load = target.keep_busy(&log).unwrap();
 
-    // A node obtains a new certificate without presenting its old one, as it must after a long outage.
+    // A node that has lost its certificate joins again, with its disk and its addresses.
     hosts.kill(3);
     std::fs::remove_file(hosts.dir(3).join("pki/node-3.crt")).unwrap();
-    hosts.boot(3).unwrap();
+    assert!(hosts.boot(3).unwrap_err().to_string().contains("lost its certificates"));
+    hosts.wait_down(1, 3);
+    hosts.run(3, &format!("join {}", hosts.run(1, "join-token node-3").unwrap())).unwrap();
     hosts.wait_healthy(3);
 
     // A clean reboot of all nodes loses no write, so the host continues.
@@ -55,7 +58,7 @@ fn nodes_join_survive_restarts_and_leave(prefix: &str, storage: &str) {
     wait(|| hosts.epoch(), |current| *current > epoch);
     hosts.wait_healthy(3);
 
-    // The supervisor of the API host restarts all its processes.
+    // The supervisor of the control node restarts all its processes.
     let socket = hosts.dir(0).with_file_name("notify");
     let notifications = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
     notifications.set_read_timeout(Some(Duration::from_secs(120))).unwrap();

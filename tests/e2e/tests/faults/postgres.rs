@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use e2e::availability::clients::host_nqn;
-use e2e::availability::{API_HOST, ENGINE_NODE, NODES, Options, Testbed, VOLUME_NQN, storage_address, wait};
+use e2e::availability::{CONTROL_NODE, ENGINE_NODE, NODES, Options, Testbed, VOLUME_NQN, storage_address, wait};
 use e2e::guest::{Guest, GuestConfig, NO_SIGPIPE, image, scenario};
 use e2e::netns::{HOST_PLACE, command_in};
 use nix::sched::{CloneFlags, setns};
@@ -183,7 +183,7 @@ fn pgbench_loses_no_commit_through_partitions_moves_and_failovers() {
     postgres.wait_for_commits();
     let move_to = |node: u32| {
         // If the last failover chose that node, a detour keeps the move in the test.
-        let detour = (testbed.wait_healthy().unwrap() == node).then_some(API_HOST);
+        let detour = (testbed.wait_healthy().unwrap() == node).then_some(CONTROL_NODE);
         for node in detour.into_iter().chain([node]) {
             testbed.run(&format!("volume move data --node node-{node} --timeout 180")).unwrap();
             postgres.wait_for_commits();
@@ -204,9 +204,9 @@ fn pgbench_loses_no_commit_through_partitions_moves_and_failovers() {
 
     move_to(ENGINE_NODE);
     let before = testbed.membership().unwrap();
-    testbed.power_off(API_HOST).unwrap();
+    testbed.power_off(CONTROL_NODE).unwrap();
     postgres.wait_for_commits();
-    testbed.power_on(API_HOST).unwrap();
+    testbed.power_on(CONTROL_NODE).unwrap();
     testbed.wait_changed(before).unwrap();
 
     move_to(3);

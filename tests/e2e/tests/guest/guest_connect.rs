@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use e2e::guest::fio::Fio;
-use e2e::guest::{Guest, GuestConfig, image};
+use e2e::guest::{Guest, GuestConfig, image, newer};
 use e2e::helm::{ROOT, helm};
 use e2e::kube::RealApi;
 use e2e::netns::{HOST_PLACE, HUB, command_in};
@@ -16,9 +16,10 @@ use e2e::plain_hosts::{Hosts, IPV4, IPV6};
 use nix::sched::{CloneFlags, setns};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
-const FOLLOW: &str = "setsid addax connect --follow >/follow.log 2>&1 &";
+pub(crate) const FOLLOW: &str = "setsid addax connect --follow >/follow.log 2>&1 &";
+const AS_CLIENT: &str = "--kubeconfig /var/lib/addax-connect/kubeconfig";
 
-struct Client(Guest);
+pub(crate) struct Client(pub(crate) Guest);
 
 impl Drop for Client {
     fn drop(&mut self) {
@@ -30,8 +31,12 @@ impl Drop for Client {
 
 impl Client {
     /// Boots a guest whose user-mode network leads to the hosts' namespace.
-    fn boot(hosts: &Hosts, archive: &Path) -> Self {
-        let extra_tools = vec!["fio".to_owned()];
+    pub(crate) fn boot(hosts: &Hosts, archive: &Path) -> Self {
+        Self::boot_with(hosts, archive, "fio")
+    }
+
+    fn boot_with(hosts: &Hosts, archive: &Path, tool: &str) -> Self {
+        let extra_tools = vec![tool.to_owned()];
         image::build(&extra_tools).unwrap();
         let config = GuestConfig { memory_mib: 2048, cpus: 1, use_tsc: true, extra_tools, ..GuestConfig::default() };
         let boot = || {
@@ -48,17 +53,26 @@ impl Client {
     }
 
     #[track_caller]
-    fn run(&self, script: &str) -> String {
+    pub(crate) fn run(&self, script: &str) -> String {
         self.0.check(&format!("set -e; {script}"), TIMEOUT).unwrap().trim().to_owned()
+    }
+
+    /// Removes a node, which rotates the keys of all clients, and waits until the kernel has the new ones.
+    fn rotate_keys(&self, hosts: &Hosts) {
+        self.run("cat /sys/class/nvme/*/dhchap_secret >/old-key");
+        hosts.run(1, "join-token spare").unwrap();
+        hosts.run(1, "node rm spare --yes").unwrap();
+        self.run("while cat /sys/class/nvme/*/dhchap_secret | cmp -s - /old-key; do sleep 1; done");
     }
 }
 
-/// Creates an archive with the client's files in `directory`.
-fn pack(directory: &Path, kubeconfig: &Path) -> PathBuf {
-    let script = "mkdir sbin; strip -o sbin/addax $0; kubectl --kubeconfig $1 config view --flatten >kubeconfig
-        tar -cf root.tar sbin kubeconfig";
-    let files = [&e2e::programs::program("addax").unwrap(), kubeconfig];
-    assert!(Command::new("sh").args(["-ec", script]).args(files).current_dir(directory).status().unwrap().success());
+/// Creates an archive with the client's files in `directory`. An enrolled client needs no `kubeconfig`.
+pub(crate) fn pack(directory: &Path, kubeconfig: Option<&Path>) -> PathBuf {
+    let script = r#"mkdir sbin; strip -o sbin/addax $0; tar -cf root.tar sbin
+        [ -z "$1" ] || { kubectl --kubeconfig $1 config view --flatten >kubeconfig; tar -rf root.tar kubeconfig; }"#;
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).arg(e2e::programs::program("addax").unwrap()).args(kubeconfig);
+    assert!(command.current_dir(directory).status().unwrap().success());
     directory.join("root.tar")
 }
 
@@ -71,15 +85,27 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
         hosts.run(node, &format!("join {token} --address {prefix}{node} --disk-size 1GiB")).unwrap();
     }
     hosts.run(1, "volume create data --size 32MiB --replicas 3").unwrap();
-    let archive = pack(directory.path(), &hosts.dir(1).join("kubeconfig"));
+    hosts.run(1, "volume create hidden --size 32MiB --replicas 1").unwrap();
+    let archive = pack(directory.path(), None);
 
     let client = Client::boot(&hosts, &archive);
-    let device = client.run("addax connect data --kubeconfig /kubeconfig --node node-2");
+    let [own, other] = ["own", "other"].map(|name| hosts.run(1, &format!("client add {name} --volume data")).unwrap());
+    client.run(&format!("addax enroll {own}"));
+    assert!(client.run(&format!("! addax enroll {other} 2>&1")).contains("already exists"));
+    client.run(&format!("addax enroll {other} --state-dir /other"));
+    let listed = client.run(&format!("addax volume ls {AS_CLIENT}"));
+    assert!(listed.contains("data") && !listed.contains("hidden"), "{listed}");
+    assert!(client.run("! addax connect hidden 2>&1").contains("was not granted"));
+    let device = client.run("addax connect data --node node-2");
     client.run(&format!("{FOLLOW} mkfs.ext4 -q {device}; mount -t ext4 {device} /mnt; cp /sbin/nvme /mnt/kept; sync"));
     assert_eq!(client.run("stat -c %a /sys/class/nvme/*/dhchap_secret"), "600");
-    let other = client.run("! addax connect data --kubeconfig /kubeconfig --state-dir /other 2>&1");
-    assert!(other.contains("is attached for host"), "{other}");
+    for options in ["--state-dir /other", &format!("--state-dir /copy {AS_CLIENT}")] {
+        let other = client.run(&format!("! addax connect data {options} 2>&1"));
+        assert!(other.contains("is attached for host"), "{other}");
+    }
     let fio = Fio::start(&client.0, "/mnt/load").unwrap();
+    client.rotate_keys(&hosts);
+    fio.wait_for_round().unwrap();
 
     // The second port of the bridge belongs to node-2, which runs the engine.
     let partitioned = Instant::now();
@@ -111,7 +137,7 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     client
         .run("until [ -b /dev/nvme0n1 ]; do sleep 1; done; mount -t ext4 /dev/nvme0n1 /mnt; cmp /sbin/nvme /mnt/kept");
     assert!(client.run("cat /follow.log").contains("all replicas lost power"));
-    assert_eq!(client.run("addax connect data --kubeconfig /kubeconfig 2>/dev/null"), "/dev/nvme0n1");
+    assert_eq!(client.run("addax connect data 2>/dev/null"), "/dev/nvme0n1");
     assert!(client.run("! addax disconnect data 2>&1").contains("is in use"));
 
     // The kernel must not reconnect the mounted device to the reverted volume, whichever command attaches it.
@@ -130,6 +156,54 @@ fn a_client_survives_the_loss_of_each_node_and_its_own_reboot(prefix: &str) {
     client.run("! dd if=/mnt/kept of=/dev/null bs=4k count=1 iflag=direct");
     assert_eq!(client.run("umount /mnt; addax disconnect data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
+
+    // The removal of a client closes its connection, even if the client does not cooperate.
+    let device = client.run("addax connect data 2>/dev/null");
+    client.run(&format!("kill -STOP $(pidof addax); dd if={device} of=/dev/null bs=4k count=1 iflag=direct"));
+    wait(|| hosts.status(), |status| status["connectedHosts"][0].is_string());
+    hosts.fails(1, "client rm own", "is in use");
+    hosts.run(1, "client rm own --yes").unwrap();
+    client.run("while grep -qsx live /sys/class/nvme/*/state; do sleep 1; done");
+    assert!(client.run(&format!("! addax volume ls {AS_CLIENT} 2>&1")).contains("was revoked"));
+    let secrets = || hosts.run(1, "host-secret ls").unwrap().matches("data-host-").count();
+    wait(secrets, |count| *count == 1);
+    client.run("kill -CONT $(pidof addax); addax disconnect data; while ls /sys/class/nvme | grep .; do sleep 1; done");
+    wait(|| hosts.status(), |status| status["state"] == "detached");
+}
+
+#[test]
+fn with_tls() {
+    let hosts = Hosts::new().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    hosts.run(1, &format!("up --address {IPV4}1 --disk-size 1GiB")).unwrap();
+    hosts.run(1, "volume create data --size 32MiB --replicas 1").unwrap();
+    let archive = pack(directory.path(), Some(&hosts.dir(1).join("kubeconfig")));
+    assert!(Command::new("tar").arg("-Af").arg(&archive).arg(newer::archive().unwrap()).status().unwrap().success());
+    let client = Client::boot_with(&hosts, &archive, "keyctl");
+    client.run(&format!("addax enroll {}", hosts.run(1, "client add own --volume data --tls").unwrap()));
+
+    let output = client.run("modprobe -a tls aesni-intel; ! addax connect data 2>&1");
+    assert!(output.contains("tlshd is not running") && client.run("ls /sys/class/nvme").is_empty(), "{output}");
+    client.run(
+        "printf '[debug]\\nloglevel=0\\n[authenticate]\\n' >/etc/tlshd.conf; head -c 1048576 /dev/urandom >/data
+        setsid /newer/bin/tlshd -s >/tlshd.log 2>&1 &",
+    );
+    let connect = |options: &str| {
+        let device =
+            client.run(&format!("for try in 1 2 3 4 5; do addax connect data {options} && break; sleep 2; done"));
+        assert!(device.starts_with("/dev/") && !client.run("cat /sys/class/nvme/*/tls_key").is_empty(), "{device}");
+        device
+    };
+    let verify = |device: &str| client.run(&format!("dd if={device} bs=1M count=1 iflag=direct | cmp - /data"));
+    let device = connect("");
+    client.run(&format!("{FOLLOW} dd if=/data of={device} bs=1M oflag=direct"));
+    client.rotate_keys(&hosts);
+    verify(&device);
+    client.run("for file in /sys/class/nvme/*/reset_controller; do until echo 1 >$file; do sleep 1; done; done");
+    verify(&device);
+
+    client.run("addax disconnect data");
+    verify(&connect("--kubeconfig /kubeconfig --tls"));
 }
 
 #[test]
@@ -183,7 +257,7 @@ fn on_a_kubernetes_api_server() {
     (1..=3).for_each(start);
     wait(|| hosts.run(1, "volume create data --size 32MiB --replicas 3"), Result::is_ok).unwrap();
 
-    let client = Client::boot(&hosts, &pack(directory.path(), &kubeconfig));
+    let client = Client::boot(&hosts, &pack(directory.path(), Some(&kubeconfig)));
     let device = client.run("addax connect data --kubeconfig /kubeconfig --node node-1");
     client.run(&format!("{FOLLOW} mkfs.ext4 -q {device}; mount -t ext4 {device} /mnt"));
     let fio = Fio::start(&client.0, "/mnt/load").unwrap();

@@ -194,9 +194,13 @@ impl Owner {
 
     async fn add_replica(&mut self, member: DesiredMember) -> Result<(), AgentError> {
         let mut desired = self.desired.clone();
-        desired.members.insert(member.replica.clone(), member.clone());
+        let known = desired.members.insert(member.replica.clone(), member.clone());
         if desired != self.desired {
             self.keep(desired).await?;
+        }
+        // The request only announces a new address. An open in progress and the repair of connections use it from now on.
+        if known.is_some_and(|known| known.agent != member.agent) {
+            return Ok(());
         }
         self.refresh(true).await;
         if let Phase::Open(open) = &self.phase

@@ -87,6 +87,7 @@ impl Owner {
             epoch: self.epoch(),
             engine_incarnation: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
+            agents: self.desired.members.iter().map(|(name, member)| (name.clone(), member.agent.clone())).collect(),
             allowed_hosts: self.desired.allowed_hosts.clone(),
             connected_hosts: connected.into_iter().collect(),
             denied_hosts: self.desired.denied_hosts(),

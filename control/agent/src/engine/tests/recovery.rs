@@ -232,6 +232,23 @@ async fn unavailable_replica_blocks_recovery_unless_declared_lost() {
 }
 
 #[tokio::test]
+async fn rule_33_lost_replicas_leave_a_current_record_so_that_a_minority_opens() {
+    for is_used in [true, false] {
+        let cluster = if is_used { Cluster::used(3).await } else { cluster(3).await };
+        let before = cluster.membership_store.get("v").unwrap();
+        cluster.remember(&superblock("v-r-0", 1, &NAMES, ReplicaState::Member));
+        cluster.nodes[1].kill_plane();
+        cluster.nodes[2].kill_plane();
+        let lost = NAMES[1..].iter().map(|name| (*name).to_owned()).collect();
+        let request = pb::RecoverVolumeRequest { lost, ..cluster.recovery("r1", pb::RecoverAction::Recover) };
+        cluster.ask(0, request).await.unwrap();
+        let record = cluster.membership_store.get("v").unwrap();
+        assert!(record.in_sync == ids(&["v-r-0"]) && record.lineage != before.lineage, "{record:?}");
+        assert_eq!(cluster.membership_store.read_history("v").await.unwrap().quarantined.len(), 2);
+    }
+}
+
+#[tokio::test]
 async fn an_old_record_is_replaced_and_a_right_one_stays() {
     let cluster = Cluster::used(3).await;
     let right = cluster.membership_store.get("v").unwrap();

@@ -253,6 +253,53 @@ async fn a_new_agent_keeps_the_session_of_the_promoted_engine_and_ends_others() 
 }
 
 #[tokio::test]
+async fn a_revoked_node_loses_its_session_even_if_the_agent_was_down() {
+    let node = node().await;
+    let key = |text: &str| Some(text.to_owned());
+    let is_closed = |plane: &FakePlane| hosts(plane).is_empty() && !plane.connect(NQN, &host_nqn("v", 3, "e3"));
+    node.replicas.start(request(true)).await.unwrap();
+    node.replicas.promote_by("v-r-1", promotion(3, "e3"), key("first")).await.unwrap();
+    assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
+    // The owner checks its session between any two commands.
+    let settle = async |replicas: &Replicas| {
+        for _ in 0..2 {
+            replicas.start(request(false)).await.unwrap();
+        }
+    };
+    node.replicas.set_revoked(["other".to_owned()].into());
+    settle(&node.replicas).await;
+    assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions, [host_nqn("v", 3, "e3")]);
+
+    let before = record_of(&node);
+    let incarnation = || node.hub.replica("v-r-1").unwrap().data_plane_incarnation;
+    let fenced_at = incarnation();
+    node.replicas.set_revoked(["first".to_owned()].into());
+    node.plane.wait_until("the session has ended", |s| s.subsystems[NQN].sessions.is_empty()).await;
+    settle(&node.replicas).await;
+    assert!(is_closed(&node.plane));
+    assert_eq!(record_of(&node), before);
+    assert_ne!(incarnation(), fenced_at, "a running engine must know that it has to fence the replica again");
+
+    // A request that was queued before the revocation gains nothing.
+    node.replicas.promote_by("v-r-1", promotion(3, "e3"), key("first")).await.unwrap();
+    settle(&node.replicas).await;
+    assert!(is_closed(&node.plane));
+
+    // The node has joined again with a new key.
+    node.replicas.promote_by("v-r-1", promotion(3, "e3"), key("second")).await.unwrap();
+    settle(&node.replicas).await;
+    assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
+
+    node.shutdown.cancel();
+    let shutdown = CancellationToken::new();
+    let (_disks, again) = open(node.dir.path(), node.status.subscribe(), &Hub::default(), &shutdown).await;
+    again.set_revoked(["second".to_owned()].into());
+    node.plane.wait_until("the session has ended", |s| s.subsystems[NQN].sessions.is_empty()).await;
+    settle(&again).await;
+    assert!(is_closed(&node.plane));
+}
+
+#[tokio::test]
 async fn rule_22_replica_as_recent_as_the_record_is_not_deleted() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();

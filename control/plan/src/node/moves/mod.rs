@@ -46,13 +46,16 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
         spec.size = 0;
         spec.storage_reserved = 0;
     }
-    // The other disks of a recreated Node are also imported if the agent still uses them for replicas.
+    // The other disks of a recreated Node are also imported if the agent still uses them for replicas. A Node that has
+    // no report of its agent yet takes every formatted disk, because an agent that has just started may not list the replicas.
+    let is_new = node.status.as_ref().is_none_or(|status| status.data_plane.is_empty());
     for (disk, seen) in &agent.disks {
         let spec = spec_of(seen);
         let is_known =
             node.spec.disks.iter().any(|(other, declared)| other == disk || declared.place() == spec.place())
                 || node.status.as_ref().is_some_and(|status| status.disk_status.contains_key(disk));
-        if !is_known && has_replicas(agent, disk) && claims(observed, &seen.uuid).next().is_none() {
+        let is_wanted = has_replicas(agent, disk) || (is_new && !seen.uuid.is_empty());
+        if !is_known && is_wanted && claims(observed, &seen.uuid).next().is_none() {
             node.spec.disks.insert(disk.clone(), spec);
         }
     }
@@ -146,7 +149,11 @@ pub(super) fn with_remedy(
             format!("if its address has changed, run `addax disk set-path {node} {disk} --pci ADDRESS`")
         }
         (Some(DiskReason::DeviceMissing), _) => {
-            format!("if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`", spec.type_.as_str())
+            format!(
+                "if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`; if it is permanently lost, \
+                 remove it with `addax disk remove {node} {disk}`, and create another disk",
+                spec.type_.as_str()
+            )
         }
         (Some(DiskReason::DeviceChanged), _) if found == seen.uuid => {
             format!(

@@ -142,6 +142,15 @@ fn the_last_in_sync_replica_of_an_attached_volume_is_not_released() {
 }
 
 #[test]
+fn a_new_node_object_imports_a_disk_whose_replicas_are_not_listed_yet() {
+    let mut seen = observed().with(node("n1")).with(agent("n1").known_disk("d", GIB));
+    assert!(
+        seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if !desired.create))
+    );
+    assert!(seen.nodes.get("n1").unwrap().spec.disks.contains_key("d"));
+}
+
+#[test]
 fn a_recreated_node_object_gets_its_disks_back_without_formatting_them() {
     let mut seen =
         observed().with(node("n1")).with(agent("n1").known_disk("d", GIB).disk("first", GIB).running_replica(R, false));

@@ -58,7 +58,9 @@ impl World {
                 };
                 let mut next =
                     VolumeConfig { epoch: truth.epoch + 1, engine_incarnation: recovery.id.clone(), ..truth };
-                if present.is_none() {
+                let is_lost = |name: &String| recovery.lost.contains(name);
+                let has_survivor = next.in_sync.iter().any(|name| !is_lost(name) && used(name));
+                if present.is_none() || (has_survivor && next.in_sync.iter().any(is_lost)) {
                     next.in_sync.retain(|name| !recovery.lost.contains(name) && used(name));
                     next.rebuilding.clear();
                     next.lineage = lineage;
@@ -328,6 +330,31 @@ fn a_restored_cluster_holds_every_volume_until_all_replicas_were_read() {
     world.truth = world.truth.clone().with(volume("w"));
     world.settle();
     assert_eq!(world.status("w").state, VolumeState::Detached);
+}
+
+#[test]
+fn a_restored_volume_continues_without_the_replicas_of_lost_nodes() {
+    use crate::missing::{Survey, Verdict};
+    let mut world = world_with_volume();
+    world.want("v", Some("n1"));
+    world.settle();
+    let lost: Vec<String> = world.names().into_iter().filter(|name| world.node_of(name) != "n1").collect();
+    let nodes: Vec<String> = lost.iter().map(|name| world.node_of(name)).collect();
+    world.want("v", None);
+    world.settle();
+    nodes.iter().for_each(|node| world.power_off(node));
+    world.raise_generation();
+    world.want("v", Some("n1"));
+    world.ticks(60);
+    assert!(world.is_held());
+    let replicas: Vec<_> = world.truth.replicas.iter().cloned().collect();
+    let survey = Survey::of_held(world.truth.volumes.get("v").unwrap(), &replicas);
+    assert!(survey.missing.keys().eq(&lost), "{survey:?}");
+    assert_eq!((survey.verdict(&nodes), survey.verdict(&nodes[1..])), (Verdict::AtRisk, Verdict::NotLost));
+    let id = world.ask(RecoveryAction::Recover, "", &lost);
+    world.ticks(30);
+    assert_eq!(world.account(&id).quarantined, lost);
+    assert_eq!(world.status("v").state, VolumeState::Attached);
 }
 
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Sends the same request to two API servers and compares the responses.
+//! Sends the same request to several API servers and compares the responses.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -192,18 +192,21 @@ impl Step {
     }
 }
 
-pub async fn compare(steps: Vec<Step>, real: &Client, embedded: &Client, problems: &mut Vec<String>) {
+/// Sends each step to the real server and to every named one of `embedded`, and records the differences.
+pub async fn compare(steps: Vec<Step>, real: &Client, embedded: &[(&str, Client)], problems: &mut Vec<String>) {
     for step in steps {
-        let ours = step.call.send(embedded).await.unwrap();
         let theirs = step.call.send(real).await.unwrap();
         if theirs.accepted() != step.accepted {
             problems.push(format!("{}: the real server should have said {}: {theirs}", step.what, step.accepted));
         }
-        match step.differs {
-            Some(how) if ours.is_like(&theirs) => eprintln!("{}: differs no longer ({how})", step.what),
-            Some(_) => {}
-            None if ours.is_like(&theirs) => {}
-            None => problems.push(format!("{}:\n  real {theirs}\n  embedded {ours}", step.what)),
+        for (name, client) in embedded {
+            let ours = step.call.send(client).await.unwrap();
+            match step.differs {
+                Some(how) if ours.is_like(&theirs) => eprintln!("{}: {name} differs no longer ({how})", step.what),
+                Some(_) => {}
+                None if ours.is_like(&theirs) => {}
+                None => problems.push(format!("{}:\n  real {theirs}\n  {name} {ours}", step.what)),
+            }
         }
     }
 }

@@ -2,6 +2,8 @@
 //! same way. Both get the same requests, and the status code, reason, warnings and stored objects must match. For a
 //! rejected object, the embedded server may list fewer fields, because the real one keeps evaluating rules after the
 //! first failure. The tables note any other differences.
+//!
+//! The embedded server is checked twice: alone, and as three servers on etcd that take turns to serve the requests.
 
 mod apply;
 mod exchange;
@@ -11,6 +13,7 @@ mod volumes;
 use addax_api::NAMESPACE;
 use addax_apiserver::{Embedded, ServerConfig};
 use e2e::kube::{RealApi, install_definitions};
+use e2e::replicated_api::ReplicatedApi;
 use exchange::compare;
 use kube::Client;
 
@@ -21,7 +24,11 @@ async fn the_embedded_api_server_answers_as_the_real_one_does() {
     install_definitions(&real).await.unwrap();
     let config = ServerConfig { crds: addax_api::crds(), ..ServerConfig::default() };
     let embedded_api = Embedded::start(&config).await.unwrap();
-    let embedded = Client::new(embedded_api.service(), NAMESPACE);
+    let replicated_api = ReplicatedApi::start(config).await.unwrap();
+    let embedded = [
+        ("embedded", Client::new(embedded_api.service(), NAMESPACE)),
+        ("etcd", Client::try_from(replicated_api.front.clone()).unwrap()),
+    ];
 
     let mut problems = Vec::new();
     for steps in [

@@ -49,6 +49,8 @@ impl Ctrl {
         }
         let mut quick = QUICK_RETRY_NS;
         let mut attempts = 0;
+        // A target can be away for months, so only rounds 1, 2, 4 and so on are logged.
+        let mut round = 1_u64;
         while !self.is_deleting() {
             self.state.set(State::Resetting);
             let outcome = self.bring_up().await;
@@ -60,7 +62,9 @@ impl Ctrl {
                 self.fail_over();
                 // Try every address before backing off.
                 if attempts < self.addresses().len() {
-                    tracing::warn!(controller = self.shared.name, %error, "reconnect failed; trying the next address");
+                    if round.is_power_of_two() {
+                        tracing::warn!(controller = self.shared.name, %error, "reconnect failed; trying the next address");
+                    }
                     continue;
                 }
             }
@@ -70,7 +74,10 @@ impl Ctrl {
                 tracing::info!(controller = self.shared.name, "session restored");
                 return;
             };
-            tracing::warn!(controller = self.shared.name, %error, "reconnect failed");
+            if round.is_power_of_two() {
+                tracing::warn!(controller = self.shared.name, %error, round, "reconnect failed");
+            }
+            round += 1;
             if error.is_host_rejected() {
                 self.post_all(Down::Refused);
             }

@@ -1,0 +1,194 @@
+//! `addax join-token`, `addax join` and `addax control-plane ls|recover`.
+
+use addax_standalone::control_plane::{self, Recovery};
+use addax_standalone::failover::{self, Unusable};
+use addax_standalone::member::{self, EtcdState, Role};
+use addax_standalone::{UpOptions, join, kubeconfig};
+use anyhow::{Context, Result, ensure};
+use clap::Subcommand;
+use futures::future::join_all;
+use kube::config::Kubeconfig;
+use serde::Serialize;
+
+use crate::context::GlobalOptions;
+use crate::output;
+
+#[derive(Debug, Subcommand)]
+pub enum ControlPlaneCommand {
+    /// List the control nodes, and check each of their API servers. This also works without a quorum.
+    #[command(after_help = "Example: addax control-plane ls")]
+    Ls,
+    /// Make this machine the only control node, after the permanent loss of the only control node or of half of the control
+    /// nodes. No data on any disk is changed.
+    ///
+    /// On a control node, the cluster continues with that node's copy of the API objects. On any other node, it starts
+    /// without objects: the other nodes join again, and `addax volume adopt --all` recreates the volumes.
+    #[command(after_help = "Example: addax control-plane recover")]
+    Recover {
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// The state of one API server.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ControlNode {
+    /// Name of the node. It is unknown while no API server works.
+    pub name: Option<String>,
+    pub server: String,
+    /// State of the node's etcd member, if the control plane is replicated.
+    pub etcd: Option<EtcdState>,
+    pub is_ready: bool,
+    /// Why the API server is not ready.
+    #[serde(serialize_with = "as_text")]
+    pub problem: Option<Unusable>,
+}
+
+fn as_text<S: serde::Serializer>(problem: &Option<Unusable>, serializer: S) -> Result<S::Ok, S::Error> {
+    problem.as_ref().map(ToString::to_string).serialize(serializer)
+}
+
+/// Asks every API server of the cluster whether it works. The list is empty for Kubernetes.
+pub async fn check(options: &GlobalOptions) -> Result<Vec<ControlNode>> {
+    let path = match &options.kubeconfig {
+        Some(path) => path.clone(),
+        None => options.layout().and_then(|layout| layout.require().map(|_| layout.kubeconfig()))?,
+    };
+    let source = Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let config = addax_standalone::config_of(source.clone()).await?;
+    let probe = async |name, server: String, etcd| {
+        let problem = failover::probe(&failover::single(&config, &server)?).await.err();
+        anyhow::Ok(ControlNode { name, server, etcd, is_ready: problem.is_none(), problem })
+    };
+    let mut known = kubeconfig::servers(&source);
+    if known.is_empty() {
+        known.push(config.cluster_url.to_string().trim_end_matches('/').to_owned());
+    }
+    let known = join_all(known.into_iter().map(|server| probe(None, server, None))).await;
+    let mut known: Vec<ControlNode> = known.into_iter().collect::<Result<_>>()?;
+    let Some(working) = known.iter().find(|node| node.is_ready) else { return Ok(known) };
+    let client = failover::single(&config, &working.server)?;
+    let listed = async {
+        match member::is_served(&client).await {
+            true => member::control_nodes(&client).await,
+            false => Ok(Vec::new()),
+        }
+    };
+    let late = || format!("the API server at {} has stopped responding; run this command again", working.server);
+    let members = tokio::time::timeout(failover::WAIT_MAX, listed).await.with_context(late)??;
+    let mut nodes: Vec<ControlNode> = Vec::new();
+    for node in members {
+        let name = Some(node.short_name().to_owned());
+        let etcd = node.etcd_state();
+        let server = node.spec.control_plane.unwrap_or_default().server;
+        // The nodes of a local cluster share one API server.
+        if nodes.iter().any(|other| other.server == server) {
+            continue;
+        }
+        nodes.push(match known.iter().position(|probed| probed.server == server) {
+            Some(index) => ControlNode { name, etcd, ..known.swap_remove(index) },
+            None => probe(name, server, etcd).await?,
+        });
+    }
+    Ok(nodes)
+}
+
+pub async fn run(options: &GlobalOptions, command: ControlPlaneCommand) -> Result<()> {
+    match command {
+        ControlPlaneCommand::Ls => {
+            let nodes = check(options).await?;
+            ensure!(!nodes.is_empty(), "this cluster uses the control plane of Kubernetes");
+            output::print(options.output, &["name", "api server", "etcd", "state"], &nodes, |node| {
+                vec![
+                    node.name.clone().unwrap_or_else(|| "unknown".to_owned()),
+                    node.server.clone(),
+                    node.etcd.map(|state| output::word(&state)).unwrap_or_default(),
+                    node.problem.as_ref().map_or_else(|| "ready".to_owned(), ToString::to_string),
+                ]
+            })
+        }
+        ControlPlaneCommand::Recover { yes } => {
+            let confirm = |recovery: &Recovery| {
+                eprintln!("{}", describe(recovery));
+                ensure!(
+                    yes || super::prompt("Type \"recover\" to continue: ")? == "recover",
+                    "nothing was changed; --yes skips the prompt"
+                );
+                Ok(())
+            };
+            let recovery = control_plane::recover(&options.layout()?, options.quiet, confirm).await?;
+            if !options.quiet {
+                println!("this machine is now the only control node{}", next_steps(&recovery));
+            }
+            Ok(())
+        }
+    }
+}
+
+fn describe(recovery: &Recovery) -> String {
+    match recovery {
+        Recovery::FromDataFile => "This node returns to its data file, which etcd has not replaced yet.".to_owned(),
+        Recovery::FromSnapshot { age_seconds, revoked } => format!(
+            "The cluster continues with this node's copy of the API objects, which is {age_seconds} s old. These control nodes \
+             are revoked: {}. Attached volumes pause until their replicas have been checked.\nContinue only if those nodes are \
+             permanently lost or are switched off. If they can be repaired, the cluster recovers by itself.",
+            if revoked.is_empty() { "none".to_owned() } else { output::list(revoked) }
+        ),
+        Recovery::Empty => "This node is not a control node, so it starts a control plane without any objects. Its volumes stop, \
+             and all other nodes, clients and users need new tokens. The data on the disks is kept.\nContinue only if all \
+             control nodes are permanently lost. If one of them survives, run this command there."
+            .to_owned(),
+    }
+}
+
+fn next_steps(recovery: &Recovery) -> &'static str {
+    match recovery {
+        Recovery::FromDataFile => "",
+        Recovery::FromSnapshot { .. } => {
+            "; let the surviving control nodes join again, and then run `addax volume recover --all --lost-node NODE,...` \
+             with the nodes that are lost"
+        }
+        Recovery::Empty => {
+            "; let the other nodes join again with `addax join-token`, and then run `addax volume adopt --all --lost-node NODE,...` \
+             with the nodes that are lost"
+        }
+    }
+}
+
+/// Runs `addax join-token`.
+pub async fn join_token(options: &GlobalOptions, node: &str, is_control_node: bool, lifetime: u32) -> Result<()> {
+    if is_control_node && options.kubeconfig.is_none() {
+        let layout = options.layout()?;
+        let is_own = layout.require()?.node(node).is_ok();
+        join::check_name(Role::Node, node)?;
+        addax_standalone::require_running(&layout)?;
+        if !is_own {
+            control_plane::replicate(&layout, options.quiet).await?;
+        }
+    }
+    let token = join::create_token(&options.client().await?, Role::Node, node, is_control_node, lifetime).await?;
+    output::print_value(options.output, "token", &token)
+}
+
+/// Runs `addax join`.
+pub async fn join(options: &GlobalOptions, token: &str, up: &UpOptions) -> Result<()> {
+    let token: join::Token = token.parse()?;
+    let cluster = join::join(&options.layout()?, &token, up).await?;
+    if options.quiet {
+        return Ok(());
+    }
+    let role = if cluster.is_joined { "" } else { " as a control node," };
+    println!("node {} has joined the cluster{role} and is ready", token.name);
+    let node = super::existing::<addax_api::Node>(&options.client().await?, &token.name).await?;
+    for (disk, status) in node.status.iter().flat_map(|status| &status.disk_status) {
+        if let Some(failure) = status.failure() {
+            eprintln!("warning: disk {disk} is not ready: {}", output::printable(&failure.message));
+        }
+    }
+    if !cluster.is_joined && member::control_nodes(&options.client().await?).await?.len() == 2 {
+        eprintln!("warning: the cluster has two control nodes, and needs both of them; add a third one");
+    }
+    Ok(())
+}

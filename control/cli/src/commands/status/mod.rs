@@ -1,0 +1,154 @@
+//! `addax status`: reads the cluster's objects, and prints the [report](report) about them.
+//!
+//! *Invariants.* The command changes nothing, and asks only API servers. Its table fits on one screen.
+//!
+//! *Failures.* If no API server works, that is the only finding. A kind that the caller may not list is named as not checked.
+
+mod report;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use addax_api::volume::Robustness;
+use addax_api::{LABEL_NODE, Node, ResourceExt, Volume};
+use addax_standalone::{kubeconfig, member};
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::Client;
+use kube::api::ListParams;
+use kube::config::Kubeconfig;
+use tokio::time::timeout;
+
+use self::report::{Observed, Report, Severity};
+use super::{Object, api, api_error, control_plane};
+use crate::context::GlobalOptions;
+use crate::output::{self, Format};
+
+/// Deadline for checking the API servers. One that does not respond takes less than a third of it.
+const CHECK_DEADLINE: Duration = Duration::from_secs(20);
+/// Deadline for listing the objects, once an API server has responded.
+const LIST_DEADLINE: Duration = Duration::from_secs(60);
+/// Number of findings in the table.
+const FINDINGS_MAX: usize = 5;
+
+/// The error with which the command ends after it has printed a report that has problems.
+#[derive(Debug)]
+pub struct Unhealthy {
+    pub exit_code: u8,
+}
+
+impl std::fmt::Display for Unhealthy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the cluster is not healthy")
+    }
+}
+
+impl std::error::Error for Unhealthy {}
+
+/// Runs `addax status`.
+pub async fn run(options: &GlobalOptions) -> Result<()> {
+    let report = Report::of(&observe(options).await?);
+    match options.output {
+        Format::Table => println!("{}", render(&report)),
+        format => output::print(format, &[], std::slice::from_ref(&report), |_| Vec::new())?,
+    }
+    match report.health {
+        Severity::Ok => Ok(()),
+        Severity::Warning => Err(Unhealthy { exit_code: 3 }.into()),
+        Severity::Critical => Err(Unhealthy { exit_code: 4 }.into()),
+    }
+}
+
+async fn observe(options: &GlobalOptions) -> Result<Observed> {
+    let checked = timeout(CHECK_DEADLINE, control_plane::check(options)).await;
+    let control_nodes = checked.context("the API server has stopped responding; run the command again")??;
+    let source = options.kubeconfig.as_ref().map(Kubeconfig::read_from).transpose()?;
+    let is_kubernetes = source.is_some_and(|source| kubeconfig::servers(&source).is_empty());
+    let mut observed = Observed { control_nodes, is_kubernetes, ..Observed::default() };
+    if observed.has_api() {
+        let listed = timeout(LIST_DEADLINE, list_all(&options.client().await?, &mut observed)).await;
+        listed.context("the API server has not listed the objects in time; run the command again")??;
+    }
+    Ok(observed)
+}
+
+async fn list_all(client: &Client, observed: &mut Observed) -> Result<()> {
+    let skipped = &mut observed.not_checked;
+    observed.nodes = list(client, skipped).await?.unwrap_or_default();
+    let leases = list::<Lease>(client, skipped).await?;
+    observed.seconds_since_renewal = leases.map(|leases| {
+        let of_nodes = leases.into_iter().filter(|lease| lease.labels().contains_key(LABEL_NODE));
+        let latest = of_nodes.filter_map(|lease| Some(lease.spec?.renew_time?.0.as_second())).max();
+        Timestamp::now().as_second() - latest.unwrap_or(0)
+    });
+    if let Some(volumes) = list(client, skipped).await? {
+        observed.volumes = volumes;
+        observed.orphans = list(client, skipped).await?.unwrap_or_default();
+    }
+    // Replicas are the most numerous kind, and are needed only to find out why a volume is not healthy.
+    let is_healthy =
+        |volume: &Volume| volume.status.as_ref().is_none_or(|status| status.robustness == Robustness::Healthy);
+    if !observed.volumes.iter().all(is_healthy) {
+        observed.replicas = list(client, skipped).await?.unwrap_or_default();
+    }
+    observed.targets = list(client, skipped).await?.unwrap_or_default();
+    observed.jobs = list(client, skipped).await?.unwrap_or_default();
+    if observed.control_nodes.len() == 1 {
+        // All nodes of the control node's machine are listed with its API server.
+        let local = member::control_nodes(client).await?;
+        let is_remote = |node: &Node| local.iter().all(|member| member.short_name() != node.name_any());
+        observed.has_other_machines = observed.nodes.iter().any(is_remote);
+    }
+    Ok(())
+}
+
+/// Lists a kind. If that is forbidden, adds the kind to `skipped` and returns `None`.
+async fn list<K: Object>(client: &Client, skipped: &mut Vec<String>) -> Result<Option<Vec<K>>> {
+    match api::<K>(client).list(&ListParams::default()).await {
+        Err(kube::Error::Api(status)) if status.code == 403 => {
+            skipped.push(K::plural(&()).into_owned());
+            Ok(None)
+        }
+        listed => Ok(Some(listed.map_err(api_error).with_context(|| format!("cannot list {}", K::plural(&())))?.items)),
+    }
+}
+
+fn render(report: &Report) -> String {
+    let verdict = match report.health {
+        Severity::Ok if report.not_checked.is_empty() => "The cluster is healthy.",
+        Severity::Ok => "No problem was found.",
+        Severity::Warning => "The cluster needs attention.",
+        Severity::Critical => "The cluster has a critical problem.",
+    };
+    let mut lines = vec![verdict.to_owned()];
+    let counts = [
+        ("API servers", report.api_servers, "ready"),
+        ("Nodes", report.nodes, "ready"),
+        ("Disks", report.disks, "ready"),
+        ("Volumes", report.volumes, "healthy"),
+    ];
+    let counts = counts.into_iter().filter(|(_, count, _)| count.total > 0);
+    lines.extend(counts.map(|(name, count, state)| format!("  {name:12} {} of {} {state}", count.ok, count.total)));
+    for finding in report.findings.iter().take(FINDINGS_MAX) {
+        let label = match finding.severity {
+            Severity::Ok => "Note",
+            Severity::Warning => "Warning",
+            Severity::Critical => "Critical",
+        };
+        lines.push(format!("{label}: {}", finding.message));
+        lines.extend(finding.details.iter().map(|detail| format!("  {detail}")));
+        lines.push(format!("  Next: {}", finding.next));
+    }
+    if report.findings.len() > FINDINGS_MAX {
+        lines.push(format!("`addax status -o yaml` lists all {} findings.", report.findings.len()));
+    }
+    if !report.not_checked.is_empty() {
+        lines.push(format!(
+            "Not checked, because this kubeconfig may not list them: {}.",
+            report.not_checked.join(", ")
+        ));
+    }
+    lines.iter().map(|line| output::printable(line)).collect::<Vec<_>>().join("\n")
+}

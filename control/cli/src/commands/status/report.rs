@@ -1,0 +1,598 @@
+//! Derives the report of `addax status` from the observed objects, without any I/O.
+//!
+//! *Invariants.* A cause is reported once. A node that is down stands for its disks, its API server and its volumes; a
+//! disk stands for its volumes; a backup target stands for the jobs that use it. Volumes whose problem has no such cause
+//! are grouped by problem, so the size of the report does not depend on their number. The most severe finding comes first.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use addax_api::backing_image::COPY_PREFIX;
+use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DiskStatus};
+use addax_api::reason::{DiskReason, NodeReason};
+use addax_api::recurring_job::{self, JobPhase};
+use addax_api::volume::{self, Robustness};
+use addax_api::{
+    BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume, VolumeStatus,
+    backup_target, condition,
+};
+use addax_plan::failover::is_isolated;
+use addax_standalone::failover::Unusable;
+use addax_standalone::member::EtcdState;
+use serde::Serialize;
+
+use crate::commands::control_plane::ControlNode;
+
+/// Number of objects that a finding names.
+const EXAMPLES_MAX: usize = 3;
+/// Number of characters that a finding quotes from an object's message.
+const QUOTE_CHARS_MAX: usize = 200;
+/// Time without the renewal of any lease after which no manager counts as running. It allows for differences between clocks.
+const SILENCE_SECONDS_MAX: i64 = 120;
+
+/// What the command has read. A kind that it may not list is empty.
+#[derive(Debug, Default)]
+pub struct Observed {
+    pub is_kubernetes: bool,
+    /// Empty if the API server of Kubernetes works.
+    pub control_nodes: Vec<ControlNode>,
+    /// Whether a cluster with one control node has nodes on other machines.
+    pub has_other_machines: bool,
+    /// Time since any manager renewed its lease.
+    pub seconds_since_renewal: Option<i64>,
+    pub nodes: Vec<Node>,
+    pub volumes: Vec<Volume>,
+    pub replicas: Vec<Replica>,
+    pub orphans: Vec<Orphan>,
+    pub targets: Vec<BackupTarget>,
+    pub jobs: Vec<RecurringJob>,
+    pub not_checked: Vec<String>,
+}
+
+impl Observed {
+    /// Whether an API server works.
+    pub fn has_api(&self) -> bool {
+        self.control_nodes.is_empty() || self.control_nodes.iter().any(|node| node.is_ready)
+    }
+}
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Severity {
+    /// Nothing has failed. Such a finding is a note.
+    #[default]
+    Ok,
+    /// Something has failed or needs a decision.
+    Warning,
+    /// Volumes or the control plane are unavailable.
+    Critical,
+}
+
+/// What a finding is about. Findings of one severity are listed in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Cause {
+    NoApiServer,
+    NoQuorum,
+    NoManager,
+    NodeDown,
+    NodeIsolated,
+    DataPlaneDown,
+    ApiServerDown,
+    DiskUnusable,
+    DiskNearlyFull,
+    Volumes,
+    Orphans,
+    BackupTargetUnavailable,
+    RecurringJobFailing,
+    NotAVoter,
+    ControlNodeCount,
+    MixedVersions,
+}
+
+/// What is wrong with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Problem {
+    Faulted,
+    RecoveryHold,
+    Unknown,
+    Corrupted,
+    HostDenied,
+    Unschedulable,
+    Degraded,
+    Rebuilding,
+    DeletionPending,
+    JobFailed,
+}
+
+impl Problem {
+    fn severity(self) -> Severity {
+        if matches!(self, Self::Faulted | Self::RecoveryHold) { Severity::Critical } else { Severity::Warning }
+    }
+
+    /// Completes the sentence "The volume is ...".
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Faulted => "faulted",
+            Self::RecoveryHold => "on recovery hold",
+            Self::Unknown => "in an unknown state",
+            Self::Corrupted => "affected by data corruption",
+            Self::HostDenied => "closed to a host",
+            Self::Unschedulable => "unschedulable",
+            Self::Degraded => "degraded",
+            Self::Rebuilding => "being rebuilt",
+            Self::DeletionPending => "pending deletion",
+            Self::JobFailed => "affected by a failed recurring job",
+        }
+    }
+
+    /// The condition of the volume that explains the problem.
+    fn condition(self) -> &'static str {
+        match self {
+            Self::Faulted | Self::Degraded | Self::JobFailed => volume::CONDITION_REDUNDANT,
+            Self::RecoveryHold => volume::CONDITION_RECOVERY_HOLD,
+            Self::Unknown => volume::CONDITION_ENGINE_READY,
+            Self::Corrupted => volume::CONDITION_INTACT,
+            Self::HostDenied => volume::CONDITION_ACCESSIBLE,
+            Self::Unschedulable => volume::CONDITION_SCHEDULED,
+            Self::Rebuilding => volume::CONDITION_REBUILDING,
+            Self::DeletionPending => volume::CONDITION_DELETION_BLOCKED,
+        }
+    }
+
+    fn next(self, name: &str) -> String {
+        match self {
+            Self::Rebuilding => format!("Wait. `addax volume show {name}` shows the progress."),
+            Self::DeletionPending => {
+                format!("Run `addax volume show {name}`. `addax volume keep {name}` keeps the data.")
+            }
+            _ => format!("Run `addax volume show {name}`."),
+        }
+    }
+}
+
+/// A set of volumes, of which only the first few are named.
+#[derive(Debug, Default, Serialize)]
+pub struct Affected {
+    pub count: usize,
+    pub examples: Vec<String>,
+}
+
+impl Affected {
+    fn add(&mut self, name: String) {
+        self.count += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            self.examples.push(name);
+        }
+    }
+
+    /// Returns a sentence such as "5 volumes are degraded: a, b, c and 2 more."
+    fn sentence(&self, state: &str) -> String {
+        let subject = if self.count == 1 { "volume is" } else { "volumes are" };
+        let more = self.count - self.examples.len();
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        format!("{} {subject} {state}: {}{more}.", self.count, self.examples.join(", "))
+    }
+}
+
+/// One cause, with its consequences.
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    pub cause: Cause,
+    /// The node, `NODE/DISK`, backup target or recurring job. Empty if the finding is not about one of them.
+    pub object: String,
+    pub message: String,
+    /// The consequences and explanations, as sentences.
+    pub details: Vec<String>,
+    pub volumes: BTreeMap<Problem, Affected>,
+    pub next: String,
+}
+
+impl Finding {
+    fn new(severity: Severity, cause: Cause, object: &str, message: String, next: String) -> Self {
+        Self {
+            severity,
+            cause,
+            object: object.to_owned(),
+            message,
+            details: Vec::new(),
+            volumes: BTreeMap::new(),
+            next,
+        }
+    }
+
+    fn affects(&mut self, problem: Problem, volume: &Volume) {
+        self.severity = self.severity.max(problem.severity());
+        self.volumes.entry(problem).or_default().add(volume.name_any());
+    }
+}
+
+/// How many objects of a kind are in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Count {
+    pub ok: usize,
+    pub total: usize,
+}
+
+impl Count {
+    fn of(states: impl Iterator<Item = bool>) -> Self {
+        states.fold(Self::default(), |count, is_ok| Self { ok: count.ok + usize::from(is_ok), total: count.total + 1 })
+    }
+}
+
+/// The result of `addax status`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// The highest severity of a finding.
+    pub health: Severity,
+    pub api_servers: Count,
+    pub nodes: Count,
+    pub disks: Count,
+    pub volumes: Count,
+    pub findings: Vec<Finding>,
+    /// The kinds that the caller may not list.
+    pub not_checked: Vec<String>,
+}
+
+impl Report {
+    /// Examines the observed objects.
+    pub fn of(observed: &Observed) -> Self {
+        let outage = outage(observed);
+        // During an outage, nobody updates the objects, so they prove nothing.
+        let is_current = outage.is_none();
+        let mut findings = outage.map_or_else(|| findings(observed), |outage| vec![outage]);
+        findings.sort_by_key(|finding| (std::cmp::Reverse(finding.severity), finding.cause));
+        let nodes = observed.nodes.iter().filter(|_| is_current);
+        let is_disk_ready =
+            |node: &Node, disk: &DiskStatus| is_ready(node) && condition::is_true(&disk.conditions, CONDITION_READY);
+        let volumes = statuses(observed).filter(|_| is_current);
+        Self {
+            health: findings.first().map_or(Severity::Ok, |finding| finding.severity),
+            api_servers: Count::of(observed.control_nodes.iter().map(|node| node.is_ready)),
+            nodes: Count::of(nodes.clone().map(is_ready)),
+            disks: Count::of(nodes.flat_map(|node| disks(node).map(move |(_, disk)| is_disk_ready(node, disk)))),
+            volumes: Count::of(volumes.map(|(_, status)| status.robustness == Robustness::Healthy)),
+            findings,
+            not_checked: observed.not_checked.clone(),
+        }
+    }
+}
+
+fn conditions(node: &Node) -> &[Condition] {
+    node.status.as_ref().map_or(&[], |status| &status.conditions)
+}
+
+fn is_ready(node: &Node) -> bool {
+    condition::is_true(conditions(node), CONDITION_READY)
+}
+
+fn disks(node: &Node) -> impl Iterator<Item = (&String, &DiskStatus)> {
+    node.status.iter().flat_map(|status| &status.disk_status)
+}
+
+/// The volumes that have a status and are not being erased.
+fn statuses(observed: &Observed) -> impl Iterator<Item = (&Volume, &VolumeStatus)> {
+    let kept = observed.volumes.iter().filter(|volume| !volume.is_being_erased());
+    kept.filter_map(|volume| Some((volume, volume.status.as_ref()?)))
+}
+
+fn unmet<'a>(conditions: &'a [Condition], type_: &str) -> Option<&'a Condition> {
+    condition::get(conditions, type_).filter(|found| found.status == ConditionStatus::False)
+}
+
+/// Turns a message of another component into the end of a sentence of bounded length.
+fn quote(message: &str) -> String {
+    let message = addax_api::redact::text(message);
+    let start: String = message.chars().take(QUOTE_CHARS_MAX).collect();
+    if start.len() < message.len() { format!("{start}...") } else { format!("{}.", start.trim_end_matches('.')) }
+}
+
+/// The finding that makes all others unknowable, if there is one.
+fn outage(observed: &Observed) -> Option<Finding> {
+    if observed.has_api() {
+        let is_silent = observed.seconds_since_renewal.is_some_and(|seconds| seconds > SILENCE_SECONDS_MAX);
+        let message = "No manager has renewed its lease for two minutes, so the state of nodes and volumes is unknown.";
+        let start = if observed.is_kubernetes { "Check the addax-manager pods" } else { "Run `addax up` on the nodes" };
+        let next = format!("{start}. If the managers are running, correct this machine's clock.");
+        return (is_silent && !observed.nodes.is_empty())
+            .then(|| Finding::new(Severity::Critical, Cause::NoManager, "", message.to_owned(), next));
+    }
+    let responds = observed.control_nodes.iter().any(|node| matches!(node.problem, Some(Unusable::NotReady(_))));
+    let (cause, message) = match responds && !observed.is_kubernetes {
+        true => (Cause::NoQuorum, "The control plane has lost its quorum."),
+        false => (Cause::NoApiServer, "No API server is available."),
+    };
+    let next = match observed.is_kubernetes {
+        true => "Check the control plane of Kubernetes, and its address in the kubeconfig.",
+        false => {
+            "Check the network, and start the control nodes with `addax up`. As a last resort, if half of them or more are \
+             permanently lost, see `addax control-plane recover --help`."
+        }
+    };
+    let mut finding = Finding::new(Severity::Critical, cause, "", message.to_owned(), next.to_owned());
+    finding.details.push("Attached volumes can keep serving I/O, but nothing can be changed or fail over.".to_owned());
+    let problem = |node: &ControlNode| Some(format!("{}: {}", node.server, quote(&node.problem.as_ref()?.to_string())));
+    finding.details.extend(observed.control_nodes.iter().filter_map(problem));
+    Some(finding)
+}
+
+fn findings(observed: &Observed) -> Vec<Finding> {
+    // The findings about nodes and disks, by their object.
+    let mut places: BTreeMap<String, Finding> =
+        observed.nodes.iter().flat_map(of_node).map(|finding| (finding.object.clone(), finding)).collect();
+    let mut findings = of_control_plane(observed, &mut places);
+    let unexplained = of_volumes(observed, &mut places);
+    for mut finding in places.into_values().chain(of_backups_and_jobs(observed)) {
+        let sentence = |(problem, volumes): (&Problem, &Affected)| {
+            volumes.sentence(&format!("{} because of it", problem.as_str()))
+        };
+        finding.details.extend(finding.volumes.iter().map(sentence));
+        findings.push(finding);
+    }
+    findings.into_iter().chain(unexplained).chain(of_orphans(observed)).chain(of_versions(observed)).collect()
+}
+
+/// One finding about the node, or else those about its disks.
+fn of_node(node: &Node) -> Vec<Finding> {
+    let name = node.name_any();
+    let whole = |cause, message, next| vec![Finding::new(Severity::Warning, cause, &name, message, next)];
+    if !is_ready(node) {
+        let ready = condition::get(conditions(node), CONDITION_READY);
+        let why = quote(ready.map_or("its manager has not reported yet", |ready| &ready.message));
+        let start = match node.kubernetes() {
+            Some(_) => "Check the machine and its Addax pods.",
+            None => "Start the machine, and run `addax up` on it.",
+        };
+        let next = match ready.is_some_and(|ready| ready.reason == NodeReason::ManagerDown) {
+            true => format!("{start} If it is permanently lost, run `addax node rm {name}`."),
+            false => start.to_owned(),
+        };
+        return whole(Cause::NodeDown, format!("Node {name} is down: {why}"), next);
+    }
+    let lacks_data_plane = |(_, disk): (&String, &DiskStatus)| {
+        unmet(&disk.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::DataPlaneDown)
+    };
+    if disks(node).any(lacks_data_plane) {
+        let next = format!("Run `addax node show {name}`, and `addax doctor` on the node.");
+        return whole(Cause::DataPlaneDown, format!("The data plane of node {name} is not running."), next);
+    }
+    let mut findings: Vec<Finding> = disks(node).filter_map(|(disk, status)| of_disk(&name, disk, status)).collect();
+    if is_isolated(node) {
+        let message = format!("Node {name} is isolated: most other nodes do not reach it on the storage network.");
+        findings.extend(whole(Cause::NodeIsolated, message, "Check its cables, its firewall and its MTU.".to_owned()));
+    }
+    findings
+}
+
+fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
+    let object = format!("{node}/{disk}");
+    let show = format!("Run `addax disk show {node} {disk}`.");
+    if let Some(failure) = status.failure() {
+        // An operator has asked for a release, so it matters only if volumes depend on the disk.
+        let severity = if failure.reason == DiskReason::Released { Severity::Ok } else { Severity::Warning };
+        let message = format!("Disk {object} is not ready ({}): {}", failure.reason, quote(&failure.message));
+        return Some(Finding::new(severity, Cause::DiskUnusable, &object, message, show));
+    }
+    let low =
+        condition::get(&status.conditions, CONDITION_LOW_SPACE).filter(|low| low.status == ConditionStatus::True)?;
+    let message = format!("Disk {object} is nearly full: {}", quote(&low.message));
+    let next = format!("{show} Free some space, or add a disk with `addax disk create`.");
+    Some(Finding::new(Severity::Warning, Cause::DiskNearlyFull, &object, message, next))
+}
+
+/// Returns the findings about control nodes, except for those that a finding in `places` explains.
+fn of_control_plane(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
+    let is_voter = |node: &ControlNode| node.etcd.is_none_or(|state| state == EtcdState::Voter);
+    let voters = Count::of(observed.control_nodes.iter().filter(|node| is_voter(node)).map(|node| node.is_ready));
+    let mut findings = Vec::new();
+    for node in observed.control_nodes.iter().filter(|node| !node.is_ready || !is_voter(node)) {
+        let name = node.name.as_deref().unwrap_or(&node.server);
+        let detail = format!(
+            "{} of {} control nodes work, and the control plane needs {}.",
+            voters.ok,
+            voters.total,
+            voters.total / 2 + 1
+        );
+        if let Some(down) =
+            places.get_mut(name).filter(|found| matches!(found.cause, Cause::NodeDown | Cause::NodeIsolated))
+        {
+            down.details.push(format!("Its API server is affected too. {detail}"));
+            continue;
+        }
+        let (cause, message) = match node.problem.as_ref().filter(|_| is_voter(node)) {
+            Some(why) => {
+                (Cause::ApiServerDown, format!("The API server of {name} is unavailable: {}", quote(&why.to_string())))
+            }
+            None => {
+                (Cause::NotAVoter, format!("Control node {name} has not finished joining, and is not a voter in etcd."))
+            }
+        };
+        let next = format!("Run `addax up` on {name}, and read log/apiserver.log and log/etcd.log in its directory.");
+        findings.push(Finding { details: vec![detail], ..Finding::new(Severity::Warning, cause, name, message, next) });
+    }
+    let (severity, message) = match voters.total {
+        // A join that is in progress changes the number.
+        total if total < observed.control_nodes.len() => return findings,
+        1 if observed.has_other_machines => (
+            Severity::Ok,
+            "The cluster has one control node. While it is down, nothing can be changed or fail over.".to_owned(),
+        ),
+        2 => (Severity::Warning, "The cluster has two control nodes, and needs both of them.".to_owned()),
+        total if total > 2 && total.is_multiple_of(2) => (
+            Severity::Ok,
+            format!("The cluster has {total} control nodes, which tolerate no more failures than {}.", total - 1),
+        ),
+        _ => return findings,
+    };
+    let next = "Use three or five control nodes. `addax join-token NODE --control-plane` adds one.".to_owned();
+    findings.push(Finding::new(severity, Cause::ControlNodeCount, "", message, next));
+    findings
+}
+
+/// The most important problem that a lost replica or engine can cause.
+fn replica_problem(status: &VolumeStatus) -> Option<Problem> {
+    match status.robustness {
+        _ if condition::is_true(&status.conditions, volume::CONDITION_RECOVERY_HOLD) => Some(Problem::RecoveryHold),
+        Robustness::Faulted => Some(Problem::Faulted),
+        // A volume has no health until it has been created.
+        Robustness::Unknown if status.config.is_some() => Some(Problem::Unknown),
+        Robustness::Degraded if condition::is_true(&status.conditions, volume::CONDITION_REBUILDING) => {
+            Some(Problem::Rebuilding)
+        }
+        Robustness::Degraded => Some(Problem::Degraded),
+        Robustness::Healthy | Robustness::Unknown => None,
+    }
+}
+
+/// The keys of the findings in `places` that explain a volume's problem.
+fn causes(
+    problem: Problem,
+    status: &VolumeStatus,
+    replicas: &[&Replica],
+    places: &BTreeMap<String, Finding>,
+) -> BTreeSet<String> {
+    let mut causes = BTreeSet::new();
+    if problem == Problem::Unknown && places.contains_key(&status.current_node_id) {
+        causes.insert(status.current_node_id.clone());
+    }
+    for replica in replicas {
+        let is_in_sync = status.config.as_ref().is_none_or(|config| config.is_in_sync(&replica.name_any()));
+        // The return of a stale replica does not help a faulted volume.
+        if problem == Problem::Faulted && !is_in_sync {
+            continue;
+        }
+        let lacked_space =
+            !is_in_sync && replica.spec.last_failure.as_ref().is_some_and(|failure| failure.out_of_space);
+        let explains =
+            |key: &String| places.get(key).is_some_and(|found| found.cause != Cause::DiskNearlyFull || lacked_space);
+        let keys = [format!("{}/{}", replica.spec.node_id, replica.spec.disk_id), replica.spec.node_id.clone()];
+        causes.extend(keys.into_iter().find(explains));
+    }
+    causes
+}
+
+/// Adds each volume to the findings in `places` that explain its problem, and returns findings for the other problems.
+fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
+    let mut replicas: HashMap<&str, Vec<&Replica>> = HashMap::new();
+    for replica in &observed.replicas {
+        replicas.entry(&replica.spec.volume_name).or_default().push(replica);
+    }
+    let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
+    for (volume, status) in statuses(observed) {
+        let name = volume.name_any();
+        let fails = |problem: Problem| unmet(&status.conditions, problem.condition()).map(|_| problem);
+        let problem = replica_problem(status);
+        let own = replicas.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+        let causes = problem.map(|problem| causes(problem, status, own, places)).unwrap_or_default();
+        for cause in &causes {
+            if let Some((finding, problem)) = places.get_mut(cause).zip(problem) {
+                finding.affects(problem, volume);
+            }
+        }
+        let unexplained = match problem {
+            _ if !causes.is_empty() => None,
+            None | Some(Problem::Degraded) => fails(Problem::Unschedulable).or(problem),
+            Some(_) => problem,
+        };
+        let deletion = volume.is_deletion_pending().then_some(Problem::DeletionPending);
+        for problem in
+            [unexplained, fails(Problem::Corrupted), fails(Problem::HostDenied), deletion].into_iter().flatten()
+        {
+            let first = || {
+                let why = condition::get(&status.conditions, problem.condition()).filter(|why| !why.message.is_empty());
+                let details = why.map(|why| format!("{name}: {}", quote(&why.message))).into_iter().collect();
+                Finding {
+                    details,
+                    ..Finding::new(Severity::Warning, Cause::Volumes, "", String::new(), problem.next(&name))
+                }
+            };
+            groups.entry(problem).or_insert_with(first).affects(problem, volume);
+        }
+    }
+    let finish = |(problem, mut finding): (Problem, Finding)| {
+        finding.message = finding.volumes.values().map(|volumes| volumes.sentence(problem.as_str())).collect();
+        finding
+    };
+    groups.into_iter().map(finish).collect()
+}
+
+fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
+    let of_target = |target: &BackupTarget| {
+        let name = target.name_any();
+        let (severity, why) = match target.spec.suspend {
+            true => (Severity::Ok, "it is suspended"),
+            false => (
+                Severity::Warning,
+                &*unmet(&target.status.as_ref()?.conditions, backup_target::CONDITION_AVAILABLE)?.message,
+            ),
+        };
+        let message = format!("Backup target {name} is unavailable: {}", quote(why));
+        let next = format!("Run `addax backup-target show {name}`.");
+        Some(Finding::new(severity, Cause::BackupTargetUnavailable, &name, message, next))
+    };
+    let mut targets: Vec<Finding> = observed.targets.iter().filter_map(of_target).collect();
+    let mut jobs = Vec::new();
+    for job in observed.jobs.iter().filter(|job| !job.spec.suspend) {
+        let name = job.name_any();
+        let finding = |message| {
+            let next = format!("Run `addax recurring-job show {name}`.");
+            Finding::new(Severity::Warning, Cause::RecurringJobFailing, &name, message, next)
+        };
+        if let Some(why) =
+            job.status.as_ref().and_then(|status| unmet(&status.conditions, recurring_job::CONDITION_SCHEDULED))
+        {
+            jobs.push(finding(format!("Recurring job {name} is not scheduled: {}", quote(&why.message))));
+            continue;
+        }
+        // A job cannot succeed on an unavailable volume, and that volume is reported already.
+        let available = statuses(observed).filter(|(_, status)| {
+            replica_problem(status).is_none_or(|problem| problem.severity() < Severity::Critical)
+        });
+        let runs = available.filter_map(|(volume, status)| Some((volume, status.recurring_jobs.get(&name)?)));
+        let failed: Vec<_> = runs
+            .filter(|(_, run)| run.phase == JobPhase::Failed && job.metadata.uid.as_ref() == Some(&run.job))
+            .collect();
+        let Some((_, first)) = failed.first() else { continue };
+        let target = if job.spec.backup_target.is_empty() { backup_target::DEFAULT } else { &job.spec.backup_target };
+        if let Some(target) = targets.iter_mut().find(|found| job.spec.task.is_backup() && found.object == target) {
+            target.severity = Severity::Warning;
+            target.details.push(format!("Recurring job {name} fails because of it."));
+            continue;
+        }
+        let mut own = finding(format!("The last run of recurring job {name} has failed: {}", quote(&first.message)));
+        failed.iter().for_each(|(volume, _)| own.affects(Problem::JobFailed, volume));
+        jobs.push(own);
+    }
+    targets.into_iter().chain(jobs).collect()
+}
+
+fn of_orphans(observed: &Observed) -> Option<Finding> {
+    let uuids: HashMap<String, &str> =
+        observed.volumes.iter().map(|volume| (volume.name_any(), volume.uuid())).collect();
+    let is_adoptable = |orphan: &&Orphan| {
+        let name = &orphan.spec.volume_name;
+        let Some(label) = orphan.status.as_ref().and_then(|status| status.label.as_ref()) else { return false };
+        // A leftover replica of a volume that exists is not a volume to adopt.
+        let is_leftover = uuids.get(name).is_some_and(|uuid| ["", *uuid].contains(&label.volume_uuid.as_str()));
+        !is_leftover && !orphan.spec.delete_data && !name.starts_with(COPY_PREFIX)
+    };
+    let names: BTreeSet<&String> =
+        observed.orphans.iter().filter(is_adoptable).map(|orphan| &orphan.spec.volume_name).collect();
+    let mut volumes = Affected::default();
+    names.into_iter().for_each(|name| volumes.add(name.clone()));
+    let message = volumes.sentence("on the disks without a Volume object");
+    let next =
+        "Run `addax volume adopt` for a list, and `addax volume adopt --all` to recreate the objects.".to_owned();
+    (volumes.count > 0).then(|| Finding::new(Severity::Warning, Cause::Orphans, "", message, next))
+}
+
+fn of_versions(observed: &Observed) -> Option<Finding> {
+    let versions = observed.nodes.iter().filter_map(|node| Some(node.status.as_ref()?.version.as_str()));
+    let versions: BTreeSet<&str> = versions.filter(|version| !version.is_empty()).collect();
+    let message = format!("The nodes run different versions: {}", quote(&Vec::from_iter(versions.clone()).join(", ")));
+    let next = "Finish the upgrade. `addax node ls -o yaml` shows the version of each node.".to_owned();
+    (versions.len() > 1).then(|| Finding::new(Severity::Ok, Cause::MixedVersions, "", message, next))
+}

@@ -1,0 +1,257 @@
+//! Tests of the report, on a cluster of three control nodes in which each test breaks something.
+
+use addax_api::node::DiskStatus;
+use addax_api::orphan::{OrphanStatus, ReplicaLabel};
+use addax_api::recurring_job::{JobPhase, JobRun, Task};
+use addax_api::replica::ReplicaFailure;
+use addax_api::{
+    BackupTarget, BackupTargetSpec, Condition, NodeSpec, NodeStatus, Orphan, OrphanSpec, RecurringJob,
+    RecurringJobSpec, Replica, ReplicaSpec, Time, VolumeConfig, VolumeSpec, VolumeStatus, condition,
+};
+use addax_standalone::failover::Unusable;
+use addax_standalone::member::EtcdState;
+
+use super::report::{Cause, Count, Problem};
+use super::*;
+use crate::commands::control_plane::ControlNode;
+
+fn set(conditions: &mut Vec<Condition>, type_: &str, holds: bool, reason: &str) {
+    condition::set(conditions, type_, holds, reason, "the explanation", Timestamp::UNIX_EPOCH);
+}
+
+fn control_node(number: usize) -> ControlNode {
+    let server = format!("https://192.0.2.{number}:6443");
+    ControlNode {
+        name: Some(format!("n{number}")),
+        server,
+        etcd: Some(EtcdState::Voter),
+        is_ready: true,
+        problem: None,
+    }
+}
+
+/// A healthy cluster with the nodes `n0` to `n2`. Volume `vI` has the replica `vI-N` on the disk `d` of node `nN`.
+fn cluster(volumes: usize) -> Observed {
+    let mut observed = Observed { seconds_since_renewal: Some(1), ..Observed::default() };
+    for number in 0..3 {
+        let mut status = NodeStatus { version: "1.0.0".into(), ..NodeStatus::default() };
+        set(&mut status.conditions, "Ready", true, "Ready");
+        set(&mut status.disk_status.entry("d".into()).or_default().conditions, "Ready", true, "Ready");
+        observed.nodes.push(Node { status: Some(status), ..Node::new(&format!("n{number}"), NodeSpec::default()) });
+        observed.control_nodes.push(control_node(number));
+    }
+    for name in (0..volumes).map(|number| format!("v{number}")) {
+        let in_sync: Vec<String> = (0..3).map(|node| format!("{name}-{node}")).collect();
+        for (node, replica) in in_sync.iter().enumerate() {
+            let node_id = format!("n{node}");
+            let spec =
+                ReplicaSpec { volume_name: name.clone(), node_id, disk_id: "d".into(), ..ReplicaSpec::default() };
+            observed.replicas.push(Replica::new(replica, spec));
+        }
+        let config = Some(VolumeConfig { in_sync, ..VolumeConfig::default() });
+        let status =
+            VolumeStatus { robustness: Robustness::Healthy, uuid: name.clone(), config, ..VolumeStatus::default() };
+        observed.volumes.push(Volume { status: Some(status), ..Volume::new(&name, VolumeSpec::with_size(1 << 20)) });
+    }
+    observed
+}
+
+fn node(observed: &mut Observed, number: usize) -> &mut NodeStatus {
+    observed.nodes[number].status.as_mut().unwrap()
+}
+
+fn disk(observed: &mut Observed, number: usize) -> &mut DiskStatus {
+    node(observed, number).disk_status.get_mut("d").unwrap()
+}
+
+fn volume(observed: &mut Observed, number: usize) -> &mut VolumeStatus {
+    observed.volumes[number].status.as_mut().unwrap()
+}
+
+fn stop_api_server(observed: &mut Observed, number: usize, problem: fn(String) -> Unusable) {
+    observed.control_nodes[number].is_ready = false;
+    observed.control_nodes[number].problem = Some(problem("no response".into()));
+}
+
+fn causes(observed: &Observed) -> Vec<(Severity, Cause)> {
+    Report::of(observed).findings.iter().map(|finding| (finding.severity, finding.cause)).collect()
+}
+
+/// The number of volumes with each problem, for each finding.
+fn problems(observed: &Observed) -> Vec<Vec<(Problem, usize)>> {
+    let report = Report::of(observed);
+    let counts =
+        report.findings.iter().map(|finding| finding.volumes.iter().map(|(problem, set)| (*problem, set.count)));
+    counts.map(Iterator::collect).collect()
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings_even_while_volumes_are_created_and_erased() {
+    let mut observed = cluster(3);
+    *volume(&mut observed, 0) = VolumeStatus::default();
+    volume(&mut observed, 1).robustness = Robustness::Faulted;
+    observed.volumes[1].metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+    assert_eq!(causes(&observed), []);
+    assert!(render(&Report::of(&observed)).starts_with("The cluster is healthy.\n"));
+    let text = render(&Report::of(&Observed { not_checked: vec!["nodes".into()], ..Observed::default() }));
+    assert!(!text.contains("is healthy") && text.ends_with("nodes."), "{text}");
+}
+
+#[test]
+fn a_lost_node_is_one_finding_for_its_api_server_its_disks_and_ten_thousand_volumes() {
+    let mut observed = cluster(10_000);
+    set(&mut node(&mut observed, 1).conditions, "Ready", false, "ManagerDown");
+    set(&mut node(&mut observed, 1).conditions, "StorageReachable", false, "Unreachable");
+    set(&mut disk(&mut observed, 1).conditions, "Ready", false, "DeviceMissing");
+    stop_api_server(&mut observed, 1, Unusable::Unreachable);
+    for number in 0..10_000 {
+        volume(&mut observed, number).robustness = Robustness::Degraded;
+        set(&mut volume(&mut observed, number).conditions, "Scheduled", false, "Unschedulable");
+    }
+    let report = Report::of(&observed);
+    let expected = "\
+The cluster needs attention.
+  API servers  2 of 3 ready
+  Nodes        2 of 3 ready
+  Disks        2 of 3 ready
+  Volumes      0 of 10000 healthy
+Warning: Node n1 is down: the explanation.
+  Its API server is affected too. 2 of 3 control nodes work, and the control plane needs 2.
+  10000 volumes are degraded because of it: v0, v1, v2 and 9997 more.
+  Next: Start the machine, and run `addax up` on it. If it is permanently lost, run `addax node rm n1`.";
+    assert_eq!(render(&report), expected);
+    assert!(serde_json::to_string(&report).unwrap().len() < 1000);
+}
+
+#[test]
+fn a_faulted_volume_is_attributed_only_to_its_in_sync_replicas() {
+    let mut observed = cluster(1);
+    set(&mut node(&mut observed, 0).conditions, "Ready", false, "AgentDown");
+    set(&mut disk(&mut observed, 2).conditions, "Ready", false, "DeviceFailed");
+    volume(&mut observed, 0).robustness = Robustness::Faulted;
+    volume(&mut observed, 0).config.as_mut().unwrap().in_sync = vec!["v0-2".into()];
+    assert_eq!(causes(&observed), [(Severity::Critical, Cause::DiskUnusable), (Severity::Warning, Cause::NodeDown)]);
+    assert_eq!(problems(&observed), [vec![(Problem::Faulted, 1)], vec![]]);
+    assert!(!render(&Report::of(&observed)).contains("node rm"), "a node whose manager runs is not lost");
+}
+
+#[test]
+fn a_nearly_full_disk_explains_only_the_replicas_that_ran_out_of_space() {
+    let mut observed = cluster(2);
+    set(&mut disk(&mut observed, 0).conditions, "LowSpace", true, "LowSpace");
+    for number in 0..2 {
+        volume(&mut observed, number).robustness = Robustness::Degraded;
+        volume(&mut observed, number).config.as_mut().unwrap().in_sync.remove(0);
+    }
+    observed.replicas[0].spec.last_failure = Some(ReplicaFailure { out_of_space: true, ..ReplicaFailure::default() });
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::DiskNearlyFull), (Severity::Warning, Cause::Volumes)]);
+    assert_eq!(problems(&observed), [[(Problem::Degraded, 1)]; 2]);
+}
+
+#[test]
+fn each_fault_of_a_node_or_of_the_control_plane_is_one_finding() {
+    use Severity::{Critical, Ok, Warning};
+    let cases: [(fn(&mut Observed), Severity, Cause); 11] = [
+        (|o| set(&mut node(o, 0).conditions, "StorageReachable", false, "Lost"), Warning, Cause::NodeIsolated),
+        (|o| set(&mut disk(o, 0).conditions, "Ready", false, "DataPlaneDown"), Warning, Cause::DataPlaneDown),
+        (|o| set(&mut disk(o, 0).conditions, "Ready", false, "Released"), Ok, Cause::DiskUnusable),
+        (|o| o.nodes[0].status = None, Warning, Cause::NodeDown),
+        (|o| node(o, 0).version = "1.1.0".into(), Ok, Cause::MixedVersions),
+        (|o| o.seconds_since_renewal = Some(600), Critical, Cause::NoManager),
+        (|o| stop_api_server(o, 0, Unusable::NotReady), Warning, Cause::ApiServerDown),
+        (|o| o.control_nodes[2].etcd = Some(EtcdState::Learner), Warning, Cause::NotAVoter),
+        (|o| o.control_nodes.truncate(2), Warning, Cause::ControlNodeCount),
+        (|o| o.control_nodes.push(control_node(3)), Ok, Cause::ControlNodeCount),
+        (|o| (0..3).for_each(|number| stop_api_server(o, number, Unusable::Unreachable)), Critical, Cause::NoApiServer),
+    ];
+    for (fault, severity, cause) in cases {
+        let mut observed = cluster(1);
+        fault(&mut observed);
+        assert_eq!(causes(&observed), [(severity, cause)]);
+        assert_eq!(Report::of(&observed).health, severity);
+    }
+}
+
+#[test]
+fn one_control_node_is_a_note_only_if_there_are_other_machines() {
+    let mut observed = cluster(1);
+    observed.control_nodes.truncate(1);
+    assert_eq!(causes(&observed), []);
+    observed.has_other_machines = true;
+    assert_eq!(causes(&observed), [(Severity::Ok, Cause::ControlNodeCount)]);
+}
+
+#[test]
+fn a_lost_quorum_hides_everything_else_and_recovery_is_the_last_resort() {
+    let mut observed = cluster(1);
+    volume(&mut observed, 0).robustness = Robustness::Faulted;
+    stop_api_server(&mut observed, 0, Unusable::NotReady);
+    (1..3).for_each(|number| stop_api_server(&mut observed, number, Unusable::Unreachable));
+    assert_eq!(causes(&observed), [(Severity::Critical, Cause::NoQuorum)]);
+    let report = Report::of(&observed);
+    assert_eq!(report.volumes, Count::default());
+    let next = &report.findings[0].next;
+    assert!(next.find("addax up").unwrap() < next.find("control-plane recover").unwrap());
+    observed.is_kubernetes = true;
+    assert!(!render(&Report::of(&observed)).contains("`addax"));
+}
+
+#[test]
+fn volumes_without_a_known_cause_are_grouped_by_problem_on_one_screen() {
+    let faults: [(fn(&mut VolumeStatus), Robustness, Problem); 9] = [
+        (|_| (), Robustness::Faulted, Problem::Faulted),
+        (|v| set(&mut v.conditions, "RecoveryHold", true, "Stale"), Robustness::Unknown, Problem::RecoveryHold),
+        (|_| (), Robustness::Unknown, Problem::Unknown),
+        (|v| set(&mut v.conditions, "Intact", false, "Corrupted"), Robustness::Healthy, Problem::Corrupted),
+        (|v| set(&mut v.conditions, "Accessible", false, "HostDenied"), Robustness::Healthy, Problem::HostDenied),
+        (|v| set(&mut v.conditions, "Scheduled", false, "Unschedulable"), Robustness::Degraded, Problem::Unschedulable),
+        (|_| (), Robustness::Degraded, Problem::Degraded),
+        (|v| set(&mut v.conditions, "Rebuilding", true, "Rebuilding"), Robustness::Degraded, Problem::Rebuilding),
+        (|v| v.in_use = true, Robustness::Healthy, Problem::DeletionPending),
+    ];
+    let mut observed = cluster(90);
+    for (number, (fault, robustness, problem)) in faults.iter().cycle().take(90).enumerate() {
+        fault(volume(&mut observed, number));
+        volume(&mut observed, number).robustness = *robustness;
+        observed.volumes[number].metadata.deletion_timestamp =
+            (*problem == Problem::DeletionPending).then_some(Time(Timestamp::UNIX_EPOCH));
+    }
+    assert_eq!(problems(&observed), faults.map(|(_, _, problem)| vec![(problem, 10)]));
+    let text = render(&Report::of(&observed));
+    assert!(text.lines().count() <= 24 && text.ends_with("lists all 9 findings."), "{text}");
+}
+
+#[test]
+fn only_orphans_of_missing_volumes_are_offered_for_adoption() {
+    let orphan = |name: &str, uuid: &str| {
+        let label = Some(ReplicaLabel { volume_uuid: uuid.into(), ..ReplicaLabel::default() });
+        let spec = OrphanSpec { volume_name: name.into(), ..OrphanSpec::default() };
+        Orphan { status: Some(OrphanStatus { label, ..OrphanStatus::default() }), ..Orphan::new("orphan", spec) }
+    };
+    let mut observed = cluster(2);
+    observed.orphans = vec![orphan("v0", "v0"), orphan("v0", "")];
+    assert_eq!(causes(&observed), []);
+    observed.orphans.extend([orphan("lost", "a"), orphan("lost", "a"), orphan("v1", "earlier")]);
+    let message = &Report::of(&observed).findings[0].message;
+    assert_eq!(message, "2 volumes are on the disks without a Volume object: lost, v1.");
+}
+
+#[test]
+fn an_unavailable_backup_target_stands_for_the_jobs_that_use_it() {
+    let mut observed = cluster(2);
+    let mut job = RecurringJob::new("nightly", RecurringJobSpec::new(Task::Backup, "@daily"));
+    job.metadata.uid = Some("current".into());
+    observed.jobs.push(job);
+    for (number, uid) in ["current", "of a deleted job"].into_iter().enumerate() {
+        let run = JobRun { job: uid.into(), phase: JobPhase::Failed, ..JobRun::default() };
+        volume(&mut observed, number).recurring_jobs.insert("nightly".into(), run);
+    }
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::RecurringJobFailing)]);
+    assert_eq!(problems(&observed), [[(Problem::JobFailed, 1)]]);
+
+    let mut target = BackupTarget::new("default", BackupTargetSpec::new("vfs:///backups"));
+    set(&mut target.status.get_or_insert_default().conditions, "Available", false, "Failed");
+    observed.targets.push(target);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::BackupTargetUnavailable)]);
+    assert!(render(&Report::of(&observed)).contains("Recurring job nightly fails because of it."));
+}

@@ -1,0 +1,147 @@
+//! The loss of the only control node, of a quorum, and of a node's installation, as `docs/guide/plain-hosts.md` describes them.
+
+use std::path::PathBuf;
+
+use e2e::cluster::HOST;
+use e2e::netns::HOST_PLACE;
+use e2e::objects::wait;
+use e2e::plain_hosts::{Hosts, IPV4};
+use e2e::verify::Target;
+use serde_json::Value;
+
+fn options(node: u32) -> String {
+    format!("--address {IPV4}{node} --disk-size 1GiB")
+}
+
+/// Joins a machine with a token from the control node `admin`, as soon as no running node has its name.
+fn join(hosts: &Hosts, admin: u32, node: u32, options: &str) {
+    let token = wait(|| hosts.run(admin, &format!("join-token node-{node}")), Result::is_ok).unwrap();
+    hosts.run(node, &format!("join {token} {options}")).unwrap();
+}
+
+fn with_one_control_node() -> Hosts {
+    let hosts = Hosts::new().unwrap();
+    hosts.run(1, &format!("up {}", options(1))).unwrap();
+    [2, 3].into_iter().for_each(|node| join(&hosts, 1, node, &options(node)));
+    hosts
+}
+
+/// The status of the volume in the cluster of the control node `admin`.
+fn status(hosts: &Hosts, admin: u32) -> Value {
+    let text = hosts.run(admin, "volume show data -o json").unwrap_or_default();
+    serde_json::from_str::<Value>(&text).unwrap_or_default()[0]["status"].clone()
+}
+
+/// Waits until `node` serves the volume, and returns it with the host keys that the machine `admin` has.
+fn served_by(hosts: &Hosts, admin: u32, node: u32) -> Target {
+    let is_served = |status: &Value| status["state"] == "attached" && status["currentNodeID"] == format!("node-{node}");
+    let status = wait(|| status(hosts, admin), is_served);
+    Target {
+        address: format!("{IPV4}{node}:{}", status["endpoint"]["trsvcid"]),
+        nqn: "nqn.2026-11.io.addax:volume:data".to_owned(),
+        volume: "data".to_owned(),
+        namespace: Some(hosts.net.file(HOST_PLACE)),
+        cluster_dir: Some(hosts.dir(admin)),
+    }
+}
+
+fn attach(hosts: &Hosts, admin: u32, node: u32) -> Target {
+    let line = format!("volume attach data --node node-{node} --host-nqn {HOST} --failover --timeout 120");
+    hosts.run(admin, &line).unwrap();
+    served_by(hosts, admin, node)
+}
+
+/// Creates the volume with three replicas, writes to it on node 1, and returns the write log.
+fn write(hosts: &Hosts, admin: u32) -> PathBuf {
+    hosts.run(admin, "volume create data --size 16MiB --replicas 3 --timeout 120").unwrap();
+    let target = attach(hosts, admin, 1);
+    hosts.wait_healthy(3);
+    let log = hosts.dir(0).with_file_name("writes");
+    target.keep_busy(&log).unwrap().end().unwrap();
+    log
+}
+
+#[test]
+fn the_volumes_are_adopted_after_the_only_control_node_is_lost() {
+    let hosts = with_one_control_node();
+    let file = hosts.dir(0).with_file_name("ssd");
+    hosts.run(1, &format!("disk create node-3 ssd --file {} --size 1GiB", file.display())).unwrap();
+    hosts.run(1, "disk disable node-3 disk-1").unwrap();
+    hosts.run(1, "volume create strict --size 16MiB --replicas 3 --min-in-sync 2 --timeout 120").unwrap();
+    let log = write(&hosts, 1);
+    hosts.wipe(1).unwrap();
+
+    hosts.run(2, "control-plane recover --yes").unwrap();
+    let adopt = "volume adopt --all --lost-node node-1";
+    hosts.fails(2, &format!("{adopt} --yes-i-lose-writes node-1"), "have not joined: node-3");
+    join(&hosts, 2, 3, "");
+    // Only the volume that provably has all its writes is adopted without a confirmation.
+    hosts.fails(2, adopt, "volume data was not adopted");
+    hosts.run(2, "volume show strict").unwrap();
+    hosts.fails(2, "volume show data", "data");
+    hosts.run(2, &format!("{adopt} --yes-i-lose-writes node-1")).unwrap();
+    attach(&hosts, 2, 2).check(&log, &[]).unwrap();
+    assert_eq!(status(&hosts, 2)["config"]["inSync"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn the_volumes_are_recovered_after_the_quorum_is_lost() {
+    let hosts = Hosts::new().unwrap();
+    hosts.start_control_nodes(IPV4).unwrap();
+    hosts.run(3, "volume create unused --size 16MiB --replicas 3 --timeout 120").unwrap();
+    let log = write(&hosts, 3);
+    [2, 1].into_iter().for_each(|node| hosts.kill(node));
+
+    hosts.run(3, "control-plane recover --yes").unwrap();
+    // One lost node is removed before the recovery of the volumes, and the other one after it.
+    let is_running = |error: &anyhow::Error| error.to_string().contains("its manager is running");
+    wait(|| hosts.run(3, "node rm node-1 --yes"), |removed| !removed.as_ref().is_err_and(is_running)).unwrap();
+    hosts.run(3, "volume recover --all --lost-node node-1,node-2 --yes-i-lose-writes node-1,node-2").unwrap();
+    let target = served_by(&hosts, 3, 3);
+    target.check(&log, &[]).unwrap();
+    hosts.run(3, "node rm node-2 --yes-i-lose-data node-2").unwrap();
+
+    // The old control nodes have a quorum among themselves, but neither serve it nor disturb the recovered cluster.
+    let epoch = status(&hosts, 3)["config"]["epoch"].clone();
+    let load = target.keep_busy(&log).unwrap();
+    for node in [1, 2] {
+        hosts.fails(node, "up", "this control node was revoked");
+    }
+    for node in [1, 2] {
+        let log = hosts.dir(node).join("log/apiserver.log");
+        let text = wait(|| std::fs::read_to_string(&log).unwrap(), |text| text.contains("does not start"));
+        assert!(!text.split_once("does not start").unwrap().1.contains("API server listens"), "{text}");
+        hosts.fails(node, "volume ls", "was revoked");
+    }
+    [1, 2].into_iter().for_each(|node| drop(hosts.run(node, "down").unwrap()));
+    [1, 2].into_iter().for_each(|node| join(&hosts, 3, node, ""));
+    hosts.wait_healthy(3);
+    load.end().unwrap();
+    target.check(&log, &[]).unwrap();
+    assert_eq!(status(&hosts, 3)["config"]["epoch"], epoch);
+}
+
+#[test]
+fn a_reinstalled_node_rejoins_with_its_disks() {
+    let hosts = with_one_control_node();
+    let file = hosts.dir(0).with_file_name("ssd");
+    hosts.run(1, &format!("disk create node-3 ssd --file {} --size 1GiB", file.display())).unwrap();
+    hosts.run(1, "disk disable node-3 disk-1").unwrap();
+    let log = write(&hosts, 1);
+    let replicas = status(&hosts, 1)["config"]["inSync"].clone();
+    hosts.kill(3);
+    std::fs::remove_dir_all(hosts.dir(3)).unwrap();
+    let target = served_by(&hosts, 1, 1);
+    target.keep_busy(&log).unwrap().end().unwrap();
+
+    join(&hosts, 1, 3, &options(3));
+    hosts.wait_healthy(3);
+    assert_eq!(status(&hosts, 1)["config"]["inSync"], replicas);
+    target.check(&log, &[]).unwrap();
+
+    // The default disk was in the directory. It is not replaced silently, because its file may only be unmounted.
+    let default = hosts.dir(3).join("nodes/node-3/disks/disk-1");
+    assert!(!default.exists());
+    hosts.run(1, "disk remove node-3 disk-1").unwrap();
+    hosts.run(1, &format!("disk create node-3 disk-1 --file {} --size 1GiB", default.display())).unwrap();
+}
