@@ -2,7 +2,11 @@
 
 use serde_json::Value;
 
-use crate::{error::ApiError, store::OBJECT_BYTES_MAX};
+use crate::{
+    apply::{DEPTH_MAX, check_bounds},
+    error::ApiError,
+    store::OBJECT_BYTES_MAX,
+};
 
 /// A parsed patch.
 #[derive(Debug, Clone)]
@@ -51,12 +55,23 @@ impl Patch {
     }
 }
 
-/// Applies one operation at a time to bound the total size of `copy` operations, each of which can double the object.
+/// Applies one operation at a time, because each `copy` can double the size of the object, and each `copy` or `move` its
+/// depth. A value that is too deep overflows the stack when it is cloned or dropped.
 fn apply_json(object: &mut Value, patch: &json_patch::Patch) -> Result<(), ApiError> {
+    use json_patch::{CopyOperation, MoveOperation, PatchOperation};
     let mut copied_bytes = 0;
     for operation in &patch.0 {
-        if let json_patch::PatchOperation::Copy(copy) = operation {
-            copied_bytes += object.pointer(copy.from.as_str()).map_or(0, |value| value.to_string().len());
+        let levels = operation.path().count();
+        if levels > DEPTH_MAX {
+            let message = format!("a path of the JSON patch has {levels} levels; allowed are {DEPTH_MAX}");
+            return Err(ApiError::bad_request(message));
+        }
+        if let PatchOperation::Copy(CopyOperation { from, .. }) | PatchOperation::Move(MoveOperation { from, .. }) =
+            operation
+            && let Some(source) = object.pointer(from.as_str())
+        {
+            check_bounds(source)?;
+            copied_bytes += source.to_string().len();
             if copied_bytes > OBJECT_BYTES_MAX {
                 let message = format!("the JSON patch copies {copied_bytes} bytes; allowed are {OBJECT_BYTES_MAX}");
                 return Err(ApiError::new(413, "RequestEntityTooLarge", message));
@@ -124,6 +139,25 @@ mod tests {
         let body = json!(vec![double; 64]).to_string();
         let patch = Patch::parse("application/json-patch+json", body.as_bytes(), false).unwrap();
         assert_eq!(patch.apply(&json!({"a": ["0123456789abcdef"]})).unwrap_err().code(), 413);
+    }
+
+    #[test]
+    fn neither_copies_nor_moves_make_an_object_too_deep() {
+        let nested = |levels| (0..levels).fold(json!({}), |inner, _| json!({"a": inner}));
+        let add = |path: &str, levels| json!({"op": "add", "path": path, "value": nested(levels)});
+        let bottom = |root: &str, levels| format!("{root}{}", "/a".repeat(levels));
+        let doubling = (0..9).map(|round| json!({"op": "copy", "from": "/x", "path": bottom("/x", 100 << round)}));
+        let wrap = [
+            add("/y", 8),
+            json!({"op": "move", "from": "/x", "path": bottom("/y", 8)}),
+            json!({"op": "move", "from": "/y", "path": "/x"}),
+        ];
+        let stacking = wrap.iter().cycle().take(9000).cloned();
+        for operations in [doubling.collect::<Vec<_>>(), stacking.collect()] {
+            let body = json!([vec![add("/x", 100)], operations].concat()).to_string();
+            let patch = Patch::parse("application/json-patch+json", body.as_bytes(), false).unwrap();
+            assert_eq!(patch.apply(&json!({})).unwrap_err().code(), 400);
+        }
     }
 
     #[test]

@@ -122,10 +122,19 @@ async fn node_exists(client: &Client, node: &str) -> Result<bool> {
 /// Returns whether the node of a Member is running. Fails if a join under its name would replace a working control node.
 async fn check_running(client: &Client, member: &Member) -> Result<bool> {
     let name = member.short_name();
-    if member.spec.role != Role::Node || member.spec.public_key.is_empty() {
+    if member.spec.role != Role::Node {
         return Ok(false);
     }
-    let status = api::<Node>(client).get_opt(name).await.map_err(api_error)?.and_then(|node| node.status);
+    let node = api::<Node>(client).get_opt(name).await.map_err(api_error)?;
+    // The disks in that object are those of a predecessor, which may have been compromised.
+    ensure!(
+        node.as_ref().is_none_or(|node| node.metadata.deletion_timestamp.is_none()),
+        "the removal of an earlier node {name} is incomplete; run `addax node rm {name}` first"
+    );
+    if member.spec.public_key.is_empty() {
+        return Ok(false);
+    }
+    let status = node.and_then(|node| node.status);
     let ready = status.as_ref().and_then(|status| addax_api::condition::get(&status.conditions, CONDITION_READY));
     let is_running = ready.is_some_and(|ready| ready.reason != NodeReason::ManagerDown);
     if member.spec.control_plane.is_some() {

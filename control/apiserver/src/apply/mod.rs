@@ -29,7 +29,7 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Maximum nesting depth of an object. `managedFields` repeats the structure a few levels deeper, and the store must
 /// still be able to parse it.
-const DEPTH_MAX: usize = 100;
+pub(crate) const DEPTH_MAX: usize = 100;
 /// Maximum total size in bytes of an object's field paths in memory.
 const PATH_BYTES_MAX: usize = 64 << 20;
 

@@ -32,6 +32,9 @@ use crate::{
 /// Longest duration of a watch that a client can ask for.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// Maximum length of the name of a field manager, as in Kubernetes.
+const FIELD_MANAGER_BYTES_MAX: usize = 128;
+
 /// A parsed request for an object or a collection.
 struct Call {
     /// The API, with the rights of the client once the request is authorized.
@@ -439,6 +442,11 @@ fn write_options(call: &Call) -> Result<WriteOptions<'_>, ApiError> {
         }
     };
     let field_manager = call.query.text("fieldManager");
+    if field_manager.len() > FIELD_MANAGER_BYTES_MAX {
+        let detail = format!("may not be more than {FIELD_MANAGER_BYTES_MAX} bytes");
+        let cause = Cause::invalid("fieldManager", &json!(field_manager.len()), &detail);
+        return Err(ApiError::invalid(call.kind.about_kind(call.name()), vec![cause]));
+    }
     Ok(WriteOptions { field_manager, dry_run: parse_dry_run(&[call.query.text("dryRun")])?, field_validation })
 }
 

@@ -73,6 +73,9 @@ pub enum NodeCommand {
         name: String,
         #[command(flatten)]
         confirmation: removal::Confirmation,
+        /// Revoke and remove the node even if it is running, because it is compromised. Not available with Kubernetes.
+        #[arg(long)]
+        force: bool,
         /// Maximum time to wait for the deletion of its replicas, in seconds.
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
@@ -95,8 +98,9 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
             disk::wait_status_updated(&cx.client, &name, None).await;
             cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
-        NodeCommand::Rm { name, confirmation, timeout } => {
-            removal::node(cx, &name, confirmation, Duration::from_secs(timeout), false).await
+        NodeCommand::Rm { name, confirmation, force, timeout } => {
+            let cause = if force { removal::Cause::Untrusted } else { removal::Cause::Lost };
+            removal::node(cx, &name, confirmation, Duration::from_secs(timeout), cause).await
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
             evict(cx, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
@@ -141,7 +145,7 @@ pub async fn remove_stopped(cx: &Context, name: &str) -> Result<()> {
         (ready.reason == NodeReason::ManagerDown).then_some(())
     })
     .await?;
-    removal::node(cx, name, removal::Confirmation::IF_SAFE, LIMIT, true).await
+    removal::node(cx, name, removal::Confirmation::IF_SAFE, LIMIT, removal::Cause::Leaving).await
 }
 
 fn condition(node: &Node, type_: &str) -> String {

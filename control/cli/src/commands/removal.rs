@@ -151,17 +151,26 @@ impl Removal {
     }
 }
 
-/// Removes a node that is permanently lost, or that `is_leaving`. The latter needs its own rights until the end, so its
-/// caller revokes it.
-pub(super) async fn node(
-    cx: &Context,
-    name: &str,
-    given: Confirmation,
-    limit: Duration,
-    is_leaving: bool,
-) -> Result<()> {
+/// Why a node is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// It is permanently lost.
+    Lost,
+    /// It is not trusted, and may still be running.
+    Untrusted,
+    /// It is leaving. It needs its own rights until the end, so the caller revokes it.
+    Leaving,
+}
+
+/// Removes a node.
+pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: Duration, cause: Cause) -> Result<()> {
     let client = &cx.client;
     addax_standalone::join::check_removable(client, name).await?;
+    let has_members = member::is_served(client).await;
+    ensure!(
+        has_members || cause != Cause::Untrusted,
+        "--force works only without Kubernetes; delete the Kubernetes Node {name} and its pods, and run this command without it"
+    );
     let removal = Removal::of(client, name, None).await?;
     match removal.observed.nodes.get(name) {
         // A node that has not completed its join has only a Member.
@@ -170,24 +179,30 @@ pub(super) async fn node(
             return members::revoke_keys_of_node(client, name).await;
         }
         None => {}
+        // A compromised node can always appear to be running.
+        Some(_) if cause == Cause::Untrusted => {}
         Some(node) => {
             let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
             ensure!(
                 ready.is_none_or(|ready| ready.reason == NodeReason::ManagerDown),
                 "node {name} was not removed because its manager is running, or stopped only seconds ago; move its replicas \
-                 with `addax node evict {name}`, stop Addax on it, and run this command again"
+                 with `addax node evict {name}`, stop Addax on it, and run this command again{}",
+                if has_members { ". To revoke a compromised node at once, pass --force" } else { "" }
             );
         }
     }
     removal.print(cx.format)?;
     removal.confirm("node", name, given)?;
-    if !is_leaving && member::is_served(client).await {
+    let is_revoked = has_members && cause != Cause::Leaving;
+    if is_revoked {
         member::revoke(client, Role::Node, name).await?;
-        members::revoke_keys_of_node(client, name).await?;
     }
     let awaited = removal.delete_replicas(client).await?;
-    ignore_not_found(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;
-    ignore_not_found(api::<Lease>(client).delete(name, &DeleteParams::default()).await)?;
+    purge::<Node>(client, name, is_revoked).await?;
+    purge::<Lease>(client, name, is_revoked).await?;
+    if is_revoked {
+        members::revoke_keys_of_node(client, name).await?;
+    }
     removal.stranded().iter().for_each(|advice| eprintln!("{advice}"));
     if removal.losses.iter().any(|loss| removal.is_held(loss)) {
         eprintln!("volumes stay in recovery hold until you run `addax volume recover --all --lost-node {name}`");
@@ -213,6 +228,18 @@ pub(super) async fn node(
         waited.map_err(|error| {
             with_reason(error, Some(&why)).context(format!("node {name} was removed, but not all its replicas"))
         })?;
+    }
+    Ok(())
+}
+
+/// Deletes an object of a node. The finalizers of a revoked node are ignored, because its successor would otherwise inherit
+/// the object, and format the disks in it.
+async fn purge<K: super::Object>(client: &Client, name: &str, is_revoked: bool) -> Result<()> {
+    let objects = api::<K>(client);
+    ignore_not_found(objects.delete(name, &DeleteParams::default()).await)?;
+    if is_revoked {
+        let patch = Patch::Merge(json!({"metadata": {"finalizers": null}}));
+        ignore_not_found(objects.patch(name, &PatchParams::default(), &patch).await)?;
     }
     Ok(())
 }

@@ -32,6 +32,9 @@ const NQN_PREFIX: &str = "nqn.2026-11.io.addax:client:";
 /// The start of the NQN that stands in for a host while `addax connect` readmits it. The host's own NQN follows.
 pub const PLACEHOLDER_PREFIX: &str = "nqn.2026-11.io.addax:detaching:";
 
+/// Size of `managedFields` beyond which a client may not enlarge it, because the entries outlive its grant.
+const OWNER_BYTES_MAX: usize = 32 << 10;
+
 const NOT_GRANTED: &str = "it was not granted; an administrator grants a volume with `addax client grant`";
 const DENIED: &str = "a client may only see and connect the volumes that it was granted";
 const ONLY_OWN: &str = "a client may change only its own ticket and its own device";
@@ -92,7 +95,7 @@ pub(super) fn authorize(api: &Api, client: &Member, request: &RequestInfo) -> Re
     let is_granted = || grant_for(api, client, resource, name).map(drop).ok_or(NOT_GRANTED);
     match (group.as_str(), resource.as_str()) {
         _ if !request.subresource.is_empty() => Err(DENIED),
-        _ if is_secret(group, resource) && is_read(request) => is_granted(),
+        _ if is_secret(group, resource) && is_read(request) => is_granted().or(Err(DENIED)),
         (addax_api::GROUP, "nodes") if is_read(request) => Ok(()),
         (addax_api::GROUP, "volumes" | "engines" | "volumeattachments") if is_read(request) => {
             if name.is_empty() {
@@ -152,6 +155,10 @@ pub(super) fn admit(api: &Api, client: &Member, kind: &Kind, old: &Value, new: &
     let grant = grant_of(api, client, &kind.plural, old).ok_or(NOT_GRANTED)?;
     if user_metadata(old) != user_metadata(new) || old["status"] != new["status"] {
         return Err(ONLY_OWN);
+    }
+    let owner_bytes = |object: &Value| object["metadata"]["managedFields"].to_string().len();
+    if owner_bytes(new) > owner_bytes(old).max(OWNER_BYTES_MAX) {
+        return Err("a client may not add further field managers");
     }
     let spec = |object: &Value| VolumeAttachmentSpec::deserialize(&object["spec"]).map_err(|_| ONLY_OWN);
     let old = spec(old)?;

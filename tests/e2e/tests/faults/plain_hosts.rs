@@ -143,3 +143,25 @@ fn with_control_over_ipv4_and_data_over_ipv6() {
 fn with_control_over_ipv6_and_data_over_ipv4() {
     nodes_join_survive_restarts_and_leave(IPV6, IPV4);
 }
+
+#[test]
+fn a_running_node_is_removed_by_force_and_leaves_nothing_to_its_successor() {
+    let hosts = Hosts::new().unwrap();
+    let options = |node| format!("--address {IPV4}{node} --disk-size 1GiB");
+    let join = |node| hosts.run(node, &format!("join {} {}", hosts.run(1, "join-token other").unwrap(), options(node)));
+    hosts.run(1, &format!("up {}", options(1))).unwrap();
+    join(2).unwrap();
+    let patch = r#"{"metadata": {"finalizers": ["example.com/x"]}, "spec": {"zone": "forged"}}"#;
+    let mut kubectl = e2e::netns::command_in(Some(&hosts.net.file("node-2")), "kubectl".as_ref());
+    kubectl.arg("--kubeconfig").arg(hosts.dir(2).join("kubeconfig"));
+    assert!(
+        kubectl.args(["patch", "nodes.addax.io", "other", "--type=merge", "-p", patch]).status().unwrap().success()
+    );
+
+    hosts.fails(1, "node rm other --yes", "pass --force");
+    hosts.run(1, "node rm other --yes --force").unwrap();
+    hosts.fails(2, "volume ls", "was revoked");
+    assert!(!hosts.run(1, "node ls").unwrap().contains("other"));
+    join(3).unwrap();
+    assert!(!hosts.run(1, "node ls").unwrap().contains("forged"));
+}
