@@ -43,8 +43,11 @@ spec:
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
     # The spec determines which URL an agent downloads, and which contents it accepts.
-    - message: a node may not change the spec of a BackingImage
-      expression: variables.resource != 'addax.io/backingimages' || oldObject != null && object.spec == oldObject.spec
+    - message: a node may not change the spec of a BackingImage, except to set its sector size
+      expression: >-
+        variables.resource != 'addax.io/backingimages' || oldObject != null &&
+        dyn(oldObject.spec).all(field, field in dyn(object.spec) && dyn(object.spec)[field] == dyn(oldObject.spec)[field]) &&
+        dyn(object.spec).all(field, field == 'sectorSize' || field in dyn(oldObject.spec))
     # A shorter retention would make the backup controller delete backups.
     - message: a node may not change the spec of a RecurringJob
       expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec

@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* Several processes may rotate the same log: a file lock lets only one of them do it.
 //!
-//! *Failures.* A line that is written between the copy and the truncation is lost. A log is truncated even if it cannot be
+//! *Failures.* A line that is written between copying and truncating is lost. A log is truncated even if it cannot be
 //! copied, because the usual cause is a full file system.
 
 use std::fs::{self, File, TryLockError};

@@ -111,13 +111,25 @@ pub(super) fn admit(node: &str, kind: &Kind, old: &Value, new: &Value) -> Result
             name == node || (!old.is_null() && keeps_disks(&old["spec"]["disks"], &new["spec"]["disks"])),
             "a node may not register another node, or add or redefine a disk of another node",
         ),
-        // These specs name a binary to run, a URL to download, and the backups to delete.
-        "engineimages" | "backingimages" | "recurringjobs" => {
-            (old["spec"] == new["spec"], "a node may not change the spec of this kind")
-        }
+        // The spec determines which URL an agent downloads, and which contents it accepts.
+        "backingimages" => (
+            sets_only_sector_size(&old["spec"], &new["spec"]),
+            "a node may not change the spec of a BackingImage, except to set its sector size",
+        ),
+        // These specs name a binary to run and the backups to delete.
+        "engineimages" | "recurringjobs" => (old["spec"] == new["spec"], "a node may not change the spec of this kind"),
         _ => return Ok(()),
     };
     is_allowed.then_some(()).ok_or(rule)
+}
+
+/// Whether two specs of a BackingImage are equal, apart from a sector size that only `new` has.
+fn sets_only_sector_size(old: &Value, new: &Value) -> bool {
+    let mut rest = new.clone();
+    if let Some(fields) = rest.as_object_mut() {
+        fields.remove("sectorSize");
+    }
+    old == new || *old == rest
 }
 
 /// Whether every disk in `new` is in `old`, at the same location and with no further permission to format it.

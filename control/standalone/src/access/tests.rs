@@ -160,6 +160,8 @@ no   yes  no    PATCH recurringjobs/daily/status {status: {ownerID: node-2}}
 no   no   no    PUT recurringjobs/daily/status {status: {ownerID: node-2}}
 no   no   no    PATCH recurringjobs/daily {spec: {retain: 1}}
 no   no   no    PATCH backingimages/base {spec: {allowLocalAddresses: true}}
+no   yes  no    PATCH backingimages/base {spec: {sectorSize: 512}}
+no   no   no    PATCH backingimages/base {spec: {sectorSize: 512, minNumberOfCopies: 3}}
 no   no   no    POST backingimages {metadata: {name: new}, spec: {source: {url: "http://example.org/a"}}}
 no   no   no    APPLY backingimages/new {spec: {source: {url: "http://example.org/a"}}}
 no   no   no    APPLY engineimages/new {spec: {binary: /tmp/addax-engine, sha256: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa}}

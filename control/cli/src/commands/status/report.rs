@@ -241,7 +241,7 @@ impl Report {
     /// Examines the observed objects.
     pub fn of(observed: &Observed) -> Self {
         let outage = outage(observed);
-        // During an outage, nobody updates the objects, so they prove nothing.
+        // During an outage, no manager updates the objects, so they prove nothing.
         let is_current = outage.is_none();
         let mut findings = outage.map_or_else(|| findings(observed), |outage| vec![outage]);
         findings.sort_by_key(|finding| (std::cmp::Reverse(finding.severity), finding.cause));
