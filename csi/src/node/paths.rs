@@ -33,6 +33,34 @@ pub(super) fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath:
     (if can_go { wrong } else { Vec::new() }, right.is_empty())
 }
 
+/// The next step for a connection whose keys were rotated.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Renewal {
+    /// Create a second connection to the same address, with the new keys.
+    Duplicate,
+    /// Wait until that connection serves I/O.
+    Wait,
+    /// Delete the connection, because the second one has taken over.
+    Delete,
+    /// Write the new keys to the connection.
+    Rekey,
+}
+
+/// Decides how `one` of the `present` connections gets the current `keys`, or returns `None` if it has them.
+///
+/// A connection that serves I/O is replaced if possible. Linux takes its two keys in separate writes, and authenticates
+/// after each. The first attempt can therefore fail, and the kernel's error recovery can then block the device forever. A
+/// second connection that is rejected does no harm.
+pub(super) fn renewal(one: &Connection, present: &[Connection], keys: &HostKeys, multipath: bool) -> Option<Renewal> {
+    let second = present.iter().find(|other| other.to == one.to && other.keys == *keys);
+    (one.keys != *keys).then_some(match second {
+        Some(second) if second.serves => Renewal::Delete,
+        _ if !one.serves || !multipath => Renewal::Rekey,
+        Some(_) => Renewal::Wait,
+        None => Renewal::Duplicate,
+    })
+}
+
 fn invalid(volume: &str, field: &str, value: &str, allowed: &str) -> Status {
     Status::failed_precondition(format!(
         "status.endpoint.{field} of volume {volume} is {value:?}, which is not {allowed}; find out who wrote that status"
@@ -215,10 +243,21 @@ impl Steps {
         }
     }
 
-    /// Updates the keys that all connections will use when they reconnect.
-    pub(super) fn rekey(&self, keys: &HostKeys) -> Result<()> {
+    /// Takes one step towards connections that all have these keys, and returns whether they already had them.
+    pub(super) fn rekey(&self, keys: &HostKeys) -> Result<bool> {
         let all = self.host.connections()?;
-        let mut old = all.iter().filter(|one| one.keys.own.is_some() && one.keys != *keys);
-        old.try_for_each(|one| self.change(Change::Rekey { connection: &one.name, keys }))
+        let mut result = Ok(true);
+        for one in all.iter().filter(|one| one.keys.own.is_some()) {
+            let Some(step) = renewal(one, &all, keys, self.can.multipath) else { continue };
+            // The failure of one volume must not keep the keys from the others.
+            let outcome = match step {
+                Renewal::Duplicate => self.change(Change::Connect { to: &one.to, keys }),
+                Renewal::Wait => Ok(()),
+                Renewal::Delete => self.change(Change::Disconnect { connection: &one.name }),
+                Renewal::Rekey => self.change(Change::Rekey { connection: &one.name, keys }),
+            };
+            result = result.and(outcome).map(|()| false);
+        }
+        result
     }
 }

@@ -282,9 +282,13 @@ fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
     assert!(scene.machine.changes().ends_with(&["Connect".into(), "Disconnect".into()]));
     assert_eq!((health().as_str(), scene.machine.state().connections[0].to.trsvcid), ("", 2));
     let keys = HostKeys { own: Some(Key::new("second")), controller: None };
-    scene.steps.rekey(&keys).unwrap();
+    assert_eq!([(); 3].map(|()| scene.steps.rekey(&keys).unwrap()), [false, false, true]);
     assert_eq!(scene.machine.state().connections[0].keys, keys);
+    assert!(!scene.machine.changes().contains(&"Rekey".into()), "a connection that serves I/O must be replaced");
     lose();
+    let keys = HostKeys { own: Some(Key::new("third")), controller: None };
+    assert_eq!([(); 2].map(|()| scene.steps.rekey(&keys).unwrap()), [false, true]);
+    assert!(scene.machine.changes().ends_with(&["Rekey".into()]));
     scene.cluster.1.lock().unwrap().is_published = false;
     reconnect();
     assert!(scene.machine.state().connections.is_empty());

@@ -96,10 +96,13 @@ impl Plugin {
         loop {
             match logged("fetching host keys", self.keys.fetch(known.as_deref()).await) {
                 Some((version, keys)) if known.as_ref() != Some(&version) => {
-                    known = Some(version);
-                    logged("applying new host keys", self.blocking(move |steps| steps.rekey(&keys)).await);
+                    let applied = self.blocking(move |steps| steps.rekey(&keys)).await;
                     // The Secret is recreated after its Node was deleted, which deletes the registration too.
                     self.register_with_retries().await;
+                    match logged("applying new host keys", applied) {
+                        Some(true) => known = Some(version),
+                        _ => tokio::time::sleep(POLL_INTERVAL).await,
+                    }
                 }
                 Some(_) => {}
                 None => tokio::time::sleep(RETRY).await,

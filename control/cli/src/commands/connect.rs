@@ -477,8 +477,8 @@ fn endpoint_changes(client: &Client, name: &str) -> BoxStream<'static, ()> {
     changes.chain(stream::pending()).boxed()
 }
 
-/// Returns the record with rotated keys once the engine that serves the volume can be expected to have them. The kernel
-/// authenticates as soon as it gets new keys, and deletes the controller if the engine keeps rejecting them. The keys must
+/// Returns the record with rotated keys once the engine that serves the volume can be expected to have them. A kernel
+/// without multipath authenticates as soon as it gets new keys, and deletes the controller if they are rejected. The keys must
 /// therefore have been `seen` by the previous call, and the manager that delivers them must be running.
 async fn rotated(
     client: &Client,

@@ -116,6 +116,8 @@ impl Fabrics {
             "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
         options.extend(tls.then_some(",tls"));
+        let is_renewal = self.connections()?.iter().any(|one| one.to == *to && one.keys != *keys);
+        options.extend(is_renewal.then_some(",duplicate_connect"));
         named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
             Err(error) if tls && error.raw_os_error() == Some(nix::libc::ESRCH) => Err(io::Error::new(
@@ -134,7 +136,7 @@ impl Fabrics {
     pub fn disconnect(&self, controller: &str) -> io::Result<()> {
         let serving: Vec<_> = self.connections()?.into_iter().filter(|one| one.serves).collect();
         let own = serving.iter().find(|one| one.name == controller);
-        if own.is_some_and(|own| serving.iter().any(|other| other.name != own.name && other.to.nqn == own.to.nqn)) {
+        if own.is_some_and(|own| serving.iter().any(|other| other.to != own.to && other.to.nqn == own.to.nqn)) {
             // A deletion waits until outstanding commands time out. A reset moves them to the other path at once, but
             // then blocks on its own commands. It fails when the deletion interrupts it.
             let name = controller.to_owned();

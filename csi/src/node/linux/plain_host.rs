@@ -18,13 +18,17 @@ use nvme_auth::psk::Psk;
 use super::fabrics::{self, Fabrics};
 use super::{attribute, find_namespace};
 use crate::node::host::{Connection, HostKeys, Key, TransportId};
-use crate::node::paths;
+use crate::node::paths::{self, Renewal};
 
 /// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for the kernel to find the namespace of a new connection.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn has_multipath() -> bool {
+    attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y")
+}
 
 /// The NVMe-oF controllers of one host NQN.
 #[derive(Debug)]
@@ -44,14 +48,16 @@ impl PlainHost {
     /// Starts to delete the connections that `to` replaces, and returns whether the connection to `to` is missing.
     fn delete_obsolete(&self, volume: &str, to: &TransportId) -> io::Result<bool> {
         let present = self.connections(volume)?;
-        let has_multipath = attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y");
-        let (obsolete, is_missing) = paths::decide(&present, to, has_multipath);
-        for name in obsolete.into_iter().map(|one| one.name.clone()) {
-            // Deleting the controller of a lost node can take a minute, which must not delay the next failover.
-            let fabrics = self.0.clone();
-            std::thread::Builder::new().spawn(move || fabrics.disconnect(&name))?;
-        }
+        let (obsolete, is_missing) = paths::decide(&present, to, has_multipath());
+        obsolete.into_iter().try_for_each(|one| self.start_deletion(one))?;
         Ok(is_missing)
+    }
+
+    /// Deleting the controller of a lost node can take a minute, which must not delay the next failover.
+    fn start_deletion(&self, connection: &Connection) -> io::Result<()> {
+        let fabrics = self.0.clone();
+        let name = connection.name.clone();
+        std::thread::Builder::new().spawn(move || fabrics.disconnect(&name)).map(drop)
     }
 
     /// Adds the TLS key for a subsystem to the kernel's keyring. Its identity has version 0, which does not depend on the
@@ -79,7 +85,7 @@ impl PlainHost {
     }
 
     /// Takes one step towards a single connection to `endpoint`, which uses TLS if there is a `psk`. Returns the block device
-    /// once that connection serves I/O. An existing connection gets changed keys at once.
+    /// once that connection serves I/O. A connection with other keys is replaced.
     ///
     /// # Errors
     /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails. The kind is
@@ -116,18 +122,25 @@ impl PlainHost {
             }
             self.delete_obsolete(volume, &to)?;
         }
-        let Some(current) = self.connections(volume)?.into_iter().find(|one| one.to == to) else { return Ok(None) };
+        let present: Vec<_> = self.connections(volume)?.into_iter().filter(|one| one.to == to).collect();
+        let Some(current) = present.iter().max_by_key(|one| one.serves) else { return Ok(None) };
         // A process that was killed while it connected may have left the keys readable.
         self.0.hide_keys()?;
-        // The kernel deletes a controller whose keys are rejected, so a rotation cannot wait for the next reconnection. It
-        // accepts only those kinds of keys that the controller was created with.
-        let kinds = |keys: &HostKeys| [keys.own.is_some(), keys.controller.is_some()];
-        let must_rekey = current.keys != *keys && (!current.serves || kinds(&current.keys) == kinds(keys));
-        if must_rekey || !current.serves {
+        if present.iter().any(|one| !one.serves || one.keys != *keys) {
             install_psk()?;
         }
-        if must_rekey {
-            fabrics::rekey(&current.name, keys)?;
+        // The kernel deletes a controller whose keys are rejected, so a rotation cannot wait for the next reconnection.
+        for one in &present {
+            let renewed = match paths::renewal(one, &present, keys, has_multipath()) {
+                None | Some(Renewal::Wait) => Ok(()),
+                Some(Renewal::Duplicate) => self.0.connect(&to, keys, psk.is_some()),
+                Some(Renewal::Delete) => self.start_deletion(one),
+                Some(Renewal::Rekey) => fabrics::rekey(&one.name, keys),
+            };
+            match renewed {
+                Err(error) if one.serves => tracing::warn!(volume, %error, "cannot use the new keys yet; retrying"),
+                result => result?,
+            }
         }
         if current.serves && psk.is_some() && !fabrics::is_encrypted(&current.name) {
             let why = "TLS is required, but the existing connection does not use it; disconnect the volume, and connect it again";

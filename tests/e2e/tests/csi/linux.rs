@@ -323,14 +323,14 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     let writing = linux.guest.spawn(&[e2e::guest::NO_SIGPIPE, &writer].concat()).unwrap();
     let writes = || linux.run(&format!("date | timeout 120 dd of={at}/other conv=fsync"));
     assert_eq!(linux.run("stat -c %a /sys/class/nvme/*/dhchap*secret | sort -u").trim(), "600");
-    let keys = || linux.run("cat /sys/class/nvme/*/dhchap_secret");
+    let keys = || linux.run("cat /sys/class/nvme/*/dhchap_secret || true");
     let old = keys();
     assert!(old.starts_with("DHHC-1:"));
     linux.run("! nvme connect -t tcp -a 127.0.0.1 $(sed -n 's/.*trsvcid=\\([0-9]*\\).*/-s \\1/p' /sys/class/nvme/nvme0/address) -D \
                -n $(cat /sys/class/nvme/nvme0/subsysnqn) -q $(cat /sys/class/nvme/nvme0/hostnqn) -I $(cat /sys/class/nvme/nvme0/hostid)");
     let node = linux.plugin(1, "", "");
     of.cluster.cli(&["host-secret", "rotate", "addax-csi-node-1"]).unwrap();
-    wait(keys, |new| *new != old);
+    wait(keys, |new| new.lines().count() == 1 && *new != old);
     writes();
     LocalCluster::signal(&[of.cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
     writes();

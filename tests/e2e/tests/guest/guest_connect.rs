@@ -62,7 +62,8 @@ impl Client {
         self.run("cat /sys/class/nvme/*/dhchap_secret >/old-key");
         hosts.run(1, "join-token spare").unwrap();
         hosts.run(1, "node rm spare --yes").unwrap();
-        self.run("while cat /sys/class/nvme/*/dhchap_secret | cmp -s - /old-key; do sleep 1; done");
+        self.run("while grep -qsFf /old-key /sys/class/nvme/*/dhchap_secret; do sleep 1; done");
+        self.run("! dmesg | grep 'authentication failed'");
     }
 }
 
