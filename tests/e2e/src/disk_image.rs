@@ -15,8 +15,8 @@ use blobstore_format::image::{Image, Mode};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-/// Number of times that a disk is read again because its cluster maps changed meanwhile.
-const REREADS_MAX: usize = 5;
+/// Number of times that a disk is read again because its cluster maps or parents changed meanwhile.
+const REREADS_MAX: usize = 10;
 
 struct DiskFile {
     file: File,
@@ -61,8 +61,10 @@ pub fn store(path: &Path) -> Result<(String, String)> {
 /// # Errors
 /// When there is no lvstore, or an lvol cannot be read.
 pub fn lvols(path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    // A data plane frees duplicate clusters in the background, possibly after their map has been read.
-    let maps = |image: &Image<DiskFile>| Vec::from_iter(image.lvols().map(|lvol| format!("{:?}", lvol.map)));
+    // A data plane frees duplicate clusters in the background, possibly after their map has been read. Metadata is read
+    // before the journal, so an image can also combine an lvol's old parent with the map that only its new parent allows.
+    let maps =
+        |image: &Image<DiskFile>| Vec::from_iter(image.lvols().map(|lvol| format!("{:?}", (&lvol.parent, &lvol.map))));
     let mut image = open(path)?;
     for _ in 0..REREADS_MAX {
         let all = contents(&image)?;
