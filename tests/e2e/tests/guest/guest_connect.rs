@@ -32,11 +32,11 @@ impl Drop for Client {
 impl Client {
     /// Boots a guest whose user-mode network leads to the hosts' namespace.
     pub(crate) fn boot(hosts: &Hosts, archive: &Path) -> Self {
-        Self::boot_with(hosts, archive, "fio")
+        Self::boot_with(hosts, archive, &["fio"])
     }
 
-    fn boot_with(hosts: &Hosts, archive: &Path, tool: &str) -> Self {
-        let extra_tools = vec![tool.to_owned()];
+    fn boot_with(hosts: &Hosts, archive: &Path, tools: &[&str]) -> Self {
+        let extra_tools: Vec<_> = tools.iter().map(ToString::to_string).collect();
         image::build(&extra_tools).unwrap();
         let config = GuestConfig { memory_mib: 2048, cpus: 1, use_tsc: true, extra_tools, ..GuestConfig::default() };
         let boot = || {
@@ -180,7 +180,8 @@ fn with_tls() {
     hosts.run(1, "volume create data --size 32MiB --replicas 1").unwrap();
     let archive = pack(directory.path(), Some(&hosts.dir(1).join("kubeconfig")));
     assert!(Command::new("tar").arg("-Af").arg(&archive).arg(newer::archive().unwrap()).status().unwrap().success());
-    let client = Client::boot_with(&hosts, &archive, "keyctl");
+    // fio brings the shared libraries that `addax` needs.
+    let client = Client::boot_with(&hosts, &archive, &["fio", "keyctl"]);
     client.run(&format!("addax enroll {}", hosts.run(1, "client add own --volume data --tls").unwrap()));
 
     let output = client.run("modprobe -a tls aesni-intel; ! addax connect data 2>&1");
