@@ -46,7 +46,7 @@ jobs:
           path: ~/.cache/addax
           key: addax-${{ hashFiles('Cargo.lock', '.ci/run', '.github/workflows/ci.yml') }}
           restore-keys: addax-
-      - run: .ci/run
+      - run: .ci/run ${{ github.event_name != 'pull_request' && '--full' || '' }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

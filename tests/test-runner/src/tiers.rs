@@ -106,7 +106,7 @@ const PREFIXES: &[(&str, Tier)] = &[
     ("faults::", Faults),
     ("release::", Release),
     ("kubernetes::", Kubernetes),
-    // Emulation is slow, so CI runs only the basic NVMe/TCP tests.
+    // Emulation is slow, so this tier has only the basic NVMe/TCP tests.
     ("guest::guest::", Guest),
     ("guest::guest_backup::", Guest),
     ("guest::guest_nvme::", Guest),
