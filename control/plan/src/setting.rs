@@ -106,10 +106,7 @@ fn waits_for_leases(observed: &Observed, settings: &Settings, now: Timestamp) ->
 }
 
 fn waits_for_volumes(observed: &Observed, settings: &Settings) -> Option<String> {
-    let behind = |volume: &&Volume| {
-        let status = volume.status.as_ref().filter(|status| status.config.is_some());
-        status.is_some_and(|status| status.recovery_generation < settings.recovery_generation)
-    };
+    let behind = |volume: &&Volume| crate::model::predicates::predates_restore(volume, settings.recovery_generation);
     let volumes = some(observed.volumes.iter().filter(behind).map(ResourceExt::name_any))?;
     Some(format!("volumes on hold until their membership records have been checked against all replicas: {volumes}"))
 }

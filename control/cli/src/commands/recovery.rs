@@ -14,7 +14,7 @@ use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome,
 use addax_api::setting::RECOVERY_GENERATION;
 use addax_api::{InstanceState, Replica, Setting, Time, Volume, name};
 use addax_plan::missing::Survey;
-use addax_plan::model::predicates::held;
+use addax_plan::model::predicates::{held, predates_restore};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
@@ -134,9 +134,9 @@ async fn survey(client: &Client, lost_nodes: &[String], limit: Duration) -> Resu
         let generation = setting.and_then(|setting| setting.spec.value.parse().ok()).unwrap_or(0);
         let mut volumes: Vec<Volume> = list(client).await?;
         volumes.retain(|volume| {
-            let status = volume.status.as_ref().filter(|status| status.config.is_some());
-            let is_behind = status.is_some_and(|status| status.recovery_generation < generation);
-            (is_behind || held(volume).is_some()) && !volume.is_adopting() && !volume.is_being_erased()
+            (predates_restore(volume, generation) || held(volume).is_some())
+                && !volume.is_adopting()
+                && !volume.is_being_erased()
         });
         let is_closed = |volume: &Volume| {
             held(volume).is_some() && volume.status.as_ref().is_some_and(|status| status.current_node_id.is_empty())

@@ -15,6 +15,7 @@ use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, Volume, condition};
 use addax_plan::loss::{self, Loss};
 use addax_plan::model::observed::Observed;
+use addax_plan::model::predicates::{held, predates_restore};
 use addax_standalone::member::{self, Role};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
@@ -89,7 +90,9 @@ impl Removal {
 
     /// Whether the volume is in recovery hold, during which its membership record cannot release a replica.
     fn is_held(&self, loss: &Loss) -> bool {
-        self.observed.volumes.get(&loss.volume).and_then(addax_plan::model::predicates::held).is_some()
+        let generation = self.observed.settings_in_force().recovery_generation;
+        let volume = self.observed.volumes.get(&loss.volume);
+        volume.is_some_and(|volume| held(volume).is_some() || predates_restore(volume, generation))
     }
 
     /// Whether the replica is in sync and no in-sync replica remains without it.

@@ -25,6 +25,12 @@ pub fn held(volume: &Volume) -> Option<&str> {
     condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())
 }
 
+/// Whether the volume's membership record has not been checked since the restore that set this recovery generation. Such a
+/// volume is on hold even before its manager reports that.
+pub fn predates_restore(volume: &Volume, generation: u32) -> bool {
+    volume.status.as_ref().is_some_and(|status| status.config.is_some() && status.recovery_generation < generation)
+}
+
 /// Whether the ticket may attach the volume. Hosts wait for a restore, and a restore does not delay a deletion.
 pub(crate) fn is_eligible(volume: &Volume, ticket: &Ticket) -> bool {
     match ticket.type_ {
