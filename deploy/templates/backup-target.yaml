@@ -3,6 +3,6 @@
 apiVersion: addax.io/v1alpha1
 kind: BackupTarget
 metadata: {{- include "addax.metadata" "default" | nindent 2 }}
-spec: {{ toJson . }}
+spec: {{ toJson (ternary . (omit . "credentialSecret") (not (empty .credentialSecret))) }}
 {{- end }}
 {{- end }}

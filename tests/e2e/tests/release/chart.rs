@@ -27,3 +27,13 @@ fn addax_spdk_uses_only_the_hugepages_that_its_pod_requests() {
     let error = daemon_sets("spdk.enabled=true,spdk.hugepagesMiB=512").unwrap_err().to_string();
     assert!(error.contains("spdk.hugepagesMiB: 512 must be 0, or at least"), "{error}");
 }
+
+#[test]
+fn a_backup_target_names_a_secret_only_if_it_has_one() {
+    let render = |values: &str| {
+        let text = helm(None, &format!("template addax ./deploy --set backupTarget.url=s3://b@r/{values}")).unwrap();
+        text.split("\n---").find(|object| object.contains("\nkind: BackupTarget\n")).unwrap().to_owned()
+    };
+    assert!(!render("").contains("credentialSecret"));
+    assert!(render(",backupTarget.credentialSecret=keys").contains(r#""credentialSecret":"keys""#));
+}
