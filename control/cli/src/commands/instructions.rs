@@ -152,7 +152,7 @@ pub fn unauthenticated(host: &str) -> String {
 fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<String> {
     let path = quote(&endpoint.path);
     Ok(match frontend {
-        Frontend::Nbd => format!("attached; to access it, run on its node:\n  qemu-img info '{path}'\n"),
+        Frontend::Nbd => format!("attached; to access it, run on its node:\n  qemu-img info {path}\n"),
         Frontend::Ublk => format!("attached; on its node it is the block device {path}\n"),
         Frontend::Vhost => format!(
             "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
@@ -248,6 +248,13 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected} is missing in\n{text}");
         }
+    }
+
+    #[test]
+    fn an_nbd_uri_is_quoted_once() {
+        let endpoint = Endpoint { path: "nbd+unix:///?socket=/run/v".into(), ..Endpoint::default() };
+        let text = commands(Frontend::Nbd, &endpoint, &[]).unwrap();
+        assert!(text.ends_with("qemu-img info 'nbd+unix:///?socket=/run/v'\n"), "{text}");
     }
 
     #[test]
