@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::contents::ContentsVersion;
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
@@ -34,7 +34,7 @@ use addax_api::volume::Endpoint;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
-use addax_csi::node::linux::plain_host::PlainHost;
+use addax_csi::node::linux::plain_host::{PlainHost, load_driver};
 use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, host_of, name_in, replace_host};
 use addax_standalone::client_from_file as client;
 use addax_standalone::layout::{Layout, write_durable};
@@ -407,6 +407,11 @@ pub async fn connect(
     let nqn = state.use_nqn(within(limit, assigned_nqn(&client, &kubeconfig)).await?)?;
     let bar = progress(quiet, format!("{name}: attaching"));
     let volumes = api::<Volume>(&client);
+    // Any failure to read the volume is reported by the attachment, which knows the rights of a client.
+    if let Ok(Ok(volume)) = timeout(API_TIMEOUT, volumes.get(&name)).await {
+        let transport = if volume.spec.frontend == Frontend::Rdma { Transport::Rdma } else { Transport::Tcp };
+        load_driver(transport).with_context(|| format!("volume {name} was not attached"))?;
+    }
     within(limit, attach(&client, &state, &name, node, &nqn, tls)).await?;
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
     let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;

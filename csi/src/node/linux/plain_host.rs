@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
 use nvme_auth::psk::Psk;
@@ -25,6 +26,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for the kernel to find the namespace of a new connection.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 const SCAN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Loads the kernel's driver for a transport.
+///
+/// # Errors
+/// The kernel has no such driver. The kind is [`io::ErrorKind::Unsupported`].
+pub fn load_driver(transport: Transport) -> io::Result<()> {
+    let module = format!("nvme_{}", transport.as_str());
+    let is_present = Path::new("/sys/module").join(&module).exists()
+        || Command::new("modprobe").arg(&module).output().is_ok_and(|output| output.status.success());
+    let why = format!(
+        "the kernel module {module} cannot be loaded; install the modules of this kernel, and run `modprobe {module}`"
+    );
+    is_present.then_some(()).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, why))
+}
 
 fn has_multipath() -> bool {
     attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y")
@@ -89,7 +104,7 @@ impl PlainHost {
     ///
     /// # Errors
     /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails. The kind is
-    /// [`io::ErrorKind::Unsupported`] if a prerequisite of TLS is missing.
+    /// [`io::ErrorKind::Unsupported`] if the driver or a prerequisite of TLS is missing.
     pub fn converge(
         &self,
         volume: &str,
@@ -104,11 +119,10 @@ impl PlainHost {
         let is_missing = self.delete_obsolete(volume, &to)?;
         let install_psk = || psk.map_or(Ok(()), |psk| self.install_psk(&to.nqn, psk));
         if is_missing {
-            // The module may be built in or already loaded, and the check reports its absence.
-            let _ = Command::new("modprobe").arg(format!("nvme-{}", to.transport.as_str())).output();
+            load_driver(to.transport)?;
             fabrics::check(keys.own.is_some()).map_err(io::Error::other)?;
             install_psk()?;
-            if to.transport == addax_api::access::Transport::Tcp {
+            if to.transport == Transport::Tcp {
                 let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);
                 TcpStream::connect_timeout(&address, PROBE_TIMEOUT)
                     .map_err(|error| io::Error::new(error.kind(), format!("cannot reach {address}: {error}")))?;
