@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use addax_standalone::layout::Layout;
+use addax_standalone::layout::{Layout, SERVICE_DIR};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kube::Client;
@@ -21,7 +21,8 @@ pub struct GlobalOptions {
     /// Directory of the local cluster.
     #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_DIR")]
     pub dir: Option<PathBuf>,
-    /// Path of a kubeconfig file to use instead of the local cluster.
+    /// Path of a kubeconfig file to use instead of the local cluster. Without a local cluster and without --dir, it
+    /// defaults to the first file in KUBECONFIG.
     #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_KUBECONFIG")]
     pub kubeconfig: Option<PathBuf>,
     /// Output format.
@@ -36,6 +37,17 @@ impl GlobalOptions {
     /// Returns the paths of the local cluster, which may not exist.
     pub fn layout(&self) -> Result<Layout> {
         Layout::new(self.dir.clone())
+    }
+
+    /// Selects the kubeconfig in `KUBECONFIG`, unless the options select a cluster or this machine has one.
+    pub fn fall_back_to_kubectl(&mut self) {
+        let has_cluster = |layout: Result<Layout>| layout.is_ok_and(|layout| !matches!(layout.load(), Ok(None)));
+        let is_local =
+            self.dir.is_some() || has_cluster(self.layout()) || has_cluster(Layout::new(Some(SERVICE_DIR.into())));
+        if self.kubeconfig.is_none() && !is_local {
+            let files = std::env::var_os("KUBECONFIG").unwrap_or_default();
+            self.kubeconfig = std::env::split_paths(&files).find(|file| file.exists());
+        }
     }
 
     /// Returns a client for `--kubeconfig`, or else for the local cluster, which must be running.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use addax_standalone::address::Address;
 use addax_standalone::{UpOptions, data_plane};
 use anyhow::Result;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::{Mode, umask};
 
@@ -347,8 +347,23 @@ struct AgentArgs {
     supervise: bool,
 }
 
+/// Groups of names that select the same subcommand.
+const SYNONYMS: [&[&str]; 2] = [&["ls", "list"], &["rm", "remove", "delete"]];
+
+/// Adds the [`SYNONYMS`] of a command and of all its subcommands as aliases.
+fn with_synonyms(command: clap::Command) -> clap::Command {
+    let name = command.get_name().to_owned();
+    let group = SYNONYMS.into_iter().filter(|group| group.contains(&name.as_str())).flatten();
+    command.visible_aliases(group.filter(|synonym| **synonym != name)).mut_subcommands(with_synonyms)
+}
+
+/// The definition of the command line.
+fn definition() -> clap::Command {
+    with_synonyms(Cli::command())
+}
+
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let mut cli = Cli::from_arg_matches(&definition().get_matches()).unwrap_or_else(|error| error.exit());
     let service = match cli.command {
         Command::Apiserver => Some("addax-apiserver"),
         Command::Agent(_) => Some("addax-agent"),
@@ -359,6 +374,17 @@ fn main() -> ExitCode {
         Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
         _ => None,
     };
+    if service.is_none() {
+        output::exit_quietly_on_closed_pipe();
+    }
+    // The commands that set up or run this machine must not use a kubeconfig that was exported for kubectl.
+    let is_for_machine = matches!(
+        cli.command,
+        Command::Up { .. } | Command::Join { .. } | Command::Restart { .. } | Command::Enroll(_) | Command::Connect(_)
+    );
+    if !is_for_machine && (service.is_none() || matches!(cli.command, Command::Ui(_))) {
+        cli.options.fall_back_to_kubectl();
+    }
     // Files, sockets and directories are private unless the code that creates them sets another mode.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     // The usual soft limit of 1,024 descriptors is less than the listeners' connection limits add up to.
@@ -380,6 +406,10 @@ fn main() -> ExitCode {
         Err(error) => {
             if let Some(unhealthy) = error.downcast_ref::<commands::status::Unhealthy>() {
                 return ExitCode::from(unhealthy.exit_code);
+            }
+            if error.downcast_ref().is_some_and(|error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe)
+            {
+                output::exit_if_pipe_is_closed();
             }
             eprintln!("addax: {}", addax_api::redact::text(&format!("{error:#}")));
             ExitCode::FAILURE
@@ -479,7 +509,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "addax", &mut std::io::stdout());
+            clap_complete::generate(shell, &mut definition(), "addax", &mut std::io::stdout());
             Ok(())
         }
         Command::Csi { command } => csi::run(command, layout.ok(), kubeconfig).await,
@@ -499,7 +529,21 @@ mod tests {
 
     #[test]
     fn the_command_line_definition_is_valid() {
-        Cli::command().debug_assert();
+        definition().debug_assert();
+    }
+
+    #[test]
+    fn synonyms_select_the_same_command() {
+        let parse = |line: String| {
+            let matches = definition().try_get_matches_from(line.split(' ')).unwrap();
+            format!("{:?}", Cli::from_arg_matches(&matches).unwrap())
+        };
+        for (group, arguments) in SYNONYMS.into_iter().zip(["", " name"]) {
+            for kind in ["volume", "node", "orphan", "recurring-job", "backup image"] {
+                let parsed = group.iter().map(|verb| parse(format!("addax {kind} {verb}{arguments}")));
+                assert_eq!(parsed.collect::<std::collections::BTreeSet<_>>().len(), 1, "{kind} {group:?}");
+            }
+        }
     }
 
     #[test]

@@ -147,6 +147,33 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     Ok(i64::from(number) * factor)
 }
 
+/// Exit code of a command whose reader has closed the pipe. Shells report the same code for SIGPIPE.
+const CLOSED_PIPE: i32 = 141;
+
+/// Ends the process without a message if standard output is a pipe that has no reader.
+pub fn exit_if_pipe_is_closed() {
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+    use std::os::fd::AsFd;
+
+    let stdout = std::io::stdout();
+    let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    if poll(&mut polled, PollTimeout::ZERO).is_ok()
+        && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
+    {
+        std::process::exit(CLOSED_PIPE);
+    }
+}
+
+/// Replaces the panic of `println!` on a closed pipe with a quiet exit. The default action of SIGPIPE would also end the
+/// process when a server closes its connection.
+pub fn exit_quietly_on_closed_pipe() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        exit_if_pipe_is_closed();
+        report(panic);
+    }));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -279,7 +279,7 @@ fn free_port(nodes: &[NodeLayout], wanted: u16) -> Result<u16> {
 }
 
 /// The directory that `addax.service` uses.
-const SERVICE_DIR: &str = "/var/lib/addax";
+pub const SERVICE_DIR: &str = "/var/lib/addax";
 
 /// Paths in the directory of a local cluster.
 #[derive(Debug, Clone)]

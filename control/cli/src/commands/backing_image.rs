@@ -43,7 +43,7 @@ pub enum BackingImageCommand {
     #[command(after_help = "Example: addax backing-image ls -o yaml")]
     Ls,
     /// Delete a backing image that no volume uses, and all its copies.
-    #[command(visible_alias = "rm", after_help = "Example: addax backing-image delete debian --yes")]
+    #[command(after_help = "Example: addax backing-image delete debian --yes")]
     Delete {
         /// Name of the backing image.
         name: String,

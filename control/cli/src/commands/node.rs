@@ -64,7 +64,6 @@ pub enum NodeCommand {
     /// Its replicas are deleted and rebuilt on other nodes. Without Kubernetes, its certificates are revoked too. To retire a node that is still running, use `addax node
     /// evict` first.
     #[command(
-        alias = "remove",
         after_help = "Example: addax node rm node-3\n\nExits with 0 if the node and all its replicas were removed. \
          Otherwise exits with 1 and prints the reason."
     )]

@@ -30,7 +30,7 @@ pub enum RecurringJobCommand {
     )]
     Create(CreateArgs),
     /// List recurring jobs.
-    #[command(visible_alias = "ls", after_help = "Example: addax recurring-job list -o json")]
+    #[command(after_help = "Example: addax recurring-job list -o json")]
     List,
     /// Show a job and its progress on each of its volumes.
     #[command(after_help = "Example: addax recurring-job show nightly")]
@@ -72,7 +72,7 @@ pub enum RecurringJobCommand {
     #[command(after_help = "Example: addax recurring-job unassign data --job hourly")]
     Unassign(AssignArgs),
     /// Delete a job. Its snapshots and backups are kept.
-    #[command(visible_alias = "rm", after_help = "Example: addax recurring-job delete nightly")]
+    #[command(after_help = "Example: addax recurring-job delete nightly")]
     Delete {
         /// Name of the job.
         name: String,

@@ -17,7 +17,7 @@ use crate::output::Format;
 #[derive(Debug, Subcommand)]
 pub enum SettingCommand {
     /// List all settings with their effective values.
-    #[command(visible_alias = "ls", after_help = "Example: addax setting list")]
+    #[command(after_help = "Example: addax setting list")]
     List,
     /// Show a setting with its description and allowed values.
     #[command(after_help = "Example: addax setting get snapshot-max-count")]

@@ -46,7 +46,7 @@ pub enum SnapshotCommand {
         timeout: u64,
     },
     /// List the snapshots of one volume or of all volumes.
-    #[command(visible_alias = "ls", after_help = "Example: addax snapshot list data -o json")]
+    #[command(after_help = "Example: addax snapshot list data -o json")]
     List {
         /// Name of the volume.
         volume: Option<String>,
@@ -81,7 +81,7 @@ pub enum SnapshotCommand {
     ///
     /// If the snapshot has several children, as after a revert, its space is freed when only one of them remains.
     /// `addax snapshot tree` shows that space.
-    #[command(visible_alias = "rm", after_help = "Example: addax snapshot delete before-upgrade --yes")]
+    #[command(after_help = "Example: addax snapshot delete before-upgrade --yes")]
     Delete {
         /// Name of the snapshot.
         name: String,

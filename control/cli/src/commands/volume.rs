@@ -824,7 +824,8 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     if !found.spec.backing_image.is_empty() {
         println!("backing image: {}", output::printable(&found.spec.backing_image));
     }
-    if ![0, addax_api::volume::DEFAULT_SECTOR_SIZE].contains(&found.spec.sector_size) {
+    // A volume from a source that is not ready yet has no sector size.
+    if found.spec.sector_size != 0 {
         println!("sector size: {} bytes", found.spec.sector_size);
     }
     for line in restore::describe(&found) {

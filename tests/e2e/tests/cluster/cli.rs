@@ -47,8 +47,34 @@ fn verbs_print_tables_json_and_yaml() {
     assert_eq!(cell(&volumes, "two", "SIZE"), "1 GiB");
     assert_eq!((cell(&volumes, "one", "STATE"), cell(&volumes, "one", "IN SYNC")), ("detached".into(), "2/2".into()));
     let shown = cluster.cli(&["volume", "show", "one"]).unwrap();
-    for words in ["record: epoch 0", "closed cleanly", "nqn.2026-11.io.addax:replica:one-r-", "Scheduled: True"] {
+    for words in [
+        "record: epoch 0",
+        "closed cleanly",
+        "nqn.2026-11.io.addax:replica:one-r-",
+        "Scheduled: True",
+        "sector size: 4096 bytes",
+    ] {
         assert!(shown.contains(words), "{words:?} is missing in\n{shown}");
+    }
+
+    let home = tempfile::tempdir().unwrap();
+    let as_kubectl_user = |arguments: &[&str]| {
+        let mut command = Command::new(program("addax").unwrap());
+        command
+            .args(arguments)
+            .env_clear()
+            .env("HOME", home.path())
+            .env("KUBECONFIG", cluster.dir().join("kubeconfig"));
+        command
+    };
+    let listed = as_kubectl_user(&["volume", "list"]).output().unwrap();
+    assert_eq!(cell(&String::from_utf8_lossy(&listed.stdout), "two", "SIZE"), "1 GiB", "{listed:?}");
+    assert!(!as_kubectl_user(&["volume", "ls", "--dir", "missing"]).output().unwrap().status.success());
+    for arguments in [&["volume", "show", "one"][..], &["node", "ls", "-o", "json"], &["completions", "bash"]] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let output = as_kubectl_user(arguments).stdout(writer).output().unwrap();
+        assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stderr)), (Some(141), ""), "{arguments:?}");
     }
 
     for args in [&["volume", "ls"][..], &["volume", "show", "one"], &["node", "show", "node-1"]] {

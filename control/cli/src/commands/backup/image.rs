@@ -28,10 +28,10 @@ pub enum ImageCommand {
         wait: WaitArgs,
     },
     /// List the backups of backing images.
-    #[command(visible_alias = "list", after_help = "Example: addax backup image ls")]
+    #[command(after_help = "Example: addax backup image ls")]
     Ls,
     /// Delete a backing image from a target. The volume backups that depend on it must be deleted first.
-    #[command(visible_alias = "delete", after_help = "Example: addax backup image rm debian --yes")]
+    #[command(after_help = "Example: addax backup image rm debian --yes")]
     Rm {
         /// Name of the image in the target, as `addax backup image ls` shows it.
         image: String,

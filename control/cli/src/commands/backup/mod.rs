@@ -39,7 +39,6 @@ pub enum BackupCommand {
     Create(CreateArgs),
     /// List backups, oldest first for each volume.
     #[command(
-        visible_alias = "list",
         after_help = "Example: addax backup ls --volume data\n         addax backup ls --target s3://backups@us-east-1/"
     )]
     Ls(Filter),
@@ -50,7 +49,7 @@ pub enum BackupCommand {
         name: String,
     },
     /// Delete backups from their target. Blocks that other backups need are kept.
-    #[command(visible_alias = "delete", after_help = "Example: addax backup rm before-upgrade --yes")]
+    #[command(after_help = "Example: addax backup rm before-upgrade --yes")]
     Rm {
         /// Names of the backups.
         #[arg(required = true, value_name = "NAME")]

@@ -42,10 +42,10 @@ pub enum SystemBackupCommand {
         wait: WaitArgs,
     },
     /// List system backups, oldest first.
-    #[command(visible_alias = "list", after_help = "Example: addax system-backup ls")]
+    #[command(after_help = "Example: addax system-backup ls")]
     Ls,
     /// Delete system backups from their target. The backups of their volumes are kept.
-    #[command(visible_alias = "delete", after_help = "Example: addax system-backup rm before-upgrade --yes")]
+    #[command(after_help = "Example: addax system-backup rm before-upgrade --yes")]
     Rm {
         /// Names of the system backups.
         #[arg(required = true, value_name = "NAME")]

@@ -44,7 +44,7 @@ pub enum TargetCommand {
         wait: WaitArgs,
     },
     /// List backup targets.
-    #[command(visible_alias = "list", after_help = "Example: addax backup-target ls")]
+    #[command(after_help = "Example: addax backup-target ls")]
     Ls,
     /// Show a target and the volumes that have backups in it.
     #[command(after_help = "Example: addax backup-target show default")]
@@ -92,7 +92,7 @@ pub enum TargetCommand {
         wait: WaitArgs,
     },
     /// Unregister a target. The backups in it are kept, and a Secret from --credentials-from-env is deleted.
-    #[command(visible_alias = "delete", after_help = "Example: addax backup-target rm old")]
+    #[command(after_help = "Example: addax backup-target rm old")]
     Rm {
         /// Name of the target.
         name: String,

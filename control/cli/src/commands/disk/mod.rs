@@ -32,7 +32,7 @@ use crate::output::{self, Format};
 #[derive(Debug, Subcommand)]
 pub enum DiskCommand {
     /// List the disks of all nodes, or of one.
-    #[command(alias = "list", after_help = "Example: addax disk ls --node node-1")]
+    #[command(after_help = "Example: addax disk ls --node node-1")]
     Ls {
         /// List only the disks of this node.
         #[arg(long)]
@@ -128,10 +128,7 @@ pub enum DiskCommand {
     },
     /// Remove a disk from its node. Fails if it holds replicas, unless --force is passed. Other data on the disk is
     /// preserved.
-    #[command(
-        alias = "rm",
-        after_help = "Example: addax disk remove node-1 ssd\n         addax disk remove node-1 broken --force"
-    )]
+    #[command(after_help = "Example: addax disk remove node-1 ssd\n         addax disk remove node-1 broken --force")]
     Remove {
         #[command(flatten)]
         disk: DiskName,
