@@ -42,7 +42,7 @@ pub enum BackingImageCommand {
     /// List backing images.
     #[command(after_help = "Example: addax backing-image ls -o yaml")]
     Ls,
-    /// Delete a backing image that no volume uses, and all its copies.
+    /// Delete a backing image that no volume uses, from all disks.
     #[command(after_help = "Example: addax backing-image delete debian --yes")]
     Delete {
         /// Name of the backing image.
