@@ -2,8 +2,8 @@
 //!
 //! *Flow.* A background task lists the control nodes every second. The request needs a quorum, so a response shows both
 //! that the server is usable and which other servers exist. If the current server fails or is slow to respond, the task
-//! asks the others as well, and selects the first one that responds. Watches of the previous server then end, and resume
-//! on the new one from their resource versions.
+//! asks the others as well, and selects one that responds clearly faster. Watches of the previous server then end, and
+//! resume on the new one from their resource versions.
 //!
 //! *Invariants.* A write is sent to another server only if the first one has certainly not executed it.
 //!
@@ -45,6 +45,10 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(6);
 /// Time for which only the current server is probed, and the same for the first server of a new client.
 const HEAD_START: Duration = Duration::from_secs(1);
 const HEAD_START_FIRST: Duration = Duration::from_millis(300);
+/// After another server has responded, the current one gets this multiple of that response time, up to the maximum. A switch
+/// restarts all watches, which only adds load if all servers are slow.
+const PATIENCE_FACTOR: u32 = 3;
+const PATIENCE_MAX: Duration = Duration::from_secs(2);
 /// Time that a server which is no longer selected has to respond to a write.
 const WRITE_GRACE: Duration = Duration::from_secs(2);
 /// Longest time for which a request waits for a usable server.
@@ -198,33 +202,18 @@ impl Prober {
         }));
     }
 
-    /// Returns the first server that responds, with the URLs that it advertises, or else the errors of all servers.
+    /// Returns the server to use, with the URLs that it advertises, or else the errors of all servers.
     async fn race(&self, preferred: Server, head_start: Duration) -> Result<(Server, Vec<String>), String> {
-        let is_open = CancellationToken::new();
-        let attempt = async |url: &String| {
-            let server = if *url == preferred.url {
-                preferred.clone()
-            } else {
-                let _ = timeout(head_start, is_open.cancelled()).await;
-                Server::new(&self.config, url).map_err(|error| error.to_string())?
+        let preferred = &preferred;
+        let attempt = |url: String| async move {
+            let server = match url == preferred.url {
+                true => preferred.clone(),
+                false => Server::new(&self.config, &url).map_err(|error| error.to_string())?,
             };
             let advertised = probe(&server.client).await.map_err(|error| format!("{url}: {error}"))?;
-            Ok::<_, String>((server, advertised))
+            Ok((server, advertised))
         };
-        let mut attempts = FuturesUnordered::new();
-        for url in &self.urls {
-            attempts.push(attempt(url));
-        }
-        let mut errors = Vec::new();
-        while let Some(result) = attempts.next().await {
-            match result {
-                Ok(found) => return Ok(found),
-                Err(error) => errors.push(error),
-            }
-            is_open.cancel();
-        }
-        errors.sort();
-        Err(errors.join("; "))
+        choose(&self.urls, &preferred.url, head_start, attempt).await
     }
 
     /// Replaces the known servers with the advertised ones. The URL that works is kept, because it may be an alias.
@@ -247,6 +236,40 @@ impl Prober {
             tracing::info!("cannot store the addresses of the API servers: {error:#}");
         }
     }
+}
+
+/// Returns the result of `attempt` for the `preferred` URL, unless that fails or another one is clearly faster. The other
+/// attempts begin after `head_start`.
+async fn choose<T, F: Future<Output = Result<T, String>>>(
+    urls: &[String],
+    preferred: &str,
+    head_start: Duration,
+    attempt: impl Fn(String) -> F,
+) -> Result<T, String> {
+    let has_failed = &CancellationToken::new();
+    let attempt = &attempt;
+    let mut attempts = FuturesUnordered::new();
+    for url in urls {
+        attempts.push(async move {
+            if url == preferred {
+                return attempt(url.clone()).await.inspect_err(|_| has_failed.cancel());
+            }
+            let _ = timeout(head_start, has_failed.cancelled()).await;
+            let began = Instant::now();
+            let found = attempt(url.clone()).await?;
+            let _ = timeout((began.elapsed() * PATIENCE_FACTOR).min(PATIENCE_MAX), has_failed.cancelled()).await;
+            Ok(found)
+        });
+    }
+    let mut errors = Vec::new();
+    while let Some(result) = attempts.next().await {
+        match result {
+            Ok(found) => return Ok(found),
+            Err(error) => errors.push(error),
+        }
+    }
+    errors.sort();
+    Err(errors.join("; "))
 }
 
 impl Failover {
@@ -473,6 +496,29 @@ mod tests {
 
     async fn count_objects(client: &Client) -> usize {
         api::<ConfigMap>(client).list(&ListParams::default()).await.unwrap().items.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_server_is_left_only_for_one_that_is_clearly_faster() {
+        // The response times of the current server and of the other one, whether the current one is usable, and the choice
+        // with its time. All times are in milliseconds.
+        for (current, other, is_usable, expected) in [
+            (900, 10, true, ("current", 900)),
+            (2500, 800, true, ("current", 2500)),
+            (2500, 10, true, ("other", 1040)),
+            (6000, 1500, false, ("other", 4500)),
+            (10, 800, false, ("other", 810)),
+        ] {
+            let attempt = |url: String| async move {
+                let is_current = url == "current";
+                sleep(Duration::from_millis(if is_current { current } else { other })).await;
+                if is_current && !is_usable { Err(url) } else { Ok(url) }
+            };
+            let began = Instant::now();
+            let chosen =
+                choose(&["current", "other"].map(str::to_owned), "current", HEAD_START, attempt).await.unwrap();
+            assert_eq!((chosen.as_str(), began.elapsed().as_millis()), expected);
+        }
     }
 
     #[tokio::test]
