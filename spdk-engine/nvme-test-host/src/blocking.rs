@@ -251,4 +251,9 @@ impl Host {
     pub fn keep_alive(&mut self) -> Result<(), WireError> {
         self.admin.run("Keep Alive", AdminCommand::KeepAlive.to_sqe(0, 0, Sgl::NONE), &[]).map(drop)
     }
+
+    /// Returns the admin queue.
+    pub fn admin(&mut self) -> &mut Queue {
+        &mut self.admin
+    }
 }

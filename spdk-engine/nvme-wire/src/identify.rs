@@ -1,7 +1,8 @@
 //! Identify Controller (Base 2.0, 5.17.2.1) and related data structures.
 //!
 //! [`ControllerData`] is the raw structure. [`IoController`] and [`DiscoveryController`] build one from a target's
-//! configuration, with the values that an SPDK target reports. Namespaces are in [`crate::namespace`].
+//! configuration, with Addax's identity and otherwise the values that an SPDK target reports. Namespaces are in
+//! [`crate::namespace`].
 
 use crate::{Nqn, NulPadded, SpacePadded, TextTooLong, property};
 
@@ -9,6 +10,26 @@ use crate::{Nqn, NulPadded, SpacePadded, TextTooLong, property};
 pub const IDENTIFY_SIZE: usize = 4096;
 /// Unit of the power-of-two limits in this structure: the minimum page size (CAP.MPSMIN), in bytes.
 pub const PAGE_SIZE: u32 = 4096;
+/// The firmware revision of Addax's controllers: its version, without a pre-release suffix.
+pub const FIRMWARE: &str = concat!(
+    env!("CARGO_PKG_VERSION_MAJOR"),
+    ".",
+    env!("CARGO_PKG_VERSION_MINOR"),
+    ".",
+    env!("CARGO_PKG_VERSION_PATCH")
+);
+const _: () = assert!(FIRMWARE.len() <= 8, "the version must fit the firmware revision field");
+
+/// Gives Addax's identity to the Identify Controller data of another target: no PCI vendor, no OUI, and [`FIRMWARE`].
+/// All other bytes are kept, including those that [`ControllerData`] does not name.
+pub fn set_identity(data: &mut [u8; IDENTIFY_SIZE]) {
+    let own =
+        ControllerData { fr: SpacePadded::new(FIRMWARE).unwrap_or_default(), ..ControllerData::default() }.encode();
+    // VID and SSVID, FR, and IEEE.
+    for field in [0..4, 64..72, 73..76] {
+        data[field.clone()].copy_from_slice(&own[field]);
+    }
+}
 
 layout! {
     /// Identify Controller data structure, CNS 01h.
@@ -235,8 +256,9 @@ impl ControllerData {
     }
 }
 
-/// Builder for the Identify data of an I/O controller. `Default` has the limits and identity of an SPDK target with
-/// default options; the caller sets the serial number, subsystem and controller ID.
+/// Builder for the Identify data of an I/O controller. `Default` has the limits of an SPDK target with default options;
+/// the caller sets the serial number, subsystem and controller ID. The PCI vendor and the OUI are always 0, because none
+/// is assigned to Addax.
 #[derive(Debug, Clone)]
 pub struct IoController<'a> {
     /// Serial number, at most 20 bytes.
@@ -247,10 +269,6 @@ pub struct IoController<'a> {
     pub firmware: &'a str,
     /// Subsystem.
     pub subnqn: &'a str,
-    /// PCI vendor of controller and subsystem.
-    pub vendor: u16,
-    /// IEEE OUI, least significant byte first.
-    pub ieee: [u8; 3],
     /// Controller.
     pub cntlid: u16,
     /// Maximum data per command in bytes, a power of two of at least 4096.
@@ -276,10 +294,8 @@ impl Default for IoController<'_> {
         Self {
             serial: "00000000000000000000",
             model: "SPDK bdev Controller",
-            firmware: "26.09",
+            firmware: FIRMWARE,
             subnqn: "",
-            vendor: 0x8086,
-            ieee: [0xE4, 0xD2, 0x5C],
             cntlid: 1,
             max_io_size: 128 * 1024,
             in_capsule_data: 4096,
@@ -303,13 +319,10 @@ impl IoController<'_> {
     /// [`TextTooLong`] for a serial, model, firmware or subsystem text that does not fit.
     pub fn build(&self) -> Result<ControllerData, TextTooLong> {
         let mut data = ControllerData {
-            vid: self.vendor,
-            ssvid: self.vendor,
             sn: SpacePadded::new(self.serial)?,
             mn: SpacePadded::new(self.model)?,
             fr: SpacePadded::new(self.firmware)?,
             rab: 6,
-            ieee: self.ieee,
             cmic: cmic::MULTI_PORT | cmic::MULTI_CONTROLLER,
             mdts: mdts(self.max_io_size),
             cntlid: self.cntlid,

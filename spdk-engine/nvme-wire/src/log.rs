@@ -140,6 +140,22 @@ layout! {
     }
 }
 
+impl HealthLog {
+    /// The page of a healthy controller without counters. Monitoring tools take less available spare for wear.
+    pub fn healthy() -> Self {
+        Self { available_spare: 100, ..Self::default() }
+    }
+}
+
+impl FirmwareSlotLog {
+    /// The page of an Addax controller, whose only slot holds [`crate::identify::FIRMWARE`].
+    pub fn running() -> Self {
+        let mut log = Self { afi: 1, ..Self::default() };
+        log.revisions[0] = SpacePadded::new(crate::identify::FIRMWARE).unwrap_or_default();
+        log
+    }
+}
+
 /// The first entry of the changed-namespaces page if more than 1024 namespaces changed.
 pub const TOO_MANY_CHANGED: u32 = 0xFFFF_FFFF;
 

@@ -4,7 +4,9 @@ use nvme_wire::Status;
 use nvme_wire::admin::{Identify, NSID_ALL, cns, csi};
 use nvme_wire::fabrics::CNTLID_DYNAMIC;
 use nvme_wire::hash;
-use nvme_wire::identify::{CommandSetData, DiscoveryController, IDENTIFY_SIZE, IoController, NvmControllerData, oncs};
+use nvme_wire::identify::{
+    CommandSetData, DiscoveryController, FIRMWARE, IDENTIFY_SIZE, IoController, NvmControllerData, oncs,
+};
 use nvme_wire::namespace::{
     IndependentNamespaceData, NSTAT_READY, Namespace as NamespaceBuilder, NamespaceIds, NvmNamespaceData,
     encode_namespace_list,
@@ -17,8 +19,6 @@ use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
 use crate::bdev::IoTypes;
 
-/// Firmware revision: the version of the SPDK release whose interface the target implements.
-pub const FIRMWARE: &str = "26.09";
 /// The lowest NSID that is invalid as the start of a namespace list.
 const NSID_LIST_END: u32 = 0xFFFF_FFFE;
 
@@ -82,7 +82,6 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
     let builder = IoController {
         serial: &config.serial_number,
         model: &config.model_number,
-        firmware: FIRMWARE,
         subnqn: config.nqn.as_str(),
         cntlid: controller.cntlid(),
         max_io_size: options.max_io_size,

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use nvme_wire::Status;
 use nvme_wire::admin::{GetLogPage, NSID_ALL};
 use nvme_wire::ana::{AnaGroup, AnaLog, LSP_GROUPS_ONLY};
 use nvme_wire::log::{EffectsLog, FirmwareSlotLog, HealthLog, changed_namespaces, encode_id_table, lid};
 use nvme_wire::log::{supported_log_pages, window};
-use nvme_wire::{SpacePadded, Status};
 
 use super::admin::Answer;
 use super::controller::Controller;
@@ -47,7 +47,7 @@ fn io_page(controller: &Controller, nsid: u32, page: &GetLogPage) -> Result<Vec<
         lid::ERROR => controller.errors.page(),
         lid::HEALTH => health(controller).encode().to_vec(),
         lid::RESERVATION => controller.inbox.borrow_mut().take().encode().to_vec(),
-        lid::FIRMWARE_SLOT => firmware_slots(),
+        lid::FIRMWARE_SLOT => FirmwareSlotLog::running().encode().to_vec(),
         lid::CHANGED_NAMESPACES => changed_namespaces(&controller.events.take_changed()).to_vec(),
         lid::EFFECTS => EffectsLog::target(identify::optional_commands(controller)).encode().to_vec(),
         lid::ANA if controller.subsystem.config.ana_reporting => ana(controller, page.lsp & LSP_GROUPS_ONLY != 0),
@@ -76,8 +76,7 @@ fn supported(controller: &Controller) -> Vec<u8> {
 /// Builds the health log from the I/O statistics of the visible namespaces.
 fn health(controller: &Controller) -> HealthLog {
     const DATA_UNIT_BYTES: u64 = 512 * 1000;
-    let mut log =
-        HealthLog { available_spare: 100, error_entries: controller.errors.count().into(), ..HealthLog::default() };
+    let mut log = HealthLog { error_entries: controller.errors.count().into(), ..HealthLog::healthy() };
     let totals: Vec<_> = controller.with_namespaces(|all| all.values().map(|n| n.desc.entry().stats.total()).collect());
     for counts in totals {
         log.data_units_read += u128::from(counts.read.bytes.div_ceil(DATA_UNIT_BYTES));
@@ -86,12 +85,6 @@ fn health(controller: &Controller) -> HealthLog {
         log.host_writes += u128::from(counts.write.ops);
     }
     log
-}
-
-fn firmware_slots() -> Vec<u8> {
-    let mut log = FirmwareSlotLog { afi: 1, ..FirmwareSlotLog::default() };
-    log.revisions[0] = SpacePadded::new(identify::FIRMWARE).unwrap_or_default();
-    log.encode().to_vec()
 }
 
 fn ana(controller: &Controller, groups_only: bool) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! The values a target reports, against bytes seen from an SPDK target.
 
-use nvme_wire::identify::{ControllerData, DiscoveryController, IoController};
+use nvme_wire::identify::{ControllerData, DiscoveryController, FIRMWARE, IDENTIFY_SIZE, IoController, set_identity};
 use nvme_wire::namespace::{
     LbaFormat, Namespace, NamespaceData, NamespaceIds, encode_namespace_list, parse_namespace_list,
 };
@@ -15,7 +15,7 @@ fn expect(bytes: &[u8], values: &[(usize, &[u8])]) {
 }
 
 #[test]
-fn io_controller_reports_what_spdk_reports() {
+fn io_controller_reports_what_spdk_reports_except_for_its_identity() {
     let params = IoController {
         serial: "SN1",
         subnqn: "nqn.2026-11.io.addax:volume:a",
@@ -28,9 +28,10 @@ fn io_controller_reports_what_spdk_reports() {
     expect(
         &bytes,
         &[
-            (0, &[0x86, 0x80, 0x86, 0x80]),
-            (4, b"SN1                 SPDK bdev Controller                    26.09   "),
-            (72, &[6, 0xE4, 0xD2, 0x5C, 0x0B, 5, 2, 1]),
+            (0, &[0, 0, 0, 0]),
+            (4, b"SN1                 SPDK bdev Controller                    "),
+            (64, format!("{FIRMWARE:<8}").as_bytes()),
+            (72, &[6, 0, 0, 0, 0x0B, 5, 2, 1]),
             (80, &[0, 0, 2, 0]),
             (92, &[0, 9, 0, 0, 1, 0, 0, 0]),
             (111, &[1]),
@@ -46,10 +47,19 @@ fn io_controller_reports_what_spdk_reports() {
         ],
     );
     let data = ControllerData::parse(&bytes).unwrap();
-    assert_eq!((data.sn.as_str(), data.mn.as_str(), data.fr.as_str()), ("SN1", "SPDK bdev Controller", "26.09"));
+    assert_eq!((data.sn.as_str(), data.mn.as_str(), data.fr.as_str()), ("SN1", "SPDK bdev Controller", FIRMWARE));
     assert_eq!((data.max_transfer(), data.in_capsule_data()), (Some(131_072), 4096));
     assert!(data.has_ana() && data.has_write_cache());
     assert_eq!(Nqn::from_field(data.subnqn.as_bytes()).unwrap().as_str(), params.subnqn);
+}
+
+#[test]
+fn setting_the_identity_changes_no_other_byte() {
+    let mut bytes = [0xFF; IDENTIFY_SIZE];
+    set_identity(&mut bytes);
+    let data = ControllerData::parse(&bytes).unwrap();
+    assert_eq!((data.vid, data.ssvid, data.ieee, data.fr.as_str()), (0, 0, [0; 3], FIRMWARE));
+    assert_eq!(bytes.iter().filter(|byte| **byte != 0xFF).count(), 2 + 2 + 3 + 8);
 }
 
 #[test]

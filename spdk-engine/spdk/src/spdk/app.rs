@@ -9,7 +9,7 @@ use std::sync::{PoisonError, RwLock, mpsc};
 use futures::channel::oneshot;
 use spdk_sys as sys;
 
-use super::{c_string, module, thread};
+use super::{admin, c_string, module, thread};
 
 /// Whether the application thread accepts messages. Senders hold the lock while they send.
 static RUNNING: RwLock<bool> = RwLock::new(false);
@@ -75,6 +75,7 @@ pub fn run(options: &Options, started: &mpsc::Sender<()>) -> io::Result<()> {
     // SAFETY: this runs once, before any other SPDK call, and everything that `raw` points to outlives the calls.
     let code = unsafe {
         module::add();
+        admin::install();
         sys::spdk_app_start(&raw mut raw, Some(on_start), std::ptr::from_ref(started).cast_mut().cast())
     };
     if code != 0 {

@@ -11,6 +11,7 @@
 //!   [`bdev::Channel::submit`].
 #![allow(unsafe_code)]
 
+mod admin;
 pub mod app;
 pub mod bdev;
 pub mod dma;

@@ -8,12 +8,13 @@ use e2e::cluster::{HOST, LocalCluster};
 use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use nvme_test_host::{Host, Names, Queue, WireError};
-use nvme_wire::admin::{AdminCommand, GetLogPage};
+use nvme_wire::admin::{AdminCommand, GetLogPage, Identify, NSID_ALL, cns};
 use nvme_wire::command::{BlockRange, IoCommand, opcode};
 use nvme_wire::discovery::{DiscoveryLog, subtype};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
 use nvme_wire::features::AsyncEvent;
-use nvme_wire::log::lid;
+use nvme_wire::identify::ControllerData;
+use nvme_wire::log::{FirmwareSlotLog, HealthLog, lid};
 use nvme_wire::{DISCOVERY_NQN, Sgl, Sqe};
 use serde_json::{Value, json};
 
@@ -70,6 +71,40 @@ fn is_inaccessible(queue: &mut Queue) -> bool {
 fn wait_closed(host: Host) {
     let host = RefCell::new(host);
     wait(|| host.borrow_mut().keep_alive().is_err(), |is_closed| *is_closed);
+}
+
+#[test]
+fn every_controller_reports_the_identity_of_addax_and_good_health() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create("v", 16).unwrap();
+    let attach = ["volume", "attach", "v", "--node", "node-1", "--failover", "--yes", "--host-nqn"];
+    cluster.cli(&[&attach[..], &[HOST, "--no-auth"]].concat()).unwrap();
+    let version = env!("CARGO_PKG_VERSION").split('-').next().unwrap();
+    let identify = |admin: &mut Queue| {
+        let command = AdminCommand::Identify(Identify { cns: cns::CONTROLLER, cntid: 0, cnssid: 0, csi: 0 });
+        let (_, page) = admin.execute(command.to_sqe(0, 0, Sgl::transport(4096)), &[]).unwrap();
+        let data = ControllerData::parse(&page).unwrap();
+        assert_eq!((data.vid, data.ssvid, data.ieee, data.fr.as_str()), (0, 0, [0; 3], version));
+        data
+    };
+    let log = |admin: &mut Queue, lid: u8, offset: u64| {
+        let command = AdminCommand::GetLogPage(GetLogPage { lid, offset, bytes: 512, ..GetLogPage::default() });
+        admin.execute(command.to_sqe(0, NSID_ALL, Sgl::transport(512)), &[]).map(|(_, page)| page)
+    };
+    let mut serials = BTreeSet::new();
+    for path in wait_states(&cluster, ["active", "standby", "standby"]) {
+        identify(&mut wait(|| connect_discovery(&path, HOST), Result::is_ok).unwrap());
+        let (mut host, _queue) = wait(|| connect(&path, HOST), Result::is_ok).unwrap();
+        let data = identify(host.admin());
+        assert_eq!((data.mn.as_str(), data.subnqn.as_str(), data.has_ana()), ("Addax Volume", NQN, true));
+        serials.insert(data.sn.to_string());
+        let health = HealthLog::parse(&log(host.admin(), lid::HEALTH, 0).unwrap()).unwrap();
+        assert_eq!((health.critical_warning, health.available_spare, health.percentage_used), (0, 100, 0));
+        let slots = FirmwareSlotLog::parse(&log(host.admin(), lid::FIRMWARE_SLOT, 0).unwrap()).unwrap();
+        assert_eq!(slots.revisions[0].as_str(), version);
+        assert!(log(host.admin(), lid::FIRMWARE_SLOT, 1024).is_err());
+    }
+    assert_eq!(serials.len(), 1, "{serials:?}");
 }
 
 #[test]

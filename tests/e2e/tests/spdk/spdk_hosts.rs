@@ -18,8 +18,13 @@ const NQN: &str = "nqn.2026-11.io.addax:volume:tools";
 const SMALL: &str = "--no-huge -s 256";
 
 /// Prefixes of the `spdk_nvme_identify` lines that are expected to differ: Verify, Copy with multiple ranges, health
-/// log counters, and Flush not changing any block.
-const DIFFERENCES: [&str; 6] = [
+/// log counters, Flush not changing any block, and Addax's identity.
+const DIFFERENCES: [&str; 11] = [
+    "Vendor ID:",
+    "Subsystem Vendor ID:",
+    "IEEE OUI Identifier:",
+    "Firmware Version:",
+    "Slot 1 Firmware Revision:",
     "Verify (0Ch)",
     "Maximum Source Range Count",
     "Available Spare:",
