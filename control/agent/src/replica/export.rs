@@ -116,7 +116,17 @@ async fn drain(client: &Client, nqn: &str, hosts: BTreeSet<String>, keep: Option
     for host in hosts.iter().filter(|host| Some(host.as_str()) != keep) {
         client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;
     }
-    while !is_drained(client, nqn, keep).await? {
+    wait_drained(client, nqn, end, |host| Some(host) == keep).await
+}
+
+/// Waits until `end` for a subsystem to have only sessions of hosts that `is_kept` accepts.
+pub(crate) async fn wait_drained(
+    client: &Client,
+    nqn: &str,
+    end: Instant,
+    is_kept: impl Fn(&str) -> bool,
+) -> Result<(), AgentError> {
+    while !is_drained(client, nqn, &is_kept).await? {
         if Instant::now() >= end {
             return Err(AgentError::Unavailable(format!(
                 "old sessions of {nqn} were not drained within {DRAIN_DEADLINE:?}; their I/O may still reach the disk"
@@ -127,13 +137,12 @@ async fn drain(client: &Client, nqn: &str, hosts: BTreeSet<String>, keep: Option
     Ok(())
 }
 
-async fn is_drained(client: &Client, nqn: &str, keep: Option<&str>) -> Result<bool, RpcError> {
-    let kept = |host: &String| Some(host.as_str()) == keep;
+async fn is_drained(client: &Client, nqn: &str, is_kept: impl Fn(&str) -> bool) -> Result<bool, RpcError> {
     let controllers = client.nvmf_subsystem_get_controllers(nqn).await?;
-    if !controllers.iter().all(|controller| kept(&controller.hostnqn)) {
+    if !controllers.iter().all(|controller| is_kept(&controller.hostnqn)) {
         return Ok(false);
     }
-    Ok(client.nvmf_subsystem_qpair_hosts(nqn).await?.iter().all(kept))
+    Ok(client.nvmf_subsystem_qpair_hosts(nqn).await?.iter().all(|host| is_kept(host)))
 }
 
 /// Derives a serial number from a UUID. NVMe allows 20 characters.

@@ -57,7 +57,7 @@ use crate::state::{self, ReplicaSource};
 use crate::supervise::PlaneStatus;
 use chains::Located;
 pub use copies::{Copier, CopyRequest, Holder, PartRequest};
-pub(crate) use export::serial;
+pub(crate) use export::{serial, wait_drained};
 use owner::{Command, Owner};
 pub use permit::Permit;
 pub(crate) use verify::Verifier;

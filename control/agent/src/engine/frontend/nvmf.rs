@@ -16,6 +16,7 @@ use std::time::Duration;
 use addax_api::access::{Reservations, Transport};
 use addax_api::nqn::volume_nqn;
 use engine_rpc::Capability;
+use tokio::time::Instant;
 
 use super::standby;
 use crate::engine::EngineContext;
@@ -23,7 +24,7 @@ use crate::engine::build::{Identity, mirror_name, placeholder_name};
 use crate::engine::log::EngineLog;
 use crate::error::AgentError;
 use crate::keys::Keys;
-use crate::replica::{DRAIN_DEADLINE, serial};
+use crate::replica::{DRAIN_DEADLINE, serial, wait_drained};
 use crate::rpc::{AnaState, Listener, NewSubsystem, RpcError, Subsystem};
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
@@ -174,12 +175,17 @@ pub(super) async fn set_hosts(
     for host in has.iter().filter(|host| !wanted.contains_key(host.as_str())) {
         plane.client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;
     }
-    for (host, keys) in wanted {
-        match has.contains(host) {
-            // The current keys cannot be queried, so always set them.
-            true => plane.set_keys(nqn, host, &keys).await?,
-            false => plane.add_host(nqn, host, &keys).await?,
-        }
+    let (kept, new): (BTreeMap<_, _>, BTreeMap<_, _>) = wanted.into_iter().partition(|(host, _)| has.contains(*host));
+    for (host, keys) in &kept {
+        // The current keys cannot be queried, so always set them.
+        plane.set_keys(nqn, host, keys).await?;
+    }
+    if !new.is_empty() {
+        // An earlier removal may have timed out. Its host's commands must not overwrite what a new host writes (rule 17).
+        wait_drained(&plane.client, nqn, Instant::now() + DRAIN_DEADLINE, |host| kept.contains_key(host)).await?;
+    }
+    for (host, keys) in new {
+        plane.add_host(nqn, host, &keys).await?;
     }
     Ok(())
 }

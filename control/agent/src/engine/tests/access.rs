@@ -75,3 +75,23 @@ async fn connected_hosts_follow_the_events_of_the_data_plane() {
         node.wait_engine("reported", |engine| engine.connected_hosts == hosts).await;
     }
 }
+
+#[tokio::test]
+async fn a_new_host_is_admitted_only_after_the_sessions_of_a_removed_host_have_ended() {
+    let cluster = cluster(1).await;
+    cluster.open(0).await;
+    let node = &cluster.nodes[0];
+    let nqn = addax_api::nqn::volume_nqn("v");
+    let successor = "nqn.2014-08.org.example:host-2";
+    assert!(node.plane.connect(&nqn, HOST));
+    node.plane.state.lock().unwrap().lingering = true;
+    let engines = node.services.engines.clone();
+    engines.set_hosts(allow(Vec::new())).await.unwrap();
+    let polls = node.plane.state.lock().unwrap().called("get_controllers").len();
+    let takeover = tokio::spawn(async move { engines.set_hosts(allow(vec![successor.to_owned()])).await });
+    node.plane.wait_until("polled for the old session", |state| state.called("get_controllers").len() >= polls + 6).await;
+    assert!(node.admitted().is_empty());
+    node.plane.drain(&nqn);
+    takeover.await.unwrap().unwrap();
+    assert_eq!(node.admitted(), [successor]);
+}
