@@ -1,6 +1,9 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: backups.addax.io
 spec:
   group: addax.io
@@ -70,6 +73,13 @@ spec:
                 description: Labels to store with the backup.
                 maxProperties: 32
                 type: object
+              name:
+                description: |-
+                  Name of the backup within its volume and in the store, which the command line and the web UI show. Defaults to the
+                  name of the object. Immutable.
+                maxLength: 63
+                pattern: ^[a-z0-9][-a-z0-9]*[a-z0-9]$
+                type: string
               snapshot:
                 description: Name of the snapshot to back up. If empty, a new snapshot is taken. Immutable.
                 maxLength: 63
@@ -98,6 +108,10 @@ spec:
             - volume
             type: object
             x-kubernetes-validations:
+            - message: name cannot change
+              rule: >-
+                has(self.name) == has(oldSelf.name) && (!has(self.name) || self.name ==
+                oldSelf.name)
             - message: snapshot cannot change
               rule: >-
                 has(self.snapshot) == has(oldSelf.snapshot) && (!has(self.snapshot) ||

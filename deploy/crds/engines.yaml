@@ -1,6 +1,9 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: engines.addax.io
 spec:
   group: addax.io
@@ -97,6 +100,13 @@ spec:
                         minimum: 0.0
                         type: integer
                     type: object
+                  socketOwner:
+                    description: >-
+                      Owner of the NBD or vhost-user socket, as `USER` or `USER:GROUP`. If it is
+                      empty, the socket is private.
+                    maxLength: 65
+                    pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$
+                    type: string
                 type: object
               allowedHosts:
                 description: NQNs of the hosts that are allowed to connect. All other hosts are denied.

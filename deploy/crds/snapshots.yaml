@@ -1,6 +1,9 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: snapshots.addax.io
 spec:
   group: addax.io
@@ -52,6 +55,13 @@ spec:
                 description: Free-form description of the snapshot.
                 maxLength: 256
                 type: string
+              name:
+                description: |-
+                  Name of the snapshot within its volume, which the command line and the web UI show. Defaults to the name of the
+                  object. Immutable.
+                maxLength: 63
+                pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                type: string
               volume:
                 description: Name of the volume. Immutable.
                 maxLength: 52
@@ -63,6 +73,11 @@ spec:
             required:
             - volume
             type: object
+            x-kubernetes-validations:
+            - message: name cannot change
+              rule: >-
+                has(self.name) == has(oldSelf.name) && (!has(self.name) || self.name ==
+                oldSelf.name)
           status:
             description: Observed state of the snapshot.
             nullable: true

@@ -1,6 +1,9 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: volumes.addax.io
 spec:
   group: addax.io
@@ -503,6 +506,14 @@ spec:
                 minimum: 0.0
                 pattern: ^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$
                 x-kubernetes-int-or-string: true
+              socketOwner:
+                description: |-
+                  User of the attached node who may use the socket of the frontend `nbd` or `vhost`, as `USER` or `USER:GROUP`. Each
+                  is a name or a number, and a group gets access too. The socket then has a stable path in `/run/addax-sockets`. A
+                  change takes effect at the next attachment.
+                maxLength: 65
+                pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$
+                type: string
               source:
                 description: >-
                   Snapshot from which the volume is cloned. If unset, the volume starts empty.

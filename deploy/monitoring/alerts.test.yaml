@@ -1,6 +1,17 @@
 # promtool test rules alerts.test.yaml
 rule_files: [alerts.yaml]
 tests:
+  # An alert names the claim of its volume.
+  - interval: 1m
+    input_series:
+      - { series: 'addax_volume_replicas_in_sync{volume="v",pvc="orders",pvc_namespace="shop"}', values: 2x40 }
+      - { series: 'addax_volume_replicas_desired{volume="v",pvc="orders",pvc_namespace="shop"}', values: 3x40 }
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: AddaxVolumeDegraded
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: v, pvc: orders, pvc_namespace: shop }
+            exp_annotations: { summary: Volume v has been degraded for 30 minutes }
   - interval: 1m
     input_series:
       - { series: 'addax_volume_replicas_in_sync{volume="v"}', values: 2x40 }

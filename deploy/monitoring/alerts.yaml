@@ -1,4 +1,5 @@
 # Prometheus alerting rules for the metrics in docs/reference/metrics.md. Load this file as a rule file.
+# Alerts about a volume have the labels pvc and pvc_namespace if it has a claim, so that they can be routed to its owner.
 groups:
   - name: addax
     rules:
@@ -84,7 +85,9 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} has returned I/O errors"
       - alert: AddaxReplicaSlow
-        expr: histogram_quantile(0.99, sum by (le, volume, replica) (rate(addax_replica_io_seconds_bucket[5m]))) > 0.5
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (le, volume, replica, pvc, pvc_namespace) (rate(addax_replica_io_seconds_bucket[5m]))) > 0.5
         for: 15m
         labels: { severity: warning }
         annotations:

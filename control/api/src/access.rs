@@ -1,4 +1,4 @@
-//! Host access to a volume: frontend, host Secrets, QoS limits and NVMe reservations.
+//! Host access to a volume: frontend, host Secrets, socket owner, QoS limits and NVMe reservations.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,12 @@ pub const ENTRY_PSK: &str = "psk";
 
 /// Pattern of a valid Secret name.
 pub(crate) const SECRET_NAME: &str = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$";
+
+/// Pattern of a socket owner: `USER` or `USER:GROUP`, each a name or a number. The empty string means no owner.
+pub(crate) const SOCKET_OWNER: &str = "^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$";
+
+/// Directory of a node for the sockets that have an owner. It contains nothing else.
+pub const SOCKET_DIR: &str = "/run/addax-sockets";
 
 /// Interface through which hosts access a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -43,6 +49,19 @@ impl Frontend {
     /// Whether the frontend is local to the node. The volume's only host is then [`crate::nqn::LOCAL_HOST`].
     pub fn is_local(self) -> bool {
         matches!(self, Self::Nbd | Self::Ublk | Self::Vhost)
+    }
+
+    /// The path of the frontend's socket if the volume has a socket owner, or `None` for a frontend without a socket.
+    ///
+    /// The path contains half of the volume's UUID, so a client that reconnects never reaches a later volume of the same
+    /// name (rule 29). With the whole UUID, it could exceed the 107 bytes of a socket address.
+    pub fn owned_socket(self, volume: &str, uuid: u128) -> Option<String> {
+        let extension = match self {
+            Self::Nbd => "nbd",
+            Self::Vhost => "vhost",
+            Self::Nvmf | Self::Rdma | Self::Ublk | Self::None => return None,
+        };
+        Some(format!("{SOCKET_DIR}/{volume}.{:016x}.{extension}", uuid >> 64))
     }
 
     /// The transport over which hosts connect, if the frontend is an NVMe over Fabrics subsystem.
@@ -110,7 +129,7 @@ pub struct Qos {
     pub burst_seconds: u32,
 }
 
-/// Access policy of an engine: host Secrets and QoS limits. It can change while the engine is running.
+/// Access policy of an engine: host Secrets, QoS limits and socket owner. It can change while the engine is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AccessPolicy {
@@ -121,6 +140,10 @@ pub struct AccessPolicy {
     /// QoS limits on host I/O.
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
+    /// Owner of the NBD or vhost-user socket, as `USER` or `USER:GROUP`. If it is empty, the socket is private.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 65), regex(pattern = SOCKET_OWNER))]
+    pub socket_owner: String,
 }
 
 /// The NVMe reservations of a volume.

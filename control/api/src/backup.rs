@@ -60,6 +60,7 @@ pub const CONDITION_READY: &str = "Ready";
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
+    validation = Rule::new("has(self.name) == has(oldSelf.name) && (!has(self.name) || self.name == oldSelf.name)").message("name cannot change"),
     validation = Rule::new("has(self.snapshot) == has(oldSelf.snapshot) && (!has(self.snapshot) || self.snapshot == oldSelf.snapshot)").message("snapshot cannot change"),
     validation = Rule::new("has(self.storedName) == has(oldSelf.storedName) && (!has(self.storedName) || self.storedName == oldSelf.storedName)").message("storedName cannot change")
 )]
@@ -69,6 +70,12 @@ pub struct BackupSpec {
     #[schemars(length(min = 1, max = 253))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volume cannot change"))]
     pub volume: String,
+
+    /// Name of the backup within its volume and in the store, which the command line and the web UI show. Defaults to the
+    /// name of the object. Immutable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63), regex(pattern = r"^[a-z0-9][-a-z0-9]*[a-z0-9]$"))]
+    pub name: String,
 
     /// Name of the BackupTarget. Defaults to `default`. Immutable.
     #[serde(default = "default_name")]
@@ -130,13 +137,18 @@ impl Backup {
         recorded.filter(|size| *size != 0).unwrap_or(crate::volume::DEFAULT_SECTOR_SIZE)
     }
 
+    /// Returns the name of the backup in its store, which keeps the backups of each volume apart.
+    pub fn name_in_store(&self) -> &str {
+        let named = [&self.spec.stored_name, &self.spec.name].into_iter().find(|name| !name.is_empty());
+        named.or(self.metadata.name.as_ref()).map_or("", String::as_str)
+    }
+
     /// Returns the location of the backup in its store.
     pub fn location(&self) -> BackupReference {
-        let backup = if self.spec.stored_name.is_empty() { self.name_any() } else { self.spec.stored_name.clone() };
         BackupReference {
             backup_target: self.spec.backup_target.clone(),
             volume: self.spec.volume.clone(),
-            backup,
+            backup: self.name_in_store().to_owned(),
             ..BackupReference::default()
         }
     }

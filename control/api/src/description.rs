@@ -70,6 +70,9 @@ pub struct ImageDescription {
 pub struct SnapshotDescription {
     /// Name of the object; empty if it is not known.
     pub name: String,
+    /// `spec.name`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub given_name: String,
     /// `spec.description`.
     #[serde(skip_serializing_if = "is_default")]
     pub description: String,

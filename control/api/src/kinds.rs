@@ -83,6 +83,14 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
             use_known_formats(schema);
         }
     }
+    // The deletion of a CRD deletes all its objects, so GitOps tools must not prune it.
+    let keep = [
+        ("argocd.argoproj.io/sync-options", "Prune=false,Delete=false"),
+        ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
+    ];
+    for crd in &mut crds {
+        crd.metadata.annotations = Some(keep.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+    }
     crds
 }
 

@@ -69,6 +69,7 @@ pub mod redact;
 pub mod replica;
 pub mod restore;
 pub mod revert;
+pub mod scoped_name;
 pub mod setting;
 pub mod share_manager;
 pub mod snapshot;

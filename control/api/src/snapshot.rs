@@ -43,12 +43,19 @@ pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
     printcolumn(name = "Created", type_ = "date", json_path = ".status.createdAt"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
+#[x_kube(validation = Rule::new("has(self.name) == has(oldSelf.name) && (!has(self.name) || self.name == oldSelf.name)").message("name cannot change"))]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotSpec {
     /// Name of the volume. Immutable.
     #[schemars(length(min = 1, max = 52))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volume cannot change"))]
     pub volume: String,
+
+    /// Name of the snapshot within its volume, which the command line and the web UI show. Defaults to the name of the
+    /// object. Immutable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))]
+    pub name: String,
 
     /// Free-form description of the snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -74,6 +74,8 @@ pub const REASON_SLOW_NEEDED: &str = "Needed";
 pub const CONDITION_INITIALIZED: &str = "Initialized";
 /// Condition: why the volume does not have the requested size yet. Absent once it does.
 pub const CONDITION_EXPANDED: &str = "Expanded";
+/// Reason of [`CONDITION_EXPANDED`]: the disk of a replica lacks the space for the requested size.
+pub const REASON_INSUFFICIENT_SPACE: &str = "InsufficientSpace";
 /// Condition: whether all replicas are independent of the source snapshot, and the progress of those that are not.
 /// Absent unless `spec.flatten` is set.
 pub const CONDITION_FLATTENED: &str = "Flattened";
@@ -97,6 +99,9 @@ pub const REASON_DELETION_PENDING: &str = "DeletionPending";
 /// Annotation that confirms a pending deletion. Its value must be `UID/DELETION_TIMESTAMP` of the Volume, so that it cannot be
 /// written before the deletion and does not apply to any other.
 pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
+/// Annotation of a Volume: the UUID of the file system or LUKS header that is being created, followed by the
+/// Volume's UID and its last recovery. While these still match, no workload has used the volume since formatting began.
+pub const ANNOTATION_FORMATTING: &str = "addax.io/csi-formatting";
 /// Condition: the membership record may be stale, so the volume is not opened. The message explains what to do. Absent
 /// otherwise.
 pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
@@ -215,6 +220,13 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64, "additionalProperties" = {"type": "string", "maxLength": 253, "pattern": SECRET_NAME}))]
     pub host_secrets: BTreeMap<String, String>,
+
+    /// User of the attached node who may use the socket of the frontend `nbd` or `vhost`, as `USER` or `USER:GROUP`. Each
+    /// is a name or a number, and a group gets access too. The socket then has a stable path in `/run/addax-sockets`. A
+    /// change takes effect at the next attachment.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 65), regex(pattern = crate::access::SOCKET_OWNER))]
+    pub socket_owner: String,
 
     /// QoS limits on host I/O. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -353,6 +365,7 @@ impl VolumeSpec {
             node_id: String::new(),
             allowed_hosts: Vec::new(),
             host_secrets: BTreeMap::new(),
+            socket_owner: String::new(),
             qos: Qos::default(),
             reservations: false,
             min_in_sync: default_min_in_sync(),

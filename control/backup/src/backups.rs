@@ -186,7 +186,7 @@ impl<'a> Source<'a> {
             if !spec.snapshot.is_empty() || !uuid.is_empty() {
                 return Err(missing(plan, format!("snapshot {wanted} of volume {}", spec.volume)));
             }
-            let description = format!("backup {}", name(backup));
+            let description = format!("backup {}", backup.name_in_store());
             plan.create(new_snapshot(&wanted, &spec.volume, description, (LABEL_SNAPSHOT_FOR, &spec.backup_target)));
             return Err(Obstacle::Waiting(waiting("")));
         };
@@ -214,7 +214,7 @@ impl<'a> Source<'a> {
         match job {
             Some(job) if job.state == State::Finished => {
                 let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
-                let info = stored.find(|info| info.name == name(old));
+                let info = stored.find(|info| info.name == old.name_in_store());
                 let info = info.ok_or_else(|| Obstacle::Failed("the agent did not report the backup".to_owned()))?;
                 self.complete(plan, new, info);
                 return Ok(());
@@ -328,7 +328,7 @@ impl<'a> Source<'a> {
             is_newest: self.backup.spec.snapshot.is_empty()
                 || config.is_some_and(|config| config.snapshots.last == self.taken.uuid),
             volume: name(self.volume).to_owned(),
-            backup: name(self.backup).to_owned(),
+            backup: self.backup.name_in_store().to_owned(),
             replica: name(replica).to_owned(),
             snapshot: self.taken.uuid.clone(),
             snapshot_created_unix_ms: self.taken.created_at.as_ref().map_or(0, |time| time.0.as_millisecond()),

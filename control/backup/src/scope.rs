@@ -58,7 +58,7 @@ pub fn of(observed: &Observed, target: &BackupTarget, only: &str) -> pb::ListSco
     let mut system = Known::default();
     let mut images = Known::default();
     for backup in observed.backups.iter().filter(|backup| backup.spec.backup_target == target) {
-        volumes.entry(&backup.spec.volume).or_default().add_object(name(backup), &backup.spec.stored_name);
+        volumes.entry(&backup.spec.volume).or_default().add(backup.name_in_store(), backup.spec.stored_name.is_empty());
     }
     for stored in observed.backup_volumes.iter().filter(|stored| stored.spec.backup_target == target) {
         volumes.entry(&stored.spec.volume).or_default();

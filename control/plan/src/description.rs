@@ -11,6 +11,7 @@ use addax_api::facts::Binding;
 use addax_api::recovery::RecordSummary;
 use addax_api::restore::{BackupReference, RestorePhase, Standby};
 use addax_api::revert::RevertPhase;
+use addax_api::scoped_name::spec_name;
 use addax_api::{
     InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
@@ -161,7 +162,8 @@ pub(crate) fn find_snapshot<'a>(observed: &'a Observed, volume: &str, uuid: &str
 }
 
 /// Creates a Snapshot object from an entry of a description. The object gets a generated name if the entry's name is
-/// invalid, belongs to another Snapshot, or is in `names`, the names that this reconcile has already used.
+/// invalid, belongs to another Snapshot, or is in `names`, the names that this reconcile has already used. Its spec
+/// then records the entry's name, if that is valid.
 /// An object that has only lost its status adopts the snapshot instead.
 pub(crate) fn create_snapshot(
     observed: &Observed,
@@ -180,8 +182,11 @@ pub(crate) fn create_snapshot(
         && observed.snapshots.get(&entry.name).is_none()
         && names.insert(entry.name.clone());
     let name = if is_free { entry.name.clone() } else { format!("{volume}-{}", hash::suffix(&[uuid], 10)) };
+    let is_label = |given: &&String| name::validate_label("", given, name::MAX_LABEL).is_ok();
+    let given = [&entry.given_name, &entry.name].into_iter().find(is_label);
     let spec = SnapshotSpec {
         volume: volume.to_owned(),
+        name: given.map(|given| spec_name(&name, given)).unwrap_or_default(),
         description: entry.description.clone(),
         adopted_uuid: uuid.to_owned(),
     };
@@ -254,6 +259,7 @@ fn describe(snapshot: &Snapshot, replica: &str) -> Option<(String, SnapshotDescr
     let status = snapshot.status.as_ref().filter(|status| status.replicas.contains_key(replica))?;
     let entry = SnapshotDescription {
         name: snapshot.name_any(),
+        given_name: snapshot.spec.name.clone(),
         description: snapshot.spec.description.clone(),
         labels: labels(snapshot),
         created_at: status.created_at.clone(),
@@ -265,4 +271,27 @@ fn describe(snapshot: &Snapshot, replica: &str) -> Option<(String, SnapshotDescr
         size: status.size,
     };
     Some((status.uuid.clone(), entry))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use addax_api::scoped_name::Scoped;
+
+    use super::*;
+
+    #[test]
+    fn an_adopted_snapshot_keeps_its_name_within_its_volume() {
+        let mut observed = crate::testing::builders::observed();
+        let other = Snapshot::new("taken", SnapshotSpec { volume: "other".to_owned(), ..SnapshotSpec::default() });
+        observed.snapshots.put(Arc::new(other));
+        for (name, given_name, expected) in [("free", "", "free"), ("taken", "", "taken"), ("own-1", "own", "own")] {
+            let entry = SnapshotDescription { name: name.into(), given_name: given_name.into(), ..Default::default() };
+            let action = create_snapshot(&observed, "v", ("uuid", &entry), &mut BTreeSet::new());
+            let Action::Create(created) = action else { panic!("{action:?}") };
+            let Object::Snapshot(snapshot) = *created else { panic!("{name}") };
+            assert_eq!((snapshot.given_name(), snapshot.object_name() == name), (expected, name != "taken"));
+        }
+    }
 }

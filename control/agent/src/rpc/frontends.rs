@@ -59,16 +59,17 @@ impl Client {
         }
     }
 
-    /// Returns whether the NBD export of a socket has a connection.
-    pub(crate) async fn has_nbd_client(&self, socket: &str) -> Result<bool, RpcError> {
+    /// Returns whether the NBD export of one of these sockets has a connection.
+    pub(crate) async fn has_nbd_client(&self, sockets: &[String]) -> Result<bool, RpcError> {
         let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        Ok(exports.iter().any(|status| status.export.address == socket && status.connections > 0))
+        Ok(exports.iter().any(|status| sockets.contains(&status.export.address) && status.connections > 0))
     }
 
-    /// Returns whether the vhost-user controller of a socket has a session.
-    pub(crate) async fn has_vhost_client(&self, socket: &str) -> Result<bool, RpcError> {
+    /// Returns whether the vhost-user controller of one of these sockets has a session.
+    pub(crate) async fn has_vhost_client(&self, sockets: &[String]) -> Result<bool, RpcError> {
         let controllers: Vec<Value> = self.call_as("vhost_get_controllers", json!({}), CALL_DEADLINE).await?;
-        Ok(controllers.iter().any(|controller| controller["ctrlr"] == socket && !controller["sessions"][0].is_null()))
+        let mut connected = controllers.iter().filter(|controller| !controller["sessions"][0].is_null());
+        Ok(connected.any(|controller| sockets.iter().any(|socket| controller["ctrlr"] == *socket)))
     }
 
     /// Returns the path of the ublk device that exposes a device.

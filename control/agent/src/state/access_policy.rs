@@ -11,13 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::keys::Keys;
 
-/// Host secrets and QoS limits of an attached volume.
+/// Host secrets, QoS limits and socket owner of an attached volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessPolicy {
     /// Secrets by host NQN.
     secrets: BTreeMap<String, HostSecret>,
     /// QoS limits.
     pub limits: pb::Limits,
+    /// `USER` or `USER:GROUP` of an NBD or vhost-user socket. If it is empty, the socket is private.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub socket_owner: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +47,7 @@ impl AccessPolicy {
         Self {
             secrets: access_policy.secrets.into_iter().map(secret).collect(),
             limits: access_policy.limits.unwrap_or_default(),
+            socket_owner: access_policy.socket_owner,
         }
     }
 
@@ -76,7 +80,11 @@ impl AccessPolicy {
             version: version.clone(),
             keys: None,
         };
-        pb::AccessPolicy { secrets: self.secrets.iter().map(secret).collect(), limits: Some(self.limits) }
+        pb::AccessPolicy {
+            secrets: self.secrets.iter().map(secret).collect(),
+            limits: Some(self.limits),
+            socket_owner: self.socket_owner.clone(),
+        }
     }
 }
 
@@ -91,7 +99,7 @@ mod tests {
             version: version.to_owned(),
             keys: Some(keys),
         };
-        AccessPolicy::parse(pb::AccessPolicy { secrets: vec![secret], limits: None })
+        AccessPolicy::parse(pb::AccessPolicy { secrets: vec![secret], ..pb::AccessPolicy::default() })
     }
 
     #[test]

@@ -208,7 +208,11 @@ fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
     VerdictWait { round: wait.round, lost: wait.lost.into_iter().collect(), since, verdict }
 }
 
-fn access(pb::AccessPolicy { secrets, limits }: pb::AccessPolicy, problem: String, path: String) -> AgentAccess {
+fn access(
+    pb::AccessPolicy { secrets, limits, socket_owner }: pb::AccessPolicy,
+    problem: String,
+    path: String,
+) -> AgentAccess {
     let pb::Limits {
         iops,
         read_iops,
@@ -222,7 +226,8 @@ fn access(pb::AccessPolicy { secrets, limits }: pb::AccessPolicy, problem: Strin
         Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
     let (host_secrets, versions) =
         secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
-    AgentAccess { access_policy: AccessPolicy { host_secrets, qos }, versions, problem, path, ..AgentAccess::default() }
+    let access_policy = AccessPolicy { host_secrets, qos, socket_owner };
+    AgentAccess { access_policy, versions, problem, path, ..AgentAccess::default() }
 }
 
 fn program(pb::ImageState { desired: wanted, running, error, last_known_good: proven }: pb::ImageState) -> Program {

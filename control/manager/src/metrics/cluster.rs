@@ -15,7 +15,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
-use super::help;
+use super::{claim_labels, help};
 use crate::datastore::Datastore;
 
 /// The objects as a source of metrics.
@@ -82,6 +82,11 @@ pub(super) fn samples(observed: &Observed) -> Samples {
     for kind in Kind::ALL {
         let count = addax_plan::with_kind!(kind, K => K::table(observed).len());
         samples.add("objects", &[("kind", kind.as_str())], count as f64);
+    }
+    for (labels, _) in samples.0.values_mut().flatten() {
+        let volume = labels.iter().find(|(label, _)| *label == "volume");
+        let claim = volume.map(|(_, volume)| claim_labels(observed, volume)).unwrap_or_default();
+        labels.extend(claim);
     }
     samples
 }

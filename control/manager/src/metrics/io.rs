@@ -1,42 +1,58 @@
 //! The I/O statistics of this node's engines, fetched from the agent for one scrape.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
+use addax_plan::model::observed::Observed;
 use addax_proto::engine_v1 as pb;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
-use super::help;
+use super::{claim_labels, help};
 
 #[derive(Debug)]
-pub(super) struct Io(pub(super) pb::GetIoStatsResponse);
+pub(super) struct Io {
+    response: pb::GetIoStatsResponse,
+    /// The labels of each volume's claim.
+    claims: BTreeMap<String, Vec<(&'static str, String)>>,
+}
 
 type Labels<'a> = Vec<(&'static str, &'a str)>;
 
-fn labels<'a>(stats: &'a pb::IoStats, op: &'a str) -> Labels<'a> {
-    [("volume", stats.volume.as_str()), ("replica", &stats.replica), ("op", op)]
-        .into_iter()
-        .filter(|(_, value)| !value.is_empty())
-        .collect()
-}
+impl Io {
+    pub(super) fn new(observed: &Observed, response: pb::GetIoStatsResponse) -> Self {
+        let claims =
+            response.stats.iter().map(|stats| (stats.volume.clone(), claim_labels(observed, &stats.volume))).collect();
+        Self { response, claims }
+    }
 
-fn ops(stats: &pb::IoStats) -> impl Iterator<Item = (Labels<'_>, &pb::OpStats)> {
-    [("read", &stats.read), ("write", &stats.write)]
-        .into_iter()
-        .filter_map(|(op, counted)| Some((labels(stats, op), counted.as_ref()?)))
+    fn labels<'a>(&'a self, stats: &'a pb::IoStats, op: &'a str) -> Labels<'a> {
+        let claim = self.claims.get(&stats.volume).into_iter().flatten().map(|(label, value)| (*label, value.as_str()));
+        [("volume", stats.volume.as_str()), ("replica", &stats.replica), ("op", op)]
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .chain(claim)
+            .collect()
+    }
+
+    fn ops<'a>(&'a self, stats: &'a pb::IoStats) -> impl Iterator<Item = (Labels<'a>, &'a pb::OpStats)> {
+        [("read", &stats.read), ("write", &stats.write)]
+            .into_iter()
+            .filter_map(move |(op, counted)| Some((self.labels(stats, op), counted.as_ref()?)))
+    }
 }
 
 impl Collector for Io {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let seconds = |ns: &u64| *ns as f64 / 1e9;
         for of in ["volume", "replica"] {
-            let all = || self.0.stats.iter().filter(|stats| stats.replica.is_empty() == (of == "volume"));
+            let all = || self.response.stats.iter().filter(|stats| stats.replica.is_empty() == (of == "volume"));
             let name = format!("{of}_io_seconds");
             let mut metric = encoder.encode_descriptor(&name, help(&name), None, MetricType::Histogram)?;
-            for (labels, op) in all().flat_map(ops) {
+            for (labels, op) in all().flat_map(|stats| self.ops(stats)) {
                 let buckets: Vec<(f64, u64)> = self
-                    .0
+                    .response
                     .bounds_ns
                     .iter()
                     .map(seconds)
@@ -50,8 +66,9 @@ impl Collector for Io {
                     None,
                 )?;
             }
-            let bytes: Vec<_> = all().flat_map(ops).map(|(labels, op)| (labels, op.bytes)).collect();
-            let errors = all().map(|stats| (labels(stats, ""), stats.errors)).collect();
+            let bytes: Vec<_> =
+                all().flat_map(|stats| self.ops(stats)).map(|(labels, op)| (labels, op.bytes)).collect();
+            let errors = all().map(|stats| (self.labels(stats, ""), stats.errors)).collect();
             for (name, counts) in [(format!("{of}_io_bytes"), bytes), (format!("{of}_io_errors"), errors)] {
                 let mut metric = encoder.encode_descriptor(&name, help(&name), None, MetricType::Counter)?;
                 for (labels, count) in counts {

@@ -10,6 +10,7 @@ mod cluster;
 mod io;
 mod serve;
 
+use addax_plan::model::observed::Observed;
 use addax_reconcile::metrics::{RECONCILE_SECONDS, RECONCILES, WATCH_INTERRUPTIONS};
 
 pub use serve::MetricsConfig;
@@ -40,66 +41,96 @@ pub const METRICS: &[MetricInfo] = &[
     metric(
         "volume_robustness",
         "gauge",
-        "volume, robustness",
+        "volume, robustness, pvc, pvc_namespace",
         "1 for the current robustness of the volume: healthy, degraded, faulted or unknown",
     ),
-    metric("volume_attached", "gauge", "volume", "1 while the volume is attached for hosts"),
-    metric("volume_size_bytes", "gauge", "volume", "size of the volume as seen by hosts"),
-    metric("volume_used_bytes", "gauge", "volume", "space that one replica occupies, including snapshots"),
-    metric("volume_replicas_in_sync", "gauge", "volume", "number of in-sync replicas"),
+    metric("volume_attached", "gauge", "volume, pvc, pvc_namespace", "1 while the volume is attached for hosts"),
+    metric("volume_size_bytes", "gauge", "volume, pvc, pvc_namespace", "size of the volume as seen by hosts"),
+    metric(
+        "volume_used_bytes",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "space that one replica occupies, including snapshots",
+    ),
+    metric("volume_replicas_in_sync", "gauge", "volume, pvc, pvc_namespace", "number of in-sync replicas"),
     metric(
         "volume_replicas_slow",
         "gauge",
-        "volume",
+        "volume, pvc, pvc_namespace",
         "number of replicas that are persistently slower than their peers",
     ),
-    metric("volume_replicas_desired", "gauge", "volume", "requested number of replicas"),
-    metric("volume_recovery_hold", "gauge", "volume", "1 while the volume is on recovery hold and cannot be opened"),
-    metric("volume_snapshots", "gauge", "volume", "number of ready snapshots"),
+    metric("volume_replicas_desired", "gauge", "volume, pvc, pvc_namespace", "requested number of replicas"),
+    metric(
+        "volume_recovery_hold",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while the volume is on recovery hold and cannot be opened",
+    ),
+    metric("volume_snapshots", "gauge", "volume, pvc, pvc_namespace", "number of ready snapshots"),
     metric(
         "volume_snapshots_bytes",
         "gauge",
-        "volume",
+        "volume, pvc, pvc_namespace",
         "space that the snapshots exclusively occupy, on the replica where it is largest",
     ),
     metric(
         "volume_last_backup_timestamp_seconds",
         "gauge",
-        "volume",
+        "volume, pvc, pvc_namespace",
         "time of the data in the newest completed backup, in seconds since the Unix epoch; absent before the first backup",
     ),
-    metric("volume_backup_failing", "gauge", "volume", "1 while the latest backup has failed or is being retried"),
+    metric(
+        "volume_backup_failing",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while the latest backup has failed or is being retried",
+    ),
     metric(
         "volume_restore_failing",
         "gauge",
-        "volume",
+        "volume, pvc, pvc_namespace",
         "1 while an error keeps a restore or a standby volume from progressing",
     ),
     metric(
         "volume_standby_timestamp_seconds",
         "gauge",
-        "volume",
+        "volume, pvc, pvc_namespace",
         "time of the data in a standby volume, in seconds since the Unix epoch",
     ),
     metric(
         "volume_io_seconds",
         "histogram",
-        "volume, op",
+        "volume, op, pvc, pvc_namespace",
         "latency of reads and writes in the engine; the rate of its sum is the mean queue depth",
     ),
-    metric("volume_io_bytes", "counter", "volume, op", "bytes read and written"),
-    metric("volume_io_errors", "counter", "volume", "commands that failed"),
+    metric("volume_io_bytes", "counter", "volume, op, pvc, pvc_namespace", "bytes read and written"),
+    metric("volume_io_errors", "counter", "volume, pvc, pvc_namespace", "commands that failed"),
     metric(
         "replica_io_seconds",
         "histogram",
-        "volume, replica, op",
+        "volume, replica, op, pvc, pvc_namespace",
         "latency of reads and writes from the engine to a replica; the rate of its sum is the mean queue depth",
     ),
-    metric("replica_io_bytes", "counter", "volume, replica, op", "bytes read and written"),
-    metric("replica_io_errors", "counter", "volume, replica", "commands that failed"),
-    metric("rebuild_copied_bytes", "gauge", "volume, replica", "bytes that the rebuild has processed"),
-    metric("rebuild_total_bytes", "gauge", "volume, replica", "total bytes that the rebuild has to process"),
-    metric("recurring_job_failed", "gauge", "job, volume", "1 when the latest run has failed on the volume"),
+    metric("replica_io_bytes", "counter", "volume, replica, op, pvc, pvc_namespace", "bytes read and written"),
+    metric("replica_io_errors", "counter", "volume, replica, pvc, pvc_namespace", "commands that failed"),
+    metric(
+        "rebuild_copied_bytes",
+        "gauge",
+        "volume, replica, pvc, pvc_namespace",
+        "bytes that the rebuild has processed",
+    ),
+    metric(
+        "rebuild_total_bytes",
+        "gauge",
+        "volume, replica, pvc, pvc_namespace",
+        "total bytes that the rebuild has to process",
+    ),
+    metric(
+        "recurring_job_failed",
+        "gauge",
+        "job, volume, pvc, pvc_namespace",
+        "1 when the latest run has failed on the volume",
+    ),
     metric(
         "recurring_job_last_run_timestamp_seconds",
         "gauge",
@@ -131,6 +162,15 @@ pub const METRICS: &[MetricInfo] = &[
     metric(WATCH_INTERRUPTIONS, "counter", "kind", "watches of the API server that were interrupted"),
 ];
 
+/// Returns the labels that name the PersistentVolumeClaim of a volume, which are none if it has no claim.
+fn claim_labels(observed: &Observed, volume: &str) -> Vec<(&'static str, String)> {
+    let workload = observed.volumes.get(volume).and_then(|volume| volume.status.as_ref()?.kubernetes.as_ref());
+    match workload.and_then(|workload| workload.persistent_volume_claim.split_once('/')) {
+        Some((namespace, claim)) => vec![("pvc", claim.to_owned()), ("pvc_namespace", namespace.to_owned())],
+        None => Vec::new(),
+    }
+}
+
 fn help(name: &str) -> &'static str {
     METRICS.iter().find(|info| info.name == name).map_or("", |info| info.help)
 }
@@ -152,6 +192,8 @@ pub fn reference() -> String {
         let end = if info.type_ == "counter" { "_total" } else { "" };
         page += &format!("| `{PREFIX}_{}{end}` | {} | {} | {} |\n", info.name, info.type_, info.labels, info.help);
     }
+    page += "\nThe labels `pvc` and `pvc_namespace` name the PersistentVolumeClaim of a volume. A volume without a claim \
+     has neither label.\n";
     page += "\nThe manager that runs the backup controller also counts its reconciles and watches, with kinds such as \
      `backup/Restore`.\n";
     page += "\nAlerts based on these metrics are in `deploy/monitoring/alerts.yaml`, and a Grafana dashboard is in \

@@ -33,7 +33,7 @@ pub(super) fn registry(store: &Arc<Datastore>, io: pb::GetIoStatsResponse) -> Re
     let mut registry = Registry::with_prefix(PREFIX);
     store.metrics.register(&mut registry, super::help);
     registry.register_collector(Box::new(Cluster(store.clone())));
-    registry.register_collector(Box::new(Io(io)));
+    registry.register_collector(Box::new(store.read(|observed| Io::new(observed, io))));
     registry
 }
 

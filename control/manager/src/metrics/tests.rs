@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use addax_api::backup::LastBackup;
+use addax_api::kubernetes::Workload;
 use addax_api::recurring_job::{JobPhase, JobRun, RecurringJobStatus, Task};
 use addax_api::restore::{RestoreStatus, Standby};
 use addax_api::volume::Robustness;
@@ -87,6 +88,26 @@ fn every_metric_of_the_table_is_served_and_no_other() {
         assert!(text.lines().any(|told| told == line), "{line} is missing in\n{text}");
     }
     assert!(!text.contains("elsewhere"), "another node tells of it");
+}
+
+#[test]
+fn every_metric_of_a_volume_names_its_claim() {
+    let store = store();
+    let mut volume = store.read(|observed| Volume::clone(observed.volumes.get("data").unwrap()));
+    let workload = Workload { persistent_volume_claim: "shop/orders".to_owned(), ..Workload::default() };
+    owned(&mut volume.status, |status| status.kubernetes = Some(workload));
+    store.put(volume);
+    let stats = ["", "a"].map(|replica| {
+        serde_json::json!({"volume": "data", "replica": replica, "read": {"bytes": 1, "latency_ns": 1, "buckets": [1]}, "errors": 0})
+    });
+    let io = serde_json::from_value(serde_json::json!({"bounds_ns": [], "stats": stats})).unwrap();
+    let mut text = String::new();
+    encode(&mut text, &serve::registry(&store, io)).unwrap();
+    assert!(text.contains("addax_volume_io_bytes_total{") && text.contains("addax_volume_size_bytes{"), "{text}");
+    for line in text.lines() {
+        assert_eq!(line.contains(r#"pvc="orders",pvc_namespace="shop""#), line.contains(r#"volume="data""#), "{line}");
+    }
+    assert!(METRICS.iter().all(|info| info.labels.contains("volume") == info.labels.ends_with("pvc, pvc_namespace")));
 }
 
 #[test]

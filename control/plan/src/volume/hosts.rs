@@ -37,7 +37,9 @@ fn has_stale_device(pass: &Pass<'_>, host: &str) -> bool {
 /// The allowed hosts and the access policy for a new engine on that node.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
-    let mut access_policy = AccessPolicy { qos: spec.qos, ..AccessPolicy::default() };
+    // An engine keeps its socket owner, because setting or clearing one moves the socket away from its client.
+    let socket_owner = pass.engine.map_or(&spec.socket_owner, |engine| &engine.spec.access_policy.socket_owner).clone();
+    let mut access_policy = AccessPolicy { qos: spec.qos, socket_owner, ..AccessPolicy::default() };
     // No host is allowed during a revert or a restore, which would invalidate the host's caches.
     let is_maintenance = pass.engine.map_or(frontend == Frontend::None, |engine| engine.spec.maintenance);
     let is_being_replaced = revert::is_under_way(pass) || pass.old.is_restoring();

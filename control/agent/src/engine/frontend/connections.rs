@@ -17,7 +17,7 @@ use addax_api::access::Frontend;
 use addax_api::nqn::{LOCAL_HOST, volume_nqn};
 use tokio::time::sleep;
 
-use super::local::socket;
+use super::local::sockets;
 use crate::engine::Signals;
 use crate::engine::build::mirror_name;
 use crate::error::{AgentError, blocking};
@@ -56,8 +56,8 @@ async fn query(plane: &Plane, desired: &DesiredEngine) -> Result<BTreeSet<String
         Frontend::Nvmf | Frontend::Rdma | Frontend::None => {
             return Ok(plane.host_target().client.connected_hosts(&volume_nqn(&desired.volume)).await?);
         }
-        Frontend::Nbd => plane.client.has_nbd_client(&socket(plane, desired)).await?,
-        Frontend::Vhost => plane.client.has_vhost_client(&socket(plane, desired)).await?,
+        Frontend::Nbd => plane.client.has_nbd_client(&sockets(plane, desired)).await?,
+        Frontend::Vhost => plane.client.has_vhost_client(&sockets(plane, desired)).await?,
         Frontend::Ublk => match plane.client.ublk_device(&mirror_name(&desired.volume)).await? {
             Some(device) => blocking(move || is_in_use(Path::new("/"), &device)).await?,
             None => false,

@@ -1,22 +1,28 @@
-//! Node-local frontends. Their sockets are next to the data plane's socket, so any process that can enter that
-//! directory can use them.
+//! Node-local frontends. A socket is next to the data plane's socket, where only the agent's user can reach it, unless the
+//! volume has a [`SocketOwner`].
 //!
 //! *Invariants.* A ublk device and a vhost-user socket outlive the mirror and its process, and their clients wait until
 //! the volume is reopened. They are therefore removed only when the volume is closed permanently, never before a
 //! reopen. An NBD export is removed with its mirror, and its clients reconnect.
 
+use std::path::PathBuf;
+
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
 
+use super::socket_owner::SocketOwner;
 use crate::engine::build::{mirror_name, mirror_uuid};
-use crate::error::AgentError;
+use crate::error::{AgentError, blocking};
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-pub(super) fn socket(plane: &Plane, desired: &DesiredEngine) -> String {
+/// Returns the two paths that a volume's socket can have: first the one that the access policy selects, then the other.
+pub(super) fn sockets(plane: &Plane, desired: &DesiredEngine) -> [String; 2] {
     let own = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone());
     let kind = if desired.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
-    own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string()
+    let private = own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string();
+    let owned = desired.frontend.owned_socket(&desired.volume, desired.uuid.as_u128()).unwrap_or_default();
+    if desired.access_policy.socket_owner.is_empty() { [private, owned] } else { [owned, private] }
 }
 
 /// Creates the frontend if the local host is allowed, and removes it otherwise. Returns its path.
@@ -24,18 +30,40 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
     if !desired.admitted_hosts().contains_key(LOCAL_HOST) {
         return withdraw(Some(plane), desired).await.map(|()| String::new());
     }
-    let client = &plane.client;
+    match desired.frontend {
+        Frontend::Nbd => Ok(format!("nbd+unix:///?socket={}", listen(plane, desired).await?)),
+        Frontend::Vhost => listen(plane, desired).await,
+        Frontend::Ublk => Ok(plane.client.addax_ublk_attach_disk(&mirror_name(&desired.volume)).await?),
+        Frontend::Nvmf | Frontend::Rdma | Frontend::None => Ok(String::new()),
+    }
+}
+
+/// Serves the volume on its NBD or vhost-user socket, and returns the socket's path.
+async fn listen(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentError> {
+    let [socket, other] = sockets(plane, desired);
+    // A recreated Engine object can set or clear the owner of a running engine.
+    remove_socket(plane, desired.frontend, &other).await?;
+    let owner = match desired.access_policy.socket_owner.as_str() {
+        "" => None,
+        text => Some(SocketOwner::prepare(text).await?),
+    };
     let device = mirror_name(&desired.volume);
-    let socket = socket(plane, desired);
-    Ok(match desired.frontend {
-        Frontend::Nbd => {
-            client.ensure_nbd_export(&socket, &device).await?;
-            format!("nbd+unix:///?socket={socket}")
-        }
-        Frontend::Ublk => client.addax_ublk_attach_disk(&device).await?,
-        Frontend::Vhost => client.addax_vhost_attach_controller(&socket, &device).await.map(|()| socket)?,
-        Frontend::Nvmf | Frontend::Rdma | Frontend::None => String::new(),
-    })
+    match desired.frontend == Frontend::Nbd {
+        true => plane.client.ensure_nbd_export(&socket, &device).await?,
+        false => plane.client.addax_vhost_attach_controller(&socket, &device).await?,
+    }
+    if let Some(owner) = owner {
+        let path = PathBuf::from(&socket);
+        blocking(move || owner.apply(&path)).await??;
+    }
+    Ok(socket)
+}
+
+async fn remove_socket(plane: &Plane, frontend: Frontend, socket: &str) -> Result<(), AgentError> {
+    match frontend == Frontend::Nbd {
+        true => Ok(plane.client.addax_nbd_remove_export(socket).await?),
+        false => Ok(plane.client.addax_vhost_detach_controller(socket).await?),
+    }
 }
 
 /// Removes the volume's node-local frontend, if any. `plane` is `None` while the data plane is down.
@@ -47,10 +75,12 @@ pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, desired: &Desired
             "the volume's ublk device cannot be removed until the data plane is back".to_owned(),
         )),
         (_, None) | (Frontend::Nvmf | Frontend::Rdma | Frontend::None, _) => Ok(()),
-        (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&socket(plane, desired)).await?),
         (Frontend::Ublk, Some(plane)) => Ok(plane.client.addax_ublk_detach_disk(mirror_uuid(&desired.uuid)).await?),
-        (Frontend::Vhost, Some(plane)) => {
-            Ok(plane.client.addax_vhost_detach_controller(&socket(plane, desired)).await?)
+        (Frontend::Nbd | Frontend::Vhost, Some(plane)) => {
+            for socket in sockets(plane, desired) {
+                remove_socket(plane, desired.frontend, &socket).await?;
+            }
+            Ok(())
         }
     }
 }

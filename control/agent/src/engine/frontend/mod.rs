@@ -11,6 +11,7 @@ pub(super) mod connections;
 mod local;
 mod nvmf;
 pub(super) mod reservations;
+mod socket_owner;
 pub(super) mod standby;
 
 use std::net::SocketAddr;

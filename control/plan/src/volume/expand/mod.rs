@@ -25,7 +25,7 @@
 //! the call is retried after its backoff.
 
 use addax_api::paths::PathWithdrawal;
-use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig};
+use addax_api::volume::{CONDITION_EXPANDED, REASON_INSUFFICIENT_SPACE, VolumeConfig};
 use addax_api::{Replica, ResourceExt, condition};
 
 use super::{Pass, members, revert};
@@ -36,7 +36,6 @@ use crate::model::patch;
 use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::{InsufficientSpace, Scheduler, bytes};
 
-const INSUFFICIENT_SPACE: &str = "InsufficientSpace";
 const CANNOT_SHRINK: &str = "CannotShrink";
 /// Interval of the checks of nodes that have not withdrawn their paths. Those that are no longer in `status.paths` do not
 /// trigger a reconcile.
@@ -45,7 +44,7 @@ const WITHDRAWAL_POLL_SECONDS: i64 = 2;
 /// Whether an expansion is pending that an engine can carry out.
 pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
     pass.condition(CONDITION_EXPANDED)
-        .is_some_and(|pending| ![INSUFFICIENT_SPACE, CANNOT_SHRINK].contains(&pending.reason.as_str()))
+        .is_some_and(|pending| ![REASON_INSUFFICIENT_SPACE, CANNOT_SHRINK].contains(&pending.reason.as_str()))
 }
 
 /// Why the volume does not have the requested size: a condition reason and message.
@@ -96,7 +95,7 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     if let Err(why) = space_check {
         let cancel = format!("addax volume expand {volume} {}", config.size);
         let message = format!("{why}; free space on that disk, or cancel the expansion with `{cancel}`");
-        return Pending(if why.is_lasting() { INSUFFICIENT_SPACE } else { "Waiting" }, message);
+        return Pending(if why.is_lasting() { REASON_INSUFFICIENT_SPACE } else { "Waiting" }, message);
     }
     if readable.is_empty() {
         return Pending("Waiting", super::report::no_source(pass, config));
