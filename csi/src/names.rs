@@ -12,9 +12,6 @@ pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
 pub const ORIGIN: &str = "addax.io/csi-origin";
 /// Label of a Volume that was deleted through CSI, but is kept for its snapshots.
 pub const RETIRED: &str = "addax.io/csi-retired";
-/// Annotation of a Volume: the UUID of the file system or LUKS header that is being created, followed by the
-/// Volume's UID and its last recovery. While these still match, no workload has used the volume since formatting began.
-pub const FORMATTING: &str = "addax.io/csi-formatting";
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.
 pub const TERMS: &str = "addax.io/csi-publish-options";
 /// Label of a Snapshot that the driver created: its purpose.

@@ -4,6 +4,7 @@
 
 mod address;
 mod commands;
+mod completion;
 mod context;
 mod csi;
 mod demo;
@@ -151,6 +152,19 @@ enum Command {
         #[command(flatten)]
         state: commands::connect::State,
     },
+    /// Connect a volume, format it if it is blank, and mount it. The mount follows the volume when it fails over, grows with
+    /// it, and returns after a reboot. Needs root.
+    ///
+    /// Only one host can mount a volume. If another host has the volume but has not been connected for 30 seconds, this host
+    /// takes it over.
+    #[command(after_help = "Example: addax mount data /srv/data")]
+    Mount(commands::mount::MountArgs),
+    /// Unmount a volume of `addax mount`, disconnect it and detach it.
+    #[command(visible_alias = "umount", after_help = "Example: addax unmount /srv/data")]
+    Unmount(commands::mount::UnmountArgs),
+    /// Serve the volume driver `addax` to Docker and Podman. The service addax-volume-plugin runs this. Needs root.
+    #[command(after_help = "Example: addax volume-plugin")]
+    VolumePlugin(commands::mount::plugin::PluginArgs),
     /// Check whether the cluster is healthy. Each problem is listed once, with its consequences and the next step.
     #[command(
         after_help = "Example: addax status\n\nExits with 0 if the cluster is healthy, with 3 if there are warnings, with 4 if \
@@ -278,7 +292,7 @@ enum Command {
     /// Demonstrate on a temporary local cluster that a volume survives engine crashes.
     #[command(after_help = "Example: addax demo")]
     Demo(demo::DemoArgs),
-    /// Print a shell completion script.
+    /// Print a shell completion script. It completes commands, options, and the names of the cluster's objects.
     #[command(after_help = "Example: addax completions bash > /etc/bash_completion.d/addax")]
     Completions {
         /// Shell to generate the script for.
@@ -363,6 +377,11 @@ fn definition() -> clap::Command {
 }
 
 fn main() -> ExitCode {
+    // Files, sockets and directories are private unless the code that creates them sets another mode.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    // All TLS code shares one crypto provider. An error only means that one is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    completion::answer_if_asked();
     let mut cli = Cli::from_arg_matches(&definition().get_matches()).unwrap_or_else(|error| error.exit());
     let service = match cli.command {
         Command::Apiserver => Some("addax-apiserver"),
@@ -371,6 +390,7 @@ fn main() -> ExitCode {
         Command::Csi { .. } => Some("addax-csi"),
         Command::ClusterController(_) => Some("addax-cluster-controller"),
         Command::Connect(ref args) if args.follow => Some("addax-connect"),
+        Command::VolumePlugin(_) => Some("addax-volume-plugin"),
         Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
         _ => None,
     };
@@ -385,14 +405,10 @@ fn main() -> ExitCode {
     if !is_for_machine && (service.is_none() || matches!(cli.command, Command::Ui(_))) {
         cli.options.fall_back_to_kubectl();
     }
-    // Files, sockets and directories are private unless the code that creates them sets another mode.
-    umask(Mode::S_IRWXG | Mode::S_IRWXO);
     // The usual soft limit of 1,024 descriptors is less than the listeners' connection limits add up to.
     if let (Some(_), Ok((_, hard))) = (service, getrlimit(Resource::RLIMIT_NOFILE)) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
-    // All TLS code shares one crypto provider. An error only means that one is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let result = made.map_err(anyhow::Error::from).and_then(|runtime| {
         let traces = runtime.block_on(async { telemetry::start(service) })?;
@@ -483,6 +499,9 @@ async fn run(cli: Cli) -> Result<()> {
             commands::connect::connect(args, layout, options.kubeconfig.clone(), options.output, options.quiet).await
         }
         Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, options.quiet).await,
+        Command::Mount(args) => commands::mount::mount(options, args).await,
+        Command::Unmount(args) => commands::mount::unmount(options, args).await,
+        Command::VolumePlugin(args) => commands::mount::plugin::run(options, args).await,
         Command::Ui(args) => ui::run(options, args).await,
         Command::Status => commands::status::run(options).await,
         Command::Volume { command } => commands::volume::run(&cx.await?, *command).await,
@@ -508,10 +527,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Doctor(args) => doctor::run(&args, options.output),
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
-        Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut definition(), "addax", &mut std::io::stdout());
-            Ok(())
-        }
+        Command::Completions { shell } => completion::print_script(shell),
         Command::Csi { command } => csi::run(command, layout.ok(), kubeconfig).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::ClusterController(args) => serve::cluster_controller(args, kubeconfig).await,

@@ -15,7 +15,7 @@ pub(crate) mod shares;
 mod snapshots;
 mod sweep;
 pub(crate) mod tickets;
-mod volumes;
+pub(crate) mod volumes;
 
 use std::io;
 use std::path::Path;

@@ -2,16 +2,16 @@
 
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::csi_host_nqn;
-use addax_api::volume::Endpoint;
+use addax_api::volume::{ANNOTATION_FORMATTING, Endpoint};
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use serde_json::json;
 use tokio::runtime::Handle;
 
 use super::host::HostKeys;
 use super::keys::NodeKeys;
+use crate::Result;
 use crate::controller::tickets;
 use crate::objects::Objects;
-use crate::{Result, names};
 
 /// State of a volume that is relevant to this node.
 #[derive(Clone, Debug, Default)]
@@ -82,16 +82,23 @@ impl Cluster for Api {
     }
 
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {
-        let found = uuid.map(|_| self.runtime.block_on(self.objects.find::<Volume>(volume))).transpose()?.flatten();
-        let marker = uuid.zip(found).map(|(uuid, found)| format!("{uuid} {}", history_of(&found)));
-        let patch = json!({"metadata": {"annotations": {names::FORMATTING: marker}}});
-        self.runtime.block_on(self.objects.patch::<Volume>(volume, patch)).map(drop)
+        self.runtime.block_on(mark(&self.objects, volume, uuid))
     }
 
     fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()> {
         let patch = json!({"spec": {"devices": {csi_host_nqn(&self.node): contents.to_patch()}}});
         self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)).map(drop)
     }
+}
+
+/// Implements [`Cluster::mark`].
+pub(super) async fn mark(objects: &Objects, volume: &str, uuid: Option<&str>) -> Result<()> {
+    let found = if uuid.is_some() { objects.find::<Volume>(volume).await? } else { None };
+    let marker = uuid.zip(found).map(|(uuid, found)| format!("{uuid} {}", history_of(&found)));
+    objects
+        .patch::<Volume>(volume, json!({"metadata": {"annotations": {ANNOTATION_FORMATTING: marker}}}))
+        .await
+        .map(drop)
 }
 
 /// Returns a value that changes when the Volume is recreated, or is recovered after a rollback.
@@ -102,8 +109,8 @@ fn history_of(volume: &Volume) -> String {
 
 /// Returns the UUID in the volume's formatting marker. A marker that came back with a backup of the object is ignored,
 /// because the volume may have been used since (irreversible facts, rule 30).
-fn formatting_of(volume: &Volume) -> Option<String> {
-    let marker = volume.annotations().get(names::FORMATTING)?;
+pub(super) fn formatting_of(volume: &Volume) -> Option<String> {
+    let marker = volume.annotations().get(ANNOTATION_FORMATTING)?;
     let (uuid, history) = marker.split_once(' ')?;
     (history == history_of(volume)).then(|| uuid.to_owned())
 }
@@ -119,7 +126,7 @@ mod tests {
         let mut volume = Volume::new("v", VolumeSpec::with_size(addax_api::MIB));
         volume.metadata.uid = Some("first".to_owned());
         let marker = format!("uuid {}", history_of(&volume));
-        volume.annotations_mut().insert(names::FORMATTING.to_owned(), marker);
+        volume.annotations_mut().insert(ANNOTATION_FORMATTING.to_owned(), marker);
         assert_eq!(formatting_of(&volume).as_deref(), Some("uuid"));
         volume.metadata.uid = Some("second".to_owned());
         assert_eq!(formatting_of(&volume), None);

@@ -254,6 +254,38 @@ impl Steps {
         if read_only { self.change(Change::Restrict { path: &desired.path }) } else { Ok(()) }
     }
 
+    /// Formats a connected device if it is blank, and checks and mounts it, for a host without Kubernetes. `formatting` is the
+    /// marker of the Volume.
+    pub(super) fn mount_plain(
+        &self,
+        volume: &str,
+        desired: &Stage,
+        raw: Device,
+        formatting: Option<String>,
+    ) -> Result<()> {
+        let formatting = formatting.filter(|mark| uuid::Uuid::try_parse(mark).is_ok());
+        let found = self.content(&raw, &raw, 0)?;
+        let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
+        if let Content::Known(format, _) | Content::Finished(format) = found
+            && !found.is_disposable(formatting.as_deref())
+        {
+            let Format::FileSystem(file_system) = format else {
+                return refused(
+                    "is encrypted, which only the CSI driver supports; use `addax connect` and cryptsetup".into(),
+                );
+            };
+            if let Some(wanted) = desired.how.file_system.filter(|wanted| *wanted != file_system) {
+                return refused(format!("holds {}, not {}; it was left unchanged", file_system.name(), wanted.name()));
+            }
+            // A file system that a container still has mounted cannot be checked, and need not be.
+            if self.host.is_held(&raw.path)? {
+                let options = &mount_options(&desired.how, file_system);
+                return self.change(Change::Mount { device: &raw.path, path: &desired.path, file_system, options });
+            }
+        }
+        self.mount(&mut Staging { volume, desired, raw: raw.clone(), formatting }, &raw)
+    }
+
     /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
     /// zeroes look like random data.
     fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {

@@ -136,6 +136,7 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "faults::crash_table::",
     "faults::fencing::",
     "faults::power::",
+    "guest::guest_libvirt::an_unprivileged_",
     "guest::guest_standby::",
 ];
 

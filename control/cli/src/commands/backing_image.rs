@@ -93,7 +93,7 @@ struct SourceArgs {
     /// Copy the current contents of this volume.
     #[arg(long, value_name = "VOLUME")]
     from_volume: Option<String>,
-    /// Copy the contents of this snapshot.
+    /// Copy the contents of this snapshot, given as NAME or VOLUME/NAME.
     #[arg(long, value_name = "SNAPSHOT")]
     from_snapshot: Option<String>,
     /// Restore this image from a backup target, as `addax backup image ls` shows it.
@@ -145,7 +145,8 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<BackingImage> {
     if let Some(volume) = &source.from_volume {
         existing::<Volume>(&cx.client, volume).await?;
     }
-    if let Some(snapshot) = &source.from_snapshot {
+    let from_snapshot = super::clone::source(&cx.client, source.from_snapshot).await?;
+    if let Some(snapshot) = &from_snapshot {
         super::clone::size(&cx.client, Some(snapshot.as_str()), None).await?;
     }
     let backup_target = target.unwrap_or_else(|| addax_api::backup_target::DEFAULT.to_owned());
@@ -154,7 +155,7 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<BackingImage> {
         url: source.url.unwrap_or_default(),
         upload: file.is_some(),
         volume: source.from_volume.unwrap_or_default(),
-        snapshot: source.from_snapshot.unwrap_or_default(),
+        snapshot: from_snapshot.unwrap_or_default(),
         ..ImageSource::default()
     };
     let checksum = checksum.unwrap_or_default().to_ascii_lowercase();

@@ -5,13 +5,23 @@
 
 use std::time::Duration;
 
+use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeSource;
 use addax_api::{Snapshot, Volume, VolumeSpec, name};
 use anyhow::{Context, Result, bail};
 use kube::Client;
 
-use super::{api, api_error, capacity, existing, snapshot, volume};
+use super::{api, api_error, capacity, existing, names, snapshot, volume};
 use crate::output;
+
+/// Returns the name of the Snapshot object that `--from-snapshot` selects.
+///
+/// # Errors
+/// Fails unless the name selects exactly one snapshot.
+pub async fn source(client: &Client, from_snapshot: Option<String>) -> Result<Option<String>> {
+    let Some(text) = from_snapshot else { return Ok(None) };
+    names::object_name::<Snapshot>(client, &text, None).await.map(Some).context("--from-snapshot")
+}
 
 /// Returns the size of a new volume, which defaults to the size of its source snapshot.
 ///
@@ -19,8 +29,8 @@ use crate::output;
 /// Fails if the snapshot does not exist, has not been taken yet, or is larger than the requested size.
 pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -> Result<i64> {
     let Some(snapshot) = snapshot else { return given.context("--size is required without --from-snapshot") };
-    let found = api::<Snapshot>(client).get_opt(snapshot).await.map_err(api_error)?;
-    let found = found.with_context(|| format!("--from-snapshot {snapshot}: there is no such snapshot"))?;
+    let found = existing::<Snapshot>(client, snapshot).await?;
+    let snapshot = found.given_name().to_owned();
     let Some(status) = found.status.filter(|status| status.is_taken()) else {
         bail!(
             "--from-snapshot {snapshot}: the snapshot has not been taken yet; see `addax snapshot list` for the \
@@ -67,8 +77,7 @@ pub async fn run(
     volume::require_absent(client, new).await?;
     let found = existing::<Volume>(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
-    let taken = snapshot::generate_name(source);
-    snapshot::create(client, source, &taken, format!("for volume {new}")).await?;
+    let taken = snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}")).await?;
     snapshot::wait_taken(client, &taken, limit).await?;
     let made = async {
         let from = VolumeSource { snapshot: taken.clone(), full };

@@ -5,6 +5,7 @@
 //! <state>/kubeconfig         the credentials of a client, from `addax enroll`
 //! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
 //! <state>/VOLUME.lock        held while the volume's connections change
+//! <state>/mounts/            the records of `addax mount` and of the volume plugin
 //! ```
 //!
 //! `addax connect --follow` keeps one connection to the current endpoint of every recorded volume.
@@ -30,12 +31,13 @@ use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, T
 use addax_api::contents::ContentsVersion;
 use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
-use addax_api::volume::Endpoint;
+use addax_api::volume::{Endpoint, VolumeState};
+use addax_api::volume_attachment::TicketType;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::plain_host::{PlainHost, load_driver};
-use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, host_of, name_in, replace_host};
+use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, name_in, replace_host};
 use addax_standalone::client_from_file as client;
 use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, bail, ensure};
@@ -50,11 +52,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::tickets::{self, HostArgs};
-use super::{api, api_error, existing, host_secret, ignore_not_found, members, progress, volume, wait_until};
+use super::{api, api_error, existing, host_secret, ignore_not_found, members, mount, progress, volume, wait_until};
 use crate::output::{self, Format};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const API_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const API_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const STATE_DEFAULT: &str = "/var/lib/addax-connect";
 const ENROLL: &str =
     "run `addax client add NAME --volume VOLUME` on a control node, and `addax enroll TOKEN` on this machine";
@@ -72,7 +74,8 @@ pub struct ConnectArgs {
     /// without this option.
     #[arg(long)]
     tls: bool,
-    /// Keep all connected volumes connected, until interrupted. The service addax-connect runs this.
+    /// Keep all connected volumes connected and all mounted volumes mounted, until interrupted. The service addax-connect
+    /// runs this.
     #[arg(long, conflicts_with_all = ["volume", "node", "tls"])]
     pub follow: bool,
     #[command(flatten)]
@@ -83,10 +86,10 @@ pub struct ConnectArgs {
 pub struct State {
     /// Directory for this host's identity and for the keys of its volumes.
     #[arg(long, value_name = "DIR", default_value = STATE_DEFAULT)]
-    state_dir: PathBuf,
+    pub(super) state_dir: PathBuf,
     /// Maximum time to wait, in seconds.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
-    timeout: u64,
+    pub(super) timeout: u64,
 }
 
 /// A connected volume.
@@ -114,7 +117,15 @@ impl State {
         entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
     }
 
-    fn record_file(&self, volume: &str) -> PathBuf {
+    /// Returns the `given` kubeconfig, or else that of this client, or else that of the local cluster.
+    pub(super) fn kubeconfig(&self, layout: Option<&Layout>, given: Option<PathBuf>) -> Result<PathBuf> {
+        let defaults = [Some(kubeconfig_in(&self.state_dir)), layout.map(Layout::kubeconfig)];
+        let found = given.or_else(|| defaults.into_iter().flatten().find(|path| path.exists()));
+        let found = found.with_context(|| format!("this machine has no kubeconfig; pass --kubeconfig, or {ENROLL}"))?;
+        Ok(std::path::absolute(found)?)
+    }
+
+    pub(super) fn record_file(&self, volume: &str) -> PathBuf {
         self.state_dir.join(format!("{volume}.json"))
     }
 
@@ -132,7 +143,7 @@ impl State {
     }
 
     /// Returns the NQN of this host, which is chosen at the first call.
-    fn nqn(&self) -> Result<String> {
+    pub(super) fn nqn(&self) -> Result<String> {
         self.update_nqn(|stored| Ok(stored.map_or_else(random_nqn, str::to_owned)))
     }
 
@@ -171,7 +182,7 @@ impl State {
     }
 
     /// Runs `work` on a blocking thread while it holds the volume's lock.
-    async fn locked<T: Send + 'static>(
+    pub(super) async fn locked<T: Send + 'static>(
         &self,
         volume: &str,
         work: impl FnOnce(&Self, &str, PlainHost) -> Result<T> + Send + 'static,
@@ -189,7 +200,7 @@ impl State {
     }
 
     /// Removes the volume's device, if there is one, even if it is in use. The volume's lock must be held.
-    fn remove_device(volume: &str, host: &PlainHost, reason: &str) -> Result<()> {
+    pub(super) fn remove_device(volume: &str, host: &PlainHost, reason: &str) -> Result<()> {
         if host.has_device(volume)? {
             tracing::warn!(volume, "{reason}; removing the old device, which must be unmounted");
         }
@@ -264,13 +275,11 @@ async fn choose_node(client: &Client, volume: &str) -> Result<String> {
 
 /// Returns the hosts that the tickets of a volume allow, including those that are being readmitted.
 async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
-    let tickets = tickets::get(client, volume).await?.spec.tickets;
-    let hosts = tickets.into_values().flat_map(|ticket| ticket.parameters.allowed_hosts);
-    Ok(hosts.map(|host| host_of(&host).to_owned()).collect())
+    Ok(tickets::hosts(&tickets::get(client, volume).await?.spec))
 }
 
 /// Limits the time of requests to the API server.
-async fn within<T>(limit: Duration, requests: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn within<T>(limit: Duration, requests: impl Future<Output = Result<T>>) -> Result<T> {
     timeout(limit, requests).await.with_context(|| format!("the API server did not respond within {limit:?}"))?
 }
 
@@ -337,6 +346,19 @@ async fn attach(client: &Client, state: &State, name: &str, node: Option<String>
             "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
         );
     }
+    request(client, state, name, node, nqn, tls, hosts).await
+}
+
+/// Makes `nqn` the only host of the volume's ticket. Fails unless the tickets still allow exactly the hosts that it `replaces`.
+pub(super) async fn request(
+    client: &Client,
+    state: &State,
+    name: &str,
+    node: Option<String>,
+    nqn: &str,
+    tls: bool,
+    replaces: Vec<String>,
+) -> Result<()> {
     // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
     // outdated, and does not show whether another host has written to it.
     state.locked(name, |_, volume, host| State::remove_device(volume, &host, "the volume was detached")).await?;
@@ -346,6 +368,7 @@ async fn attach(client: &Client, state: &State, name: &str, node: Option<String>
         false => None,
     };
     let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, failover: true, ..HostArgs::default() };
+    let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), ..hosts };
     volume::request_attachment(client, name, &node, &hosts).await
 }
 
@@ -393,50 +416,72 @@ pub async fn connect(
     format: Format,
     quiet: bool,
 ) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "only root can connect NVMe devices; run this command with sudo");
+    require_root()?;
     let ConnectArgs { volume, node, tls, state, .. } = args;
     let Some(name) = volume else { return follow(state).await };
     validate_volume_name(&name)?;
-    let defaults = [Some(kubeconfig_in(&state.state_dir)), layout.ok().map(|found| found.kubeconfig())];
-    let kubeconfig = kubeconfig.or_else(|| defaults.into_iter().flatten().find(|path| path.exists()));
-    let kubeconfig =
-        kubeconfig.with_context(|| format!("this machine has no kubeconfig; pass --kubeconfig, or {ENROLL}"))?;
-    let kubeconfig = std::path::absolute(kubeconfig)?;
-    let client = client(&kubeconfig).await?;
-    let limit = Duration::from_secs(state.timeout);
-    let nqn = state.use_nqn(within(limit, assigned_nqn(&client, &kubeconfig)).await?)?;
-    let bar = progress(quiet, format!("{name}: attaching"));
-    let volumes = api::<Volume>(&client);
+    let kubeconfig = state.kubeconfig(layout.ok().as_ref(), kubeconfig)?;
+    let bar = progress(quiet, format!("{name}: connecting"));
+    let (client, nqn) = prepare(&state, &kubeconfig, &name).await?;
+    within(Duration::from_secs(state.timeout), attach(&client, &state, &name, node, &nqn, tls)).await?;
+    let device = establish(&client, &state, &kubeconfig, &name, tls).await?;
+    bar.finish_and_clear();
+    start_follower(&state);
+    output::print_value(format, "device", &device.to_string_lossy())
+}
+
+/// Fails unless this process may connect devices.
+pub(super) fn require_root() -> Result<()> {
+    ensure!(nix::unistd::geteuid().is_root(), "only root can connect NVMe devices; run this command with sudo");
+    Ok(())
+}
+
+/// Loads the kernel's driver for the volume, and returns a client and this host's NQN.
+pub(super) async fn prepare(state: &State, kubeconfig: &Path, name: &str) -> Result<(Client, String)> {
+    let client = client(kubeconfig).await?;
+    let nqn = state.use_nqn(within(Duration::from_secs(state.timeout), assigned_nqn(&client, kubeconfig)).await?)?;
     // Any failure to read the volume is reported by the attachment, which knows the rights of a client.
-    if let Ok(Ok(volume)) = timeout(API_TIMEOUT, volumes.get(&name)).await {
+    if let Ok(Ok(volume)) = timeout(API_TIMEOUT, api::<Volume>(&client).get(name)).await {
         let transport = if volume.spec.frontend == Frontend::Rdma { Transport::Rdma } else { Transport::Tcp };
         load_driver(transport).with_context(|| format!("volume {name} was not attached"))?;
     }
-    within(limit, attach(&client, &state, &name, node, &nqn, tls)).await?;
+    Ok((client, nqn))
+}
+
+/// Records and connects a volume whose ticket allows this host, and returns its device.
+pub(super) async fn establish(
+    client: &Client,
+    state: &State,
+    kubeconfig: &Path,
+    name: &str,
+    tls: bool,
+) -> Result<PathBuf> {
+    let nqn = state.nqn()?;
+    let limit = Duration::from_secs(state.timeout);
+    let volumes = api::<Volume>(client);
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
-    let attached = wait_until(&volumes, &name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
-    remove_stale_device(&client, &state, &attached).await?;
+    let attached = wait_until(&volumes, name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
+    remove_stale_device(client, state, &attached).await?;
     let deadline = Instant::now() + limit;
-    while readmit(&client, &state, &name).await? {
+    while readmit(client, state, name).await? {
         ensure!(Instant::now() < deadline, "volume {name} still denies this host; see `addax volume show {name}`");
         sleep(POLL_INTERVAL).await;
     }
-    let record = within(limit, fetch(&client, &kubeconfig, &attached, &nqn)).await?;
+    let record = within(limit, fetch(client, kubeconfig, &attached, &nqn)).await?;
     let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
     ensure!(
         !tls || record.keys.contains_key(ENTRY_PSK),
         "volume {name} is attached for this host without a key for TLS; detach it first, and for a client, revoke the grant \
          and repeat it with --tls"
     );
-    within(limit, declare_device(&client, &name, &nqn, record.contents.as_ref())).await?;
-    state.locked(&name, move |state, volume, _| state.save(volume, &record)).await?;
+    within(limit, declare_device(client, name, &nqn, record.contents.as_ref())).await?;
+    state.locked(name, move |state, volume, _| state.save(volume, &record)).await?;
 
-    bar.set_message(format!("{name}: connecting"));
     let deadline = Instant::now() + limit;
     let is_unsupported = |error: &std::io::Error| error.kind() == std::io::ErrorKind::Unsupported;
-    let device = loop {
-        match state.converge(&name, None).await {
-            Ok(Some(device)) => break device,
+    loop {
+        match state.converge(name, None).await {
+            Ok(Some(device)) => return Ok(device),
             Err(error) if error.downcast_ref().is_some_and(is_unsupported) => {
                 return Err(error.context(format!("volume {name} has no device")));
             }
@@ -446,18 +491,21 @@ pub async fn connect(
                 result.err().unwrap_or(anyhow::anyhow!("see the kernel log"))
             ),
         }
-    };
-    bar.finish_and_clear();
+    }
+}
+
+/// Starts the service that runs `addax connect --follow`, or tells the user to run that command.
+pub(super) fn start_follower(state: &State) {
     let enable = || Command::new("systemctl").args(["enable", "--now", "--quiet", SERVICE]).output();
     if state.state_dir != Path::new(STATE_DEFAULT) || !enable().is_ok_and(|output| output.status.success()) {
         eprintln!("warning: {SERVICE} was not started; run `addax connect --follow` now and at every boot");
     }
-    output::print_value(format, "device", &device.to_string_lossy())
 }
 
 /// Keeps every recorded volume connected, each in its own task, so that none delays another.
 async fn follow(state: State) -> Result<()> {
     let signalled = crate::serve::on_signals()?;
+    tokio::spawn(mount::follow(state.clone()));
     let mut tasks = BTreeMap::<String, tokio::task::JoinHandle<()>>::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
@@ -560,6 +608,7 @@ async fn follow_volume(state: State, name: String) {
 /// Runs `addax disconnect`: removes the device, and detaches the volume unless other hosts may use it.
 pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
     validate_volume_name(name)?;
+    ensure!(!mount::is_recorded(&state, name), "volume {name} is mounted on this machine; run `addax unmount {name}`");
     let _bar = progress(quiet, format!("{name}: disconnecting"));
     let removed = state.locked(name, |state, volume, host| {
         let record = state.load(volume).transpose();
@@ -570,26 +619,39 @@ pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
         Ok(record)
     });
     let record = removed.await?;
+    let detached = async { detach(&state, &record.ok().context("its record was damaged")?.kubeconfig, name).await };
+    detached.await.with_context(|| {
+        format!("the device is removed, but the volume is still attached; run `addax volume detach {name}`")
+    })
+}
+
+/// Records that this host has no device, and detaches the volume if its tickets allow only this host.
+pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Result<()> {
     let limit = Duration::from_secs(state.timeout);
-    let detach = async {
-        let client = client(&record.ok().context("its record was damaged")?.kubeconfig).await?;
-        let nqn = state.nqn()?;
-        let found = api::<Volume>(&client).get_opt(name).await;
-        // The API servers remove the ticket of a client that has lost its grant.
-        if name_in(&nqn).is_some() && matches!(found, Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
-        {
-            eprintln!("warning: this client no longer has access to volume {name}, so only the device was removed");
-            return Ok(());
-        }
-        declare_device(&client, name, &nqn, None).await?;
-        if hosts_of(&client, name).await? == [nqn] {
-            volume::detach(&client, name, limit).await?;
+    let client = client(kubeconfig).await?;
+    let nqn = state.nqn()?;
+    let volumes = api::<Volume>(&client);
+    let found = within(API_TIMEOUT, async { Ok(volumes.get_opt(name).await) }).await?;
+    // The API servers remove the ticket of a client that has lost its grant.
+    if name_in(&nqn).is_some() && matches!(found, Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403)) {
+        eprintln!("warning: this client no longer has access to volume {name}, so only the device was removed");
+        return Ok(());
+    }
+    let detached = async {
+        if tickets::leave(&client, name, &nqn).await? {
+            // Another host may attach the volume before it is seen to be detached.
+            let closed = [VolumeState::Detached, VolumeState::Creating, VolumeState::Deleting];
+            let is_attached =
+                |volume: Volume| volume.status.is_some_and(|at| !closed.contains(&at.state) && !at.maintenance);
+            while volumes.get_opt(name).await.map_err(api_error)?.is_some_and(is_attached)
+                && !volume::is_held(&client, name, TicketType::is_for_hosts).await?
+            {
+                sleep(POLL_INTERVAL / 20).await;
+            }
         }
         anyhow::Ok(())
     };
-    within(limit + API_TIMEOUT, detach).await.with_context(|| {
-        format!("the device is removed, but the volume is still attached; run `addax volume detach {name}`")
-    })
+    timeout(limit, detached).await.with_context(|| format!("volume {name} was not detached within {limit:?}"))?
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! `addax join-token`, `addax join` and `addax control-plane ls|recover`.
 
+use std::path::{Path, PathBuf};
+
 use addax_standalone::control_plane::{self, Recovery};
 use addax_standalone::failover::{self, Unusable};
 use addax_standalone::member::{self, EtcdState, Role};
@@ -50,23 +52,28 @@ fn as_text<S: serde::Serializer>(problem: &Option<Unusable>, serializer: S) -> R
     problem.as_ref().map(ToString::to_string).serialize(serializer)
 }
 
+/// Returns the path of the kubeconfig that the options select.
+pub fn kubeconfig_path(options: &GlobalOptions) -> Result<PathBuf> {
+    match &options.kubeconfig {
+        Some(path) => Ok(path.clone()),
+        None => options.layout().and_then(|layout| layout.require().map(|_| layout.kubeconfig())),
+    }
+}
+
 /// Asks every API server of the cluster whether it works. The list is empty for Kubernetes.
 pub async fn check(options: &GlobalOptions) -> Result<Vec<ControlNode>> {
-    let path = match &options.kubeconfig {
-        Some(path) => path.clone(),
-        None => options.layout().and_then(|layout| layout.require().map(|_| layout.kubeconfig()))?,
-    };
-    let source = Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    check_kubeconfig(&kubeconfig_path(options)?).await
+}
+
+/// Like [`check`], for the cluster of a kubeconfig file.
+pub async fn check_kubeconfig(path: &Path) -> Result<Vec<ControlNode>> {
+    let source = Kubeconfig::read_from(path).with_context(|| format!("cannot read {}", path.display()))?;
     let config = addax_standalone::config_of(source.clone()).await?;
-    let probe = async |name, server: String, etcd| {
-        let problem = failover::probe(&failover::single(&config, &server)?).await.err();
-        anyhow::Ok(ControlNode { name, server, etcd, is_ready: problem.is_none(), problem })
-    };
     let mut known = kubeconfig::servers(&source);
     if known.is_empty() {
         known.push(config.cluster_url.to_string().trim_end_matches('/').to_owned());
     }
-    let known = join_all(known.into_iter().map(|server| probe(None, server, None))).await;
+    let known = join_all(known.into_iter().map(|server| probe(&config, None, server, None))).await;
     let mut known: Vec<ControlNode> = known.into_iter().collect::<Result<_>>()?;
     let Some(working) = known.iter().find(|node| node.is_ready) else { return Ok(known) };
     let client = failover::single(&config, &working.server)?;
@@ -89,10 +96,20 @@ pub async fn check(options: &GlobalOptions) -> Result<Vec<ControlNode>> {
         }
         nodes.push(match known.iter().position(|probed| probed.server == server) {
             Some(index) => ControlNode { name, etcd, ..known.swap_remove(index) },
-            None => probe(name, server, etcd).await?,
+            None => probe(&config, name, server, etcd).await?,
         });
     }
     Ok(nodes)
+}
+
+async fn probe(
+    config: &kube::Config,
+    name: Option<String>,
+    server: String,
+    etcd: Option<EtcdState>,
+) -> Result<ControlNode> {
+    let problem = failover::probe(&failover::single(config, &server)?).await.err();
+    Ok(ControlNode { name, server, etcd, is_ready: problem.is_none(), problem })
 }
 
 pub async fn run(options: &GlobalOptions, command: ControlPlaneCommand) -> Result<()> {

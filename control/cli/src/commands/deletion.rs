@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use addax_api::scoped_name::{Names, Scoped};
 use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, CONDITION_DELETION_BLOCKED};
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume, VolumeAttachment, condition};
@@ -21,12 +22,13 @@ use super::{api, api_error, existing, ignore_not_found, list, prompt, wait_until
 use crate::context::Context;
 use crate::output;
 
-fn only(volume: &Volume) -> Preconditions {
+/// Restricts a deletion to this Volume.
+pub(super) fn only(volume: &Volume) -> Preconditions {
     Preconditions { uid: volume.uid(), resource_version: None }
 }
 
 /// Fails if a ticket for which `holds` is true requests the volume.
-async fn require_detached(client: &Client, name: &str, holds: impl Fn(&Ticket) -> bool) -> Result<()> {
+pub(super) async fn require_detached(client: &Client, name: &str, holds: impl Fn(&Ticket) -> bool) -> Result<()> {
     let attachment = api::<VolumeAttachment>(client).get_opt(name).await.map_err(api_error)?;
     let tickets = attachment.map(|found| found.spec.tickets).unwrap_or_default();
     match tickets.iter().find(|(_, ticket)| holds(ticket)) {
@@ -49,7 +51,8 @@ pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<()> {
     Ok(())
 }
 
-async fn wait_gone(client: &Client, volume: &Volume, limit: Duration) -> Result<()> {
+/// Waits until the Volume no longer exists.
+pub(super) async fn wait_gone(client: &Client, volume: &Volume, limit: Duration) -> Result<()> {
     let mut reason = None;
     let waited = wait_until(&api::<Volume>(client), &volume.name_any(), limit, "gone", |found| {
         let found = found.filter(|found| found.uid() == volume.uid());
@@ -67,8 +70,9 @@ pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Duration)
     let volume = existing::<Volume>(client, name).await?;
     if !yes {
         let snapshots = list::<Snapshot>(client).await?;
-        let own: Vec<String> =
-            snapshots.iter().filter(|one| one.spec.volume == name).map(ResourceExt::name_any).collect();
+        let names = Names::new(&snapshots);
+        let own: Vec<&str> =
+            snapshots.iter().filter(|one| one.spec.volume == name).map(|one| names.shown(one.object_name())).collect();
         let with = if own.is_empty() { String::new() } else { format!(", including the snapshots {}", own.join(", ")) };
         let size = output::bytes(volume.spec.size);
         let typed = prompt(&format!("Remove volume {name} ({size}) and all its data{with}? Type its name: "))?;

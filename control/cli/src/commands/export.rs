@@ -19,7 +19,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::backup::wait::bar;
-use super::{agent, api, api_error, snapshot};
+use super::{agent, api, api_error, names, snapshot};
 use crate::context::Context;
 
 #[derive(Debug, clap::Args)]
@@ -56,10 +56,13 @@ pub async fn run(cx: &Context, args: &ExportArgs) -> Result<()> {
     let directory = to.parent().unwrap_or(&to);
     let temporary = || NamedTempFile::new_in(directory).with_context(|| format!("cannot create {}", to.display()));
     let raw = temporary()?;
-    let taken = args.snapshot.clone().unwrap_or_else(|| snapshot::generate_name(&args.name));
-    if args.snapshot.is_none() {
-        snapshot::create(&cx.client, &args.name, &taken, "temporary snapshot for an export".to_owned()).await?;
-    }
+    let taken = match &args.snapshot {
+        Some(text) => names::object_name::<Snapshot>(&cx.client, text, Some(&args.name)).await?,
+        None => {
+            let description = "temporary snapshot for an export".to_owned();
+            snapshot::create(&cx.client, &args.name, &snapshot::generate_name(&args.name), description).await?
+        }
+    };
     let export = async {
         read(cx, args, &taken, raw.as_file()).await?;
         let file = if is_qcow2 {

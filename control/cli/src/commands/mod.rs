@@ -21,8 +21,11 @@ mod hosts;
 pub mod hugepages;
 pub mod instructions;
 pub mod inventory;
+mod libvirt;
 mod lost_nodes;
 pub mod members;
+pub mod mount;
+mod names;
 pub mod node;
 pub mod orphan;
 mod recovery;
@@ -69,7 +72,7 @@ async fn existing<K: Object>(client: &Client, name: &str) -> Result<K> {
 }
 
 /// Returns all objects of a kind.
-async fn list<K: Object>(client: &Client) -> Result<Vec<K>> {
+pub async fn list<K: Object>(client: &Client) -> Result<Vec<K>> {
     Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
 }
 

@@ -1,4 +1,4 @@
-//! `addax recurring-job create|list|show|suspend|resume|run-now|assign|unassign|delete`.
+//! `addax recurring-job create|set|list|show|suspend|resume|run-now|assign|unassign|delete`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, backup, existing, list, merge_spec, request_id, wait_until};
+use super::{api, api_error, backup, existing, given, list, merge_spec, patch_spec, request_id, tags, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -29,6 +29,9 @@ pub enum RecurringJobCommand {
          labels. Use `assign` to add a volume to a job or another group."
     )]
     Create(CreateArgs),
+    /// Change a job's schedule, groups, retention or limits. The task of a job cannot be changed.
+    #[command(after_help = "Example: addax recurring-job set nightly --schedule '0 4 * * *' --retain 14")]
+    Set(SetArgs),
     /// List recurring jobs.
     #[command(after_help = "Example: addax recurring-job list -o json")]
     List,
@@ -116,6 +119,42 @@ pub struct CreateArgs {
     starting_deadline: i64,
 }
 
+/// The options of `set`, which serialize to the fields of the spec.
+#[derive(Debug, Args, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SetArgs {
+    /// Name of the job.
+    #[serde(skip)]
+    name: String,
+    /// Schedule in cron format, as for `create`.
+    #[arg(long)]
+    schedule: Option<String>,
+    /// Time zone of the schedule.
+    #[arg(long)]
+    time_zone: Option<String>,
+    /// Comma-separated groups of volumes, which replace the current ones. Pass '' to clear them.
+    #[arg(long, value_parser = tags)]
+    groups: Option<serde_json::Value>,
+    /// Number of snapshots or backups to keep per volume. 0 removes the limit.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(0..=500))]
+    retain: Option<u32>,
+    /// Maximum age of a snapshot or backup, such as 30d, 12h or 90m. 0s removes the limit.
+    #[arg(long = "retain-age", value_name = "RETAIN_AGE", value_parser = output::parse_duration)]
+    retain_seconds: Option<i64>,
+    /// Backup target of the tasks backup and system-backup.
+    #[arg(long = "target", value_name = "TARGET")]
+    backup_target: Option<String>,
+    /// For the task backup, make every Nth run a full backup. With 0, backups are incremental whenever possible.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    full_backup_interval: Option<u32>,
+    /// Maximum number of volumes processed concurrently.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    concurrency: Option<u32>,
+    /// Maximum delay after the scheduled time with which a run may still start, such as 10m.
+    #[arg(long = "starting-deadline", value_name = "STARTING_DEADLINE", value_parser = output::parse_duration)]
+    starting_deadline_seconds: Option<i64>,
+}
+
 #[derive(Debug, Args)]
 pub struct AssignArgs {
     /// Name of the volume.
@@ -167,6 +206,7 @@ pub async fn run(cx: &Context, command: RecurringJobCommand) -> Result<()> {
             let made = create(client, args).await?;
             cx.print(&HEADER, &[made], row)
         }
+        RecurringJobCommand::Set(args) => cx.print(&HEADER, &[set(client, &args).await?], row),
         RecurringJobCommand::List => cx.print(&HEADER, &list::<RecurringJob>(client).await?, row),
         RecurringJobCommand::Show { name } => {
             let job = require(client, &name).await?;
@@ -222,6 +262,16 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
     };
     let job = RecurringJob::new(&args.name, spec);
     api::<RecurringJob>(client).create(&PostParams::default(), &job).await.map_err(api_error)
+}
+
+async fn set(client: &Client, args: &SetArgs) -> Result<RecurringJob> {
+    let old = require(client, &args.name).await?.spec;
+    let time_zone = args.time_zone.as_ref().unwrap_or(&old.time_zone);
+    schedule::validate(args.schedule.as_ref().unwrap_or(&old.schedule), time_zone)?;
+    if let Some(target) = &args.backup_target {
+        backup::target::require_writable(client, target).await?;
+    }
+    patch_spec(client, &args.name, given(args)?).await
 }
 
 async fn change(client: &Client, job: &str, spec: serde_json::Value) -> Result<()> {

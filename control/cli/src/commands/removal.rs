@@ -12,6 +12,7 @@ use std::time::Duration;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
+use addax_api::scoped_name::Names;
 use addax_api::{Node, Replica, Volume, condition};
 use addax_plan::loss::{self, Loss};
 use addax_plan::model::observed::Observed;
@@ -78,7 +79,9 @@ impl Removal {
                 }
                 (_, healthy) => format!("kept; healthy replicas left: {healthy}"),
             };
-            vec![loss.volume.clone(), loss.replicas.join(","), data, loss.snapshots.join(",")]
+            let names = Names::new(self.observed.snapshots.of_volume(&loss.volume));
+            let snapshots: Vec<&str> = loss.snapshots.iter().map(|snapshot| names.shown(snapshot)).collect();
+            vec![loss.volume.clone(), loss.replicas.join(","), data, snapshots.join(",")]
         })
     }
 

@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use addax_api::reason::SnapshotReason;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
+use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
 use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use clap::Subcommand;
 use jiff::{SignedDuration, Timestamp};
-use kube::api::{DeleteParams, PostParams};
+use kube::api::{DeleteParams, Preconditions};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    api, api_error, existing, list, merge_spec, prompt, reason_and_message, request_id, wait_until, with_reason,
+    api, api_error, existing, list, merge_spec, names, prompt, reason_and_message, request_id, wait_until, with_reason,
 };
 use crate::context::Context;
 use crate::output::{self, Format};
@@ -32,7 +33,8 @@ pub enum SnapshotCommand {
     Create {
         /// Name of the volume.
         volume: String,
-        /// Name of the snapshot: up to 63 lower-case letters, digits and '-'. Defaults to a generated name.
+        /// Name of the snapshot, unique within the volume: up to 63 lower-case letters, digits and '-'. Defaults to a
+        /// generated name.
         #[arg(long)]
         name: Option<String>,
         /// Description of the snapshot, up to 256 characters.
@@ -81,9 +83,9 @@ pub enum SnapshotCommand {
     ///
     /// If the snapshot has several children, as after a revert, its space is freed when only one of them remains.
     /// `addax snapshot tree` shows that space.
-    #[command(after_help = "Example: addax snapshot delete before-upgrade --yes")]
+    #[command(after_help = "Example: addax snapshot delete data/before-upgrade --yes")]
     Delete {
-        /// Name of the snapshot.
+        /// Name of the snapshot, or VOLUME/NAME if several volumes have a snapshot of that name.
         name: String,
         /// Skip the confirmation prompt.
         #[arg(long)]
@@ -102,21 +104,23 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
     match command {
         SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| generate_name(&volume));
-            create(client, &volume, &name, description).await?;
+            let object = create(client, &volume, &name, description).await?;
             if !no_wait {
                 let bar = cx.progress(format!("{name}: taking the snapshot"));
-                wait_taken(client, &name, Duration::from_secs(timeout)).await?;
+                wait_taken(client, &object, Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
-            let found = api::<Snapshot>(client).get(&name).await.map_err(api_error)?;
-            cx.print(&HEADER, &[found], row)
+            let found = api::<Snapshot>(client).get(&object).await.map_err(api_error)?;
+            let all = of(client, Some(&volume)).await?;
+            cx.print(&HEADER, &[found], |snapshot| row(snapshot, &Names::new(&all)))
         }
         SnapshotCommand::List { volume } => {
             if let Some(volume) = &volume {
                 existing::<Volume>(client, volume).await?;
             }
             let found = of(client, volume.as_deref()).await?;
-            cx.print(&HEADER, &found, row)
+            let names = Names::new(&found);
+            cx.print(&HEADER, &found, |snapshot| row(snapshot, &names))
         }
         SnapshotCommand::Tree { volume } => {
             let found = existing::<Volume>(client, &volume).await?;
@@ -126,8 +130,10 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
                 record.head_parent.clone_from(&deleted.parent);
             }
             let volumes = list::<Volume>(client).await?;
-            let mut tree = tree(&of(client, Some(&volume)).await?, &record);
+            let snapshots = of(client, Some(&volume)).await?;
+            let mut tree = tree(&snapshots, &record);
             add_clones(&mut tree, &volumes);
+            show_names(&mut tree, &Names::new(&snapshots));
             match cx.format {
                 Format::Table => print!("{}{}", draw(&volume, &tree), retained_note(status.retained_bytes)),
                 _ => cx.print(&[], &tree, |_| Vec::new())?,
@@ -136,6 +142,7 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
         }
         SnapshotCommand::Revert { volume, snapshot, yes, timeout } => {
             existing::<Volume>(client, &volume).await?;
+            let (target, snapshot) = names::find::<Snapshot>(client, &snapshot, Some(&volume)).await?;
             let question = format!(
                 "Revert volume {volume} to snapshot {snapshot}? Writes made since the snapshot will be \
                  lost. Type the name of the volume to continue: "
@@ -144,17 +151,20 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
                 bail!("{volume}: not reverted");
             }
             let bar = cx.progress(format!("{volume}: reverting to {snapshot}"));
-            let found = revert(client, &volume, &snapshot, Duration::from_secs(timeout)).await?;
+            let found = revert(client, &volume, &target, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            cx.print(&REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
+            cx.print(&REVERT_HEADER, &[found], |revert| revert_row(&volume, &snapshot, revert))
         }
         SnapshotCommand::Delete { name, yes, no_wait, timeout } => {
-            if !yes && prompt(&format!("Delete snapshot {name} from all replicas? Type its name: "))? != name {
+            let (found, shown) = names::find::<Snapshot>(client, &name, None).await?;
+            let volume = &found.spec.volume;
+            let question = format!("Delete snapshot {shown} of volume {volume} from all replicas? Type its name: ");
+            if !yes && ![&name, &shown].contains(&&prompt(&question)?) {
                 bail!("{name}: not deleted");
             }
             let bar = cx.progress(format!("{name}: deleting from all replicas"));
             let limit = (!no_wait).then(|| Duration::from_secs(timeout));
-            delete(client, &name, limit).await?;
+            delete_found(client, &found, limit).await?;
             bar.finish_and_clear();
             Ok(())
         }
@@ -178,7 +188,8 @@ pub(super) fn generate_name(volume: &str) -> String {
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
 }
 
-pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<()> {
+/// Requests a snapshot, and returns the name of its object.
+pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<String> {
     name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
     let length = description.chars().count();
     if length > DESCRIPTION_MAX {
@@ -188,11 +199,14 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
     if found.is_being_erased() {
         bail!("volume {volume} is being removed");
     }
-    let mut object =
-        Snapshot::new(snapshot, SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() });
-    object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
-    api::<Snapshot>(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
-    Ok(())
+    let spec = SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() };
+    let build = |object_name: &str| {
+        let mut object =
+            Snapshot::new(object_name, SnapshotSpec { name: spec_name(object_name, snapshot), ..spec.clone() });
+        object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
+        object
+    };
+    Ok(names::create::<Snapshot>(client, (volume, snapshot), |_| true, build).await?.name_any())
 }
 
 /// Waits until the snapshot is ready. After a timeout the request remains. If a disk lacks space, the request is
@@ -200,7 +214,9 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
 pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
     let mut reason = String::new();
     let mut message = String::new();
+    let mut name = snapshot.to_owned();
     let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
+        name = format!("{}/{}", found?.volume_name(), found?.given_name());
         let status = found?.status.as_ref()?;
         (reason, message) = reason_and_message(&status.conditions, CONDITION_READY);
         (status.ready || reason == SnapshotReason::NoSpace).then_some(())
@@ -208,27 +224,36 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
     .await;
     if reason == SnapshotReason::NoSpace {
         delete(client, snapshot, None).await?;
-        bail!("snapshot {snapshot} was not taken: {message}");
+        bail!("snapshot {name} was not taken: {message}");
     }
-    let cancel = format!("to cancel the pending snapshot, run `addax snapshot delete {snapshot}`");
+    let cancel = format!("to cancel the pending snapshot, run `addax snapshot delete {name}`");
     let why = format!("{reason}: {message}; {cancel}");
     waited.map_err(|error| with_reason(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
 }
 
+/// Deletes the snapshot with this object name, and waits unless `limit` is `None`.
 pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
+    delete_found(client, &existing::<Snapshot>(client, snapshot).await?, limit).await
+}
+
+/// Deletes this snapshot, and never a later one with its object name.
+async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration>) -> Result<()> {
     let snapshots = api::<Snapshot>(client);
-    let found = snapshots.get_opt(snapshot).await.map_err(api_error)?;
-    let volume = found.with_context(|| format!("snapshot {snapshot:?} does not exist"))?.spec.volume;
-    let owner = api::<Volume>(client).get_opt(&volume).await.map_err(api_error)?;
+    let snapshot = target.object_name();
+    let volume = target.volume_name();
+    let owner = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
     if owner.is_some_and(|owner| owner.needs_restore_point(snapshot)) {
         bail!(
-            "snapshot {snapshot} holds the last complete contents of volume {volume}; wait until its restore has ended"
+            "snapshot {} holds the last complete contents of volume {volume}; wait until its restore has ended",
+            target.given_name()
         );
     }
-    snapshots.delete(snapshot, &DeleteParams::default()).await.map_err(api_error)?;
+    let preconditions = Some(Preconditions { uid: target.uid(), resource_version: None });
+    snapshots.delete(snapshot, &DeleteParams { preconditions, ..DeleteParams::default() }).await.map_err(api_error)?;
     let Some(limit) = limit else { return Ok(()) };
     let mut reason = String::new();
     let waited = wait_until(&snapshots, snapshot, limit, "gone", |found| {
+        let found = found.filter(|found| found.uid() == target.uid());
         let conditions = found.and_then(|found| found.status.clone()).unwrap_or_default().conditions;
         let blocked = condition::get(&conditions, CONDITION_DELETION_BLOCKED);
         reason = blocked.map(|blocked| blocked.message.clone()).unwrap_or_default();
@@ -239,7 +264,8 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
 }
 
 /// Requests a revert and waits for the status with the same ID.
-async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) -> Result<RevertStatus> {
+async fn revert(client: &Client, volume: &str, target: &Snapshot, limit: Duration) -> Result<RevertStatus> {
+    let snapshot = target.given_name();
     let volumes = api::<Volume>(client);
     let found = existing::<Volume>(client, volume).await?;
     if let Some(other) = found.status.as_ref().and_then(|status| status.reverting()) {
@@ -248,7 +274,7 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
     let id = request_id();
     let until = SignedDuration::try_from(limit).unwrap_or(SignedDuration::MAX);
     let not_after = Some(Time(Timestamp::now().checked_add(until).unwrap_or(Timestamp::MAX)));
-    let request = RevertRequest { id: id.clone(), snapshot: snapshot.to_owned(), not_after };
+    let request = RevertRequest { id: id.clone(), snapshot: target.name_any(), not_after };
     merge_spec::<Volume>(client, volume, json!({ "revert": request })).await?;
     let mut last = String::from("the request has not been processed yet");
     let waited = wait_until(&volumes, volume, limit, "reverted", |found| {
@@ -268,10 +294,10 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
 
 const REVERT_HEADER: [&str; 4] = ["volume", "snapshot", "state", "attempts"];
 
-fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
+fn revert_row(volume: &str, snapshot: &str, revert: &RevertStatus) -> Vec<String> {
     let phase = revert.phase.as_str().to_owned();
     let attempts = revert.attempts.to_string();
-    vec![volume.to_owned(), revert.snapshot.clone(), phase, attempts]
+    vec![volume.to_owned(), snapshot.to_owned(), phase, attempts]
 }
 
 /// Returns the snapshots of one volume or of all volumes, in the order in which they were taken. Pending snapshots come
@@ -288,15 +314,15 @@ async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
 
 const HEADER: [&str; 8] = ["name", "volume", "state", "taken", "parent", "allocated", "replicas", "description"];
 
-fn row(snapshot: &Snapshot) -> Vec<String> {
+fn row(snapshot: &Snapshot, names: &Names<Snapshot>) -> Vec<String> {
     let status = snapshot.status.clone().unwrap_or_default();
     let copies = copies(&status);
     vec![
-        snapshot.name_any(),
+        names.shown(snapshot.object_name()).to_owned(),
         snapshot.spec.volume.clone(),
         state(snapshot),
         output::time(status.created_at.as_ref()),
-        status.parent,
+        names.shown(&status.parent).to_owned(),
         output::bytes(status.allocated_bytes),
         copies,
         snapshot.spec.description.clone(),
@@ -413,6 +439,14 @@ fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
         // Clones come first, so that the volume's own chain is drawn straight down.
         clones.append(&mut branch.children);
         branch.children = clones;
+    }
+}
+
+/// Replaces the object names in a tree with the names that users see.
+fn show_names(branches: &mut [Branch], names: &Names<Snapshot>) {
+    for branch in branches {
+        branch.name = branch.name.as_deref().map(|name| names.shown(name).to_owned());
+        show_names(&mut branch.children, names);
     }
 }
 

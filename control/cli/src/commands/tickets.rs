@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use addax_api::access::{ENTRY_PSK, Frontend};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType, VolumeAttachmentSpec};
 use addax_api::{GROUP, Volume, VolumeAttachment, VolumeSpec};
-use addax_standalone::access::client::name_in;
-use anyhow::{Result, ensure};
+use addax_standalone::access::client::{host_of, name_in};
+use anyhow::{Result, bail, ensure};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
@@ -24,6 +24,8 @@ use super::{api, api_error, host_secret, ignore_not_found};
 
 /// Maximum number of hosts in a ticket.
 const HOSTS_MAX: usize = 64;
+/// Maximum number of attempts to change a VolumeAttachment that changes concurrently.
+const ATTEMPTS_MAX: usize = 16;
 
 /// The name of each host's Secret, by host NQN. `None` means that the host does not authenticate.
 pub type Secrets = BTreeMap<String, Option<String>>;
@@ -48,6 +50,9 @@ pub struct HostArgs {
     /// Skip the confirmation prompt that appears if a connected host is missing from the list.
     #[arg(long, help_heading = "Host access")]
     pub yes: bool,
+    /// If set, the request takes effect only while the tickets allow exactly these hosts.
+    #[arg(skip)]
+    pub replaces: Option<Vec<String>>,
 }
 
 fn parse_nqn(text: &str) -> Result<String, String> {
@@ -63,6 +68,47 @@ fn parse_nqn(text: &str) -> Result<String, String> {
 pub async fn get(client: &Client, volume: &str) -> Result<VolumeAttachment> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
     Ok(found.unwrap_or_else(|| VolumeAttachment::new(volume, VolumeAttachmentSpec::default())))
+}
+
+/// The hosts that the tickets allow, including those that are being readmitted.
+pub(super) fn hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
+    let hosts = attachment.tickets.values().flat_map(|ticket| &ticket.parameters.allowed_hosts);
+    hosts.map(|host| host_of(host).to_owned()).collect()
+}
+
+/// Applies the merge patch that `decide` derives from the volume's attachment, as a compare-and-swap.
+async fn swap(
+    client: &Client,
+    volume: &str,
+    mut decide: impl FnMut(&VolumeAttachmentSpec) -> Result<Value>,
+) -> Result<()> {
+    let attachments = api::<VolumeAttachment>(client);
+    for _ in 0..ATTEMPTS_MAX {
+        let Some(current) = attachments.get_opt(volume).await.map_err(api_error)? else { return Ok(()) };
+        let mut patch = decide(&current.spec)?;
+        patch["metadata"]["resourceVersion"] = json!(current.resource_version());
+        match attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => return ignore_not_found(result).map(drop),
+        }
+    }
+    bail!("the VolumeAttachment of volume {volume} keeps changing; run this command again")
+}
+
+/// Records that `host` has no device, and deletes this command's ticket if the tickets allow no other host. Returns whether
+/// it did the latter.
+pub(super) async fn leave(client: &Client, volume: &str, host: &str) -> Result<bool> {
+    let mut is_alone = false;
+    let decide = |current: &VolumeAttachmentSpec| {
+        let mut patch = json!({"spec": {"devices": {host: null}}});
+        is_alone = hosts(current) == [host];
+        if is_alone {
+            patch["spec"]["tickets"] = json!({TICKET_CLI: null});
+        }
+        Ok(patch)
+    };
+    swap(client, volume, decide).await?;
+    Ok(is_alone)
 }
 
 /// The hosts that are allowed while the volume is attached to `node`. The precedence is the manager's: the volume's own Secrets,
@@ -187,6 +233,18 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
         }
     }
     let patch = request_patch(volume, &old, node, &secrets, args.failover);
+    if let Some(expected) = &args.replaces {
+        let decide = |current: &VolumeAttachmentSpec| {
+            let found = hosts(current);
+            ensure!(
+                found == *expected,
+                "the hosts of volume {name} have just changed to {}; run this command again",
+                crate::output::list(&found)
+            );
+            Ok(patch.clone())
+        };
+        return swap(client, &name, decide).await;
+    }
     let new = attachments.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
     changes(&before, &allowed(&volume.spec, &new, node)).for_each(|change| eprintln!("warning: {change}"));
     Ok(())

@@ -1,5 +1,6 @@
 //! `addax top`: periodically samples the I/O counters of every node's manager and shows the rates between samples.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,10 @@ use crate::context::Context;
 use crate::output::{self, Format};
 
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Number of volumes that a [`Total`] names.
+const BUSIEST_MAX: usize = 5;
+/// Stands for the bound of the last bucket of a histogram, which has none.
+const UNBOUNDED: u64 = u64::MAX;
 const HEADER: [&str; 10] =
     ["name", "engine on", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
 
@@ -53,7 +58,37 @@ pub struct Row {
     errors: u64,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+impl Row {
+    /// Orders the row with the most operations first.
+    fn by_load(&self, other: &Self) -> Ordering {
+        let load = |row: &Self| row.read.per_second + row.write.per_second;
+        load(other).total_cmp(&load(self)).then_with(|| self.name.cmp(&other.name))
+    }
+}
+
+/// The combined rates of several volumes.
+#[derive(Debug, Serialize)]
+pub struct Total {
+    read: Rate,
+    write: Rate,
+    errors: u64,
+    /// The volumes with the most operations. It is empty only if no engine was running.
+    pub busiest: Vec<Row>,
+}
+
+impl Total {
+    /// Adds up the rates of `rows`.
+    pub fn of(mut rows: Vec<Row>) -> Self {
+        let read = Rate::sum(rows.iter().map(|row| &row.read));
+        let write = Rate::sum(rows.iter().map(|row| &row.write));
+        let errors = rows.iter().map(|row| row.errors).sum();
+        rows.sort_by(Row::by_load);
+        rows.truncate(BUSIEST_MAX);
+        Self { read, write, errors, busiest: rows }
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Rate {
     per_second: f64,
@@ -65,6 +100,9 @@ struct Rate {
     p50_ns: Option<u64>,
     p99_ns: Option<u64>,
     p999_ns: Option<u64>,
+    /// Number of operations by the upper bound of their bucket. Percentiles cannot be added up without it.
+    #[serde(skip)]
+    histogram: BTreeMap<u64, u64>,
 }
 
 impl Rate {
@@ -73,29 +111,44 @@ impl Rate {
         let new = new.unwrap_or(&none);
         // Counters that decreased belong to a restarted engine.
         let old = old.filter(|old| old.bytes <= new.bytes && old.latency_ns <= new.latency_ns).unwrap_or(&none);
-        let counts = || {
-            new.buckets
-                .iter()
-                .zip(old.buckets.iter().chain(std::iter::repeat(&0)))
-                .map(|(new, old)| new.saturating_sub(*old))
-        };
-        let all = counts().sum::<u64>();
-        let quantile = |thousandths: u64| {
-            let mut below = 0;
-            let bucket = counts().zip(bounds).find(|(count, _)| {
-                below += count;
-                all > 0 && below * 1000 >= all * thousandths
-            });
-            bucket.map(|(_, bound)| *bound)
-        };
-        Self {
-            per_second: all as f64 / seconds,
+        let old_counts = old.buckets.iter().chain(std::iter::repeat(&0));
+        let counts = new.buckets.iter().zip(old_counts).map(|(new, old)| new.saturating_sub(*old));
+        let bounds = bounds.iter().copied().chain([UNBOUNDED]);
+        let histogram: BTreeMap<u64, u64> = bounds.zip(counts).filter(|(_, count)| *count > 0).collect();
+        let rate = Self {
+            per_second: histogram.values().sum::<u64>() as f64 / seconds,
             bytes_per_second: (new.bytes - old.bytes) as f64 / seconds,
             queue_depth: (new.latency_ns - old.latency_ns) as f64 / 1e9 / seconds,
-            p50_ns: quantile(500),
-            p99_ns: quantile(990),
-            p999_ns: quantile(999),
+            histogram,
+            ..Self::default()
+        };
+        rate.with_percentiles()
+    }
+
+    fn sum<'a>(rates: impl Iterator<Item = &'a Self>) -> Self {
+        let mut sum = Self::default();
+        for rate in rates {
+            sum.per_second += rate.per_second;
+            sum.bytes_per_second += rate.bytes_per_second;
+            sum.queue_depth += rate.queue_depth;
+            for (bound, count) in &rate.histogram {
+                *sum.histogram.entry(*bound).or_default() += count;
+            }
         }
+        sum.with_percentiles()
+    }
+
+    fn with_percentiles(self) -> Self {
+        let all = self.histogram.values().sum::<u64>();
+        let quantile = |thousandths: u64| {
+            let mut below = 0;
+            let bucket = self.histogram.iter().find(|(_, count)| {
+                below += **count;
+                below * 1000 >= all * thousandths
+            });
+            bucket.map(|(bound, _)| *bound).filter(|bound| *bound != UNBOUNDED)
+        };
+        Self { p50_ns: quantile(500), p99_ns: quantile(990), p999_ns: quantile(999), ..self }
     }
 
     fn cells(&self) -> Vec<String> {
@@ -163,8 +216,7 @@ pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
             Some(rows(&args.volumes, args.replicas, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
         });
         let mut all: Vec<Row> = both.flatten().collect();
-        let load = |row: &Row| row.read.per_second + row.write.per_second;
-        all.sort_by(|a, b| load(b).total_cmp(&load(a)).then_with(|| a.name.cmp(&b.name)));
+        all.sort_by(Row::by_load);
         all.truncate(if cx.format == Format::Table { args.lines } else { usize::MAX });
         cx.print(&HEADER, &all, |row| {
             let rest = vec![format!("{:.1}", row.read.queue_depth + row.write.queue_depth), row.errors.to_string()];
@@ -195,7 +247,8 @@ mod tests {
                 queue_depth: 2.0,
                 p50_ns: Some(10),
                 p99_ns: Some(20),
-                p999_ns: None
+                p999_ns: None,
+                histogram: [(10, 90), (20, 9), (UNBOUNDED, 1)].into()
             }
         );
         assert_eq!(
@@ -206,8 +259,22 @@ mod tests {
                 queue_depth: 0.0,
                 p50_ns: None,
                 p99_ns: None,
-                p999_ns: None
+                p999_ns: None,
+                histogram: [(UNBOUNDED, 50)].into()
             }
         );
+    }
+
+    #[test]
+    fn a_total_adds_rates_and_takes_percentiles_from_all_operations() {
+        let row = |name: &str, buckets: Vec<u64>| {
+            let stats = pb::OpStats { bytes: 100, latency_ns: 0, buckets };
+            let read = Rate::between(None, Some(&stats), &[10, 20], 1.0);
+            Row { name: name.into(), node: String::new(), read, write: Rate::default(), errors: 1 }
+        };
+        let total = Total::of(vec![row("slow", vec![0, 5, 0]), row("fast", vec![995, 0, 0])]);
+        assert_eq!((total.read.per_second, total.read.bytes_per_second, total.errors), (1000.0, 200.0, 2));
+        assert_eq!((total.read.p99_ns, total.read.p999_ns, total.write.p50_ns), (Some(10), Some(20), None));
+        assert_eq!(total.busiest[0].name, "fast");
     }
 }

@@ -183,6 +183,12 @@ pub enum VolumeCommand {
     /// The command reads a temporary snapshot, and must be able to connect to the agent of one of the replicas.
     #[command(after_help = "Example: addax volume export data --to data.qcow2")]
     Export(super::export::ExportArgs),
+    /// Print the libvirt disk definition of a volume.
+    ///
+    /// For the frontends nvmf and rdma, the disk is the block device that `addax connect` creates, which has the same path on
+    /// every host. For nbd and vhost, it is the socket on the attached node, and the volume needs a --socket-owner.
+    #[command(after_help = "Example: addax volume libvirt-xml data --target vdb >disk.xml")]
+    LibvirtXml(super::libvirt::LibvirtArgs),
     /// List volumes.
     #[command(after_help = "Example: addax volume ls -o yaml")]
     Ls,
@@ -251,8 +257,8 @@ pub enum VolumeCommand {
     },
     /// Expand an attached or detached volume. Volumes cannot shrink.
     ///
-    /// In-sync replicas are expanded immediately, and other replicas before they are rebuilt. Afterwards, expand the
-    /// file system on the volume with its own tools.
+    /// In-sync replicas are expanded immediately, and other replicas before they are rebuilt. A file system of
+    /// `addax mount` or of the volume plugin grows by itself. Expand any other one afterwards with its own tools.
     #[command(
         after_help = "Example: addax volume expand data 20GiB\n\nExits with 0 when the volume has the new size, and with 1 \
      if the request timed out or was rejected without any change."
@@ -405,7 +411,7 @@ pub enum VolumeCommand {
 }
 
 /// Parses a size and checks that it is valid for a volume.
-fn parse_volume_size(text: &str) -> Result<i64, String> {
+pub(super) fn parse_volume_size(text: &str) -> Result<i64, String> {
     let size = output::parse_size(text)?;
     if (addax_api::MIB..=SIZE_MAX).contains(&size) && size % addax_api::MIB == 0 {
         Ok(size)
@@ -440,6 +446,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             mut timeout,
         } => {
             name::validate_volume_name(&name)?;
+            let from_snapshot = clone::source(client, from_snapshot).await?;
             if let (Some(image), None) = (&backing_image, &from_backup) {
                 let (bytes, inherited) = super::backing_image::geometry(cx, image, size, sector_size).await?;
                 size = Some(bytes);
@@ -449,7 +456,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             }
             let (size, from_backup) = match from_backup {
                 Some(backup) => {
-                    let backup = Source::find(cx, &backup).await?;
+                    let backup = Source::find(cx, &backup, None).await?;
                     let chosen = *sector_size.get_or_insert(backup.sector_size);
                     warn_of_sector_size(&name, chosen, "its backup has", backup.sector_size);
                     backing_image.get_or_insert_with(|| backup.backing_image.clone());
@@ -514,6 +521,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             print_one(cx, &name).await
         }
         VolumeCommand::Export(args) => super::export::run(cx, &args).await,
+        VolumeCommand::LibvirtXml(args) => super::libvirt::run(cx, &args).await,
         VolumeCommand::Ls => cx.print(&HEADER, &list::<Volume>(client).await?, row),
         VolumeCommand::Events { name, args } => events::run(cx, Some(&name), &args).await,
         VolumeCommand::Show { name } => show(cx, &name).await,
@@ -819,7 +827,8 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
         );
     }
     if let Some(source) = &found.spec.source {
-        println!("created from snapshot {}", output::printable(&source.snapshot));
+        let snapshot = super::names::shown::<addax_api::Snapshot>(&cx.client, &source.snapshot).await;
+        println!("created from snapshot {}", output::printable(&snapshot));
     }
     if !found.spec.backing_image.is_empty() {
         println!("backing image: {}", output::printable(&found.spec.backing_image));
@@ -828,7 +837,7 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     if found.spec.sector_size != 0 {
         println!("sector size: {} bytes", found.spec.sector_size);
     }
-    for line in restore::describe(&found) {
+    for line in restore::describe(&cx.client, &found).await {
         println!("{}", output::printable(&line));
     }
     let attachment = tickets::get(&cx.client, volume).await?;

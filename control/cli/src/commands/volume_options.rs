@@ -27,6 +27,10 @@ pub struct VolumeOptions {
     /// vhost-user on the attached node. Takes effect at the next attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE", help_heading = "Host access")]
     frontend: Option<String>,
+    /// User of the attached node, such as that of QEMU, who may use the NBD or vhost-user socket. A group gets access too. The
+    /// socket then has a stable path. Pass '' to clear it. Takes effect at the next attachment.
+    #[arg(long, value_name = "USER[:GROUP]", help_heading = "Host access")]
+    socket_owner: Option<String>,
     /// Enable NVMe reservations, with which hosts can fence each other. Takes effect at the next attachment.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Host access")]
     reservations: Option<bool>,

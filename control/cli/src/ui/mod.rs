@@ -22,6 +22,7 @@ use tokio::net::TcpListener;
 
 use self::routes::Server;
 use self::sessions::{Login, Sessions};
+use crate::commands::control_plane;
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 
@@ -99,7 +100,8 @@ pub async fn run(options: &GlobalOptions, args: UiArgs) -> Result<()> {
         let layout = options.layout()?;
         let client = options.client().await?;
         print_link(&layout, &url, false, options.output)?;
-        (Login::Link { client, directory: layout.run() }, options.kubeconfig.is_none().then_some(layout))
+        let kubeconfig = control_plane::kubeconfig_path(options)?;
+        (Login::Link { client, kubeconfig, directory: layout.run() }, options.kubeconfig.is_none().then_some(layout))
     };
     tracing::info!(url, "serving the web UI");
     let router = Server::new(Sessions::new(login), files, local, metrics_ca).into_router();
@@ -115,7 +117,8 @@ pub async fn start_local(layout: &Layout) -> Result<()> {
     let Ok(files) = files() else { return Ok(()) };
     let addresses: Vec<_> = (PORT..PORT + 100).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))).collect();
     let listener = TcpListener::bind(addresses.as_slice()).await.context("no port is free")?;
-    let login = Login::Link { client: addax_standalone::client(layout).await?, directory: layout.run() };
+    let client = addax_standalone::client(layout).await?;
+    let login = Login::Link { client, kubeconfig: layout.kubeconfig(), directory: layout.run() };
     fs::write(url_file(layout), format!("http://{}", listener.local_addr()?))?;
     let router = Server::new(Sessions::new(login), files, Some(layout.clone()), None).into_router();
     tokio::spawn(addax_listener::http::serve_anonymous(listener, router, || Ok(None)));

@@ -6,7 +6,8 @@
 //! | `/api/*`, `/apis/*` | The Kubernetes API, limited by [`access::check`] |
 //! | `/ui/session` | The current user, and logout |
 //! | `/ui/watch` | Several watches in one response, because a browser opens only six HTTP/1 connections to a server |
-//! | `/ui/stats/VOLUME` | Live I/O statistics |
+//! | `/ui/status`, `/ui/status/VOLUME` | The report of `addax status`, or its findings about one volume |
+//! | `/ui/stats[?node=NODE]`, `/ui/stats/VOLUME` | Live I/O statistics of the cluster, of a node's engines, or of a volume |
 //! | `/ui/support-bundle` | The archive of `addax support-bundle` |
 //!
 //! *Invariants.* Every request of a session is logged with the target `audit`. Every error is a Kubernetes `Status`. A
@@ -19,23 +20,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::{Node, Volume};
+use addax_api::{Node, ResourceExt, Volume, condition, node};
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Extension, Json, Router};
+use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{AsyncBufReadExt, Stream, StreamExt};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, StatusCode, Uri};
+use kube::api::ListParams;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::access;
 use super::sessions::{Login, Session, Sessions};
+use crate::commands::status::{self, Observed, Report};
 use crate::commands::{api, top};
 
 /// Deadline of a response's header. It allows for a support bundle of a cluster whose nodes do not respond.
@@ -44,6 +49,8 @@ const STREAM_TIME_MAX: Duration = Duration::from_secs(300);
 /// Interval of the empty lines that keep proxies from closing an idle watch.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of lines after which the statistics end, so that the browser's next request finds the current nodes.
+const STATS_LINES_MAX: usize = 60;
 const WATCHES_MAX: usize = 32;
 const SECURITY_POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -108,7 +115,10 @@ impl Server {
             .route("/apis/{*path}", any(forward))
             .route("/ui/session", get(show_session).delete(log_out))
             .route("/ui/watch", post(watch))
-            .route("/ui/stats/{volume}", get(stats))
+            .route("/ui/status", get(cluster_status))
+            .route("/ui/status/{volume}", get(volume_status))
+            .route("/ui/stats", get(cluster_stats))
+            .route("/ui/stats/{volume}", get(volume_stats))
             .route("/ui/support-bundle", post(support_bundle))
             .route_layer(middleware::from_fn_with_state(server.clone(), authenticate))
             .route("/", get(file))
@@ -271,8 +281,103 @@ async fn delayed<T>(delay: Duration, value: T) -> T {
     value
 }
 
+/// Derives the report from the objects that the user may list.
+async fn report(server: &Server, session: &Session, volume: Option<&str>) -> Result<Report> {
+    let failed = |error| Failure(StatusCode::BAD_GATEWAY, format!("cannot check the cluster: {error:#}"));
+    let mut observed = match &server.sessions.login {
+        // The kubeconfig has the same rights as the session's client.
+        Login::Link { kubeconfig, .. } => {
+            status::observe_control_plane(kubeconfig, server.local.is_some()).await.map_err(failed)?
+        }
+        Login::Token(_) => Observed { is_kubernetes: true, ..Observed::default() },
+    };
+    if observed.has_api() {
+        status::observe_objects(&session.client, volume, &mut observed).await.map_err(failed)?;
+    }
+    Ok(Report::of(&observed))
+}
+
+async fn cluster_status(State(server): Shared, Extension(session): Extension<Session>) -> Result<Json<Report>> {
+    Ok(Json(report(&server, &session, None).await?))
+}
+
+async fn volume_status(
+    State(server): Shared,
+    Extension(session): Extension<Session>,
+    Path(name): Path<String>,
+) -> Result<Json<Value>> {
+    addax_api::name::validate_volume_name(&name).map_err(Failure::invalid)?;
+    let findings = report(&server, &session, Some(&name)).await?.into_volume_findings();
+    Ok(Json(json!({ "findings": findings })))
+}
+
+/// One line of the live statistics.
+#[derive(Serialize)]
+struct Stats {
+    #[serde(flatten)]
+    total: top::Total,
+    /// The nodes that are missing from the total, each with the reason.
+    skipped: Vec<String>,
+}
+
+async fn sample_all(server: &Server, nodes: &[Node]) -> Vec<anyhow::Result<top::Sample>> {
+    let samples: Vec<_> = nodes.iter().map(|node| top::sample(node, server.metrics_ca.as_deref())).collect();
+    join_all(samples).await
+}
+
+/// Yields the combined rates of `volumes` on `nodes`, from their managers. An empty list selects all volumes.
+fn rates(server: Arc<Server>, nodes: Vec<Node>, volumes: Vec<String>) -> impl Stream<Item = Stats> + Send + 'static {
+    let context = Arc::new((server, nodes, volumes));
+    let measure = move |previous: Option<Vec<anyhow::Result<top::Sample>>>| {
+        let context = context.clone();
+        async move {
+            let (server, nodes, volumes) = &*context;
+            let old = if let Some(old) = previous { old } else { sample_all(server, nodes).await };
+            sleep(STATS_INTERVAL).await;
+            let new = sample_all(server, nodes).await;
+            let mut rows = Vec::new();
+            let mut skipped = Vec::new();
+            for (node, samples) in nodes.iter().zip(old.iter().zip(&new)) {
+                match samples {
+                    (Ok(old), Ok(new)) => rows.extend(top::rows(volumes, false, &node.name_any(), old, new)),
+                    (_, Err(error)) | (Err(error), _) => skipped.push(format!("{}: {error:#}", node.name_any())),
+                }
+            }
+            Some((Stats { total: top::Total::of(rows), skipped }, Some(new)))
+        }
+    };
+    stream::unfold(None, measure).take(STATS_LINES_MAX)
+}
+
+#[derive(Deserialize)]
+struct StatsQuery {
+    node: Option<String>,
+}
+
+/// Streams the rates of all volumes, or of those that one node serves.
+async fn cluster_stats(
+    State(server): Shared,
+    Extension(session): Extension<Session>,
+    Query(query): Query<StatsQuery>,
+) -> Result {
+    // The metrics need no authentication, so these two reads are what authorizes the user.
+    api::<Volume>(&session.client).list(&ListParams::default().limit(1)).await?;
+    let mut nodes = api::<Node>(&session.client).list(&ListParams::default()).await?.items;
+    // A node that is down would delay every sample until its deadline.
+    nodes.retain(|found| {
+        let is_ready =
+            found.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY));
+        is_ready && query.node.as_ref().is_none_or(|name| *name == found.name_any())
+    });
+    Ok(lines(rates(server, nodes, Vec::new()).map(|stats| json!(stats).to_string())))
+}
+
 /// Streams the rates of a volume from the manager of its node, for as long as that node serves the volume.
-async fn stats(State(server): Shared, Extension(session): Extension<Session>, Path(name): Path<String>) -> Result {
+async fn volume_stats(
+    State(server): Shared,
+    Extension(session): Extension<Session>,
+    Path(name): Path<String>,
+) -> Result {
     addax_api::name::validate_volume_name(&name).map_err(Failure::invalid)?;
     // The metrics need no authentication, so these two reads are what authorizes the user.
     let node = api::<Volume>(&session.client).get(&name).await?.status.unwrap_or_default().current_node_id;
@@ -280,29 +385,17 @@ async fn stats(State(server): Shared, Extension(session): Extension<Session>, Pa
         return Ok(lines(stream::iter([json!({"error": format!("volume {name} is not attached")}).to_string()])));
     }
     let node = api::<Node>(&session.client).get(&node).await?;
-    let context = Arc::new((server, node, name));
-    // The state is the previous sample, or an error once the stream has ended.
-    let rates = stream::unfold(Ok(None), move |previous: std::result::Result<Option<top::Sample>, ()>| {
-        let context = context.clone();
-        async move {
-            let (server, node, name) = &*context;
-            let previous = previous.ok()?;
-            let measured = async {
-                let sample = || top::sample(node, server.metrics_ca.as_deref());
-                let old = if let Some(old) = previous { old } else { sample().await? };
-                sleep(STATS_INTERVAL).await;
-                let new = sample().await?;
-                let row = top::rows(std::slice::from_ref(name), false, "", &old, &new).pop();
-                let row = row.ok_or_else(|| anyhow::anyhow!("its engine is not running"))?;
-                anyhow::Ok((serde_json::to_string(&row)?, Ok(Some(new))))
-            };
-            Some(measured.await.unwrap_or_else(|error| {
-                let message = format!("cannot read the statistics of volume {name}: {error:#}");
-                (json!({ "error": message }).to_string(), Err(()))
-            }))
+    // The state is `None` once the stream has ended.
+    let until_stopped = stream::unfold(Some(rates(server, vec![node], vec![name]).boxed()), |rates| async move {
+        let mut rates = rates?;
+        let stats = rates.next().await?;
+        if stats.total.busiest.is_empty() {
+            let why = stats.skipped.first().map_or("its engine is not running", String::as_str);
+            return Some((json!({ "error": why }).to_string(), None));
         }
+        Some((json!(stats).to_string(), Some(rates)))
     });
-    Ok(lines(rates))
+    Ok(lines(until_stopped))
 }
 
 async fn support_bundle(State(server): Shared, Extension(session): Extension<Session>) -> Result {

@@ -28,8 +28,8 @@ const TOKEN_SESSION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How users log in.
 pub enum Login {
-    /// With a code from `directory`. All sessions use `client`.
-    Link { client: Client, directory: PathBuf },
+    /// With a code from `directory`. All sessions use `client`, which has the credentials of `kubeconfig`.
+    Link { client: Client, kubeconfig: PathBuf, directory: PathBuf },
     /// With a token for the API server of this configuration.
     Token(Box<kube::Config>),
 }
@@ -85,7 +85,7 @@ impl Sessions {
 
     /// Exchanges a code for a session token. Returns the token and its user, or `None` if the code is not valid.
     pub fn log_in(&self, code: &str) -> Option<(String, String)> {
-        let Login::Link { client, directory } = &self.login else { return None };
+        let Login::Link { client, directory, .. } = &self.login else { return None };
         let Grant { user, read_only } = codes::claim(directory, PURPOSE, code, Timestamp::now())?;
         let token = codes::random();
         let expires = Instant::now() + LINK_SESSION_LIFETIME;

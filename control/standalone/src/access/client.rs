@@ -2,8 +2,8 @@
 //!
 //! | Kind | Rights |
 //! |---|---|
-//! | Volume, Engine | Reads those of its granted volumes. Lists and watches are filtered. |
-//! | VolumeAttachment | As above. It also writes its own ticket, and its own entry in `devices`. |
+//! | Volume, Engine | Reads those of its granted volumes. Lists and watches are filtered. It also writes a Volume's formatting marker. |
+//! | VolumeAttachment | Reads as above. It writes its own ticket and its own entry in `devices`, and takes a volume over (ADR 70). |
 //! | Secret | Reads those of its grants, by name. |
 //! | Node | Reads the part that it needs to choose a node. |
 //!
@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use addax_api::name::{engine_name, volume_of_replica};
 use addax_api::node::{DiskStatus, NodeStatus};
+use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Condition, Node, NodeSpec, Volume};
 use addax_apiserver::fault::RequestInfo;
@@ -34,6 +35,9 @@ pub const PLACEHOLDER_PREFIX: &str = "nqn.2026-11.io.addax:detaching:";
 
 /// Size of `managedFields` beyond which a client may not enlarge it, because the entries outlive its grant.
 const OWNER_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum length of a formatting marker that a client writes.
+const MARKER_BYTES_MAX: usize = 256;
 
 const NOT_GRANTED: &str = "it was not granted; an administrator grants a volume with `addax client grant`";
 const DENIED: &str = "a client may only see and connect the volumes that it was granted";
@@ -105,6 +109,7 @@ pub(super) fn authorize(api: &Api, client: &Member, request: &RequestInfo) -> Re
             }
         }
         (addax_api::GROUP, "volumeattachments") if matches!(request.verb, "patch" | "update") => is_granted(),
+        (addax_api::GROUP, "volumes") if request.verb == "patch" => is_granted(),
         _ => Err(DENIED),
     }
 }
@@ -149,16 +154,21 @@ fn redact(node: Node, is_granted: impl Fn(&str) -> bool) -> Node {
 /// Reviews a write of a client.
 pub(super) fn admit(api: &Api, client: &Member, kind: &Kind, old: &Value, new: &Value) -> Result<(), &'static str> {
     // A patch can also create an object.
-    if kind.plural != "volumeattachments" || old.is_null() || new.is_null() {
+    if !matches!(kind.plural.as_str(), "volumeattachments" | "volumes") || old.is_null() || new.is_null() {
         return Err(DENIED);
     }
     let grant = grant_of(api, client, &kind.plural, old).ok_or(NOT_GRANTED)?;
-    if user_metadata(old) != user_metadata(new) || old["status"] != new["status"] {
-        return Err(ONLY_OWN);
-    }
     let owner_bytes = |object: &Value| object["metadata"]["managedFields"].to_string().len();
     if owner_bytes(new) > owner_bytes(old).max(OWNER_BYTES_MAX) {
         return Err("a client may not add further field managers");
+    }
+    if kind.plural == "volumes" {
+        return changes_only_marker(old, new)
+            .then_some(())
+            .ok_or("a client may change only a volume's formatting marker");
+    }
+    if user_metadata(old) != user_metadata(new) || old["status"] != new["status"] {
+        return Err(ONLY_OWN);
     }
     let spec = |object: &Value| VolumeAttachmentSpec::deserialize(&object["spec"]).map_err(|_| ONLY_OWN);
     let old = spec(old)?;
@@ -166,7 +176,24 @@ pub(super) fn admit(api: &Api, client: &Member, kind: &Kind, old: &Value, new: &
     let has_transport =
         || stored::<Volume>(api, &old.volume).is_some_and(|volume| volume.spec.frontend.transport().is_some());
     let can_serve = |node: &str| api.store.get(&key::<Node>(node)).is_some() && has_transport();
-    check_change(&host_nqn(client), &grant.secret, old.clone(), spec(new)?, can_serve)
+    let is_connected = |host: &str| {
+        let status = stored::<Volume>(api, &old.volume).and_then(|volume| volume.status);
+        status.is_some_and(|status| status.connected_hosts.iter().any(|connected| connected == host))
+    };
+    check_change(&host_nqn(client), &grant.secret, old.clone(), spec(new)?, can_serve, is_connected)
+}
+
+/// Whether two versions of a Volume differ at most in their formatting marker (ADR 31).
+fn changes_only_marker(old: &Value, new: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        if let Some(annotations) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+            annotations.remove(ANNOTATION_FORMATTING);
+        }
+        (user_metadata(&object), object["spec"].clone(), object["status"].clone())
+    };
+    let marker = new["metadata"]["annotations"][ANNOTATION_FORMATTING].as_str().unwrap_or_default();
+    marker.len() <= MARKER_BYTES_MAX && rest(old) == rest(new)
 }
 
 /// The fields of an object's metadata that are set, except those that the server changes with every write.
@@ -186,6 +213,7 @@ fn check_change(
     mut old: VolumeAttachmentSpec,
     mut new: VolumeAttachmentSpec,
     can_serve: impl Fn(&str) -> bool,
+    is_connected: impl Fn(&str) -> bool,
 ) -> Result<(), &'static str> {
     old.devices.remove(nqn);
     new.devices.remove(nqn);
@@ -209,7 +237,14 @@ fn check_change(
         ticket.type_ == TicketType::Api && is_only_host
     };
     let in_use = "the volume is attached for another host";
-    if before.is_some_and(|ticket| !is_own(&ticket)) {
+    // Only a host that has declared its device can be expected to remove it after a takeover. Clients with a grant for one
+    // volume are equals, but a client does not interrupt a host that an administrator has connected.
+    let may_take_over = |ticket: &Ticket| {
+        let [entry] = &ticket.parameters.allowed_hosts[..] else { return false };
+        let host = host_of(entry);
+        after.is_some() && old.devices.contains_key(host) && (name_in(host).is_some() || !is_connected(host))
+    };
+    if before.is_some_and(|ticket| !is_own(&ticket) && !may_take_over(&ticket)) {
         return Err(in_use);
     }
     let Some(ticket) = after else { return Ok(()) };
@@ -249,7 +284,7 @@ mod tests {
             fields.as_object_mut().unwrap().entry("volume").or_insert(json!("v"));
             serde_json::from_value(fields).unwrap()
         };
-        check_change(OWN, "keys", spec(old), spec(new), |node| node != "absent").is_ok()
+        check_change(OWN, "keys", spec(old), spec(new), |node| node != "absent", |host| host != "gone").is_ok()
     }
 
     #[test]
@@ -263,7 +298,12 @@ mod tests {
         let snapshot = || json!({"type": "maintenance", "nodeID": "n1"});
         let device = |host: &str| json!({"devices": {host: {"uuid": "u"}}});
         let none = || json!({});
+        let peer = "nqn.2026-11.io.addax:client:b:1";
+        let held = |host: &str, ticket: Value| json!({"tickets": {"cli": ticket}, "devices": {host: {"uuid": "u"}}});
+        let held_by = |host: &str| held(host, ticket(&[host], json!({host: "theirs"})));
         let allowed = [
+            (held_by(peer), held(peer, own())),
+            (held_by("gone"), held("gone", own())),
             (none(), cli(own())),
             (cli(own()), none()),
             (cli(own()), cli(with(own(), "nodeID", "n2"))),
@@ -276,6 +316,10 @@ mod tests {
             (device(OWN), none()),
         ];
         let denied = [
+            (held_by("other"), held("other", own())),
+            (held_by(peer), device(peer)),
+            (held_by(peer), cli(own())),
+            (cli(ticket(&["gone"], json!({}))), cli(own())),
             (none(), cli(other())),
             (none(), cli(ticket(&[OWN], json!({})))),
             (none(), cli(ticket(&[OWN], json!({OWN: "theirs"})))),

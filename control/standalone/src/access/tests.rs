@@ -107,6 +107,9 @@ no   yes  no    POST volumes {metadata: {name: new}, spec: {size: 1048576}}
 no   yes  no    APPLY volumes/new {spec: {size: 1048576}}
 no   yes  no    PATCH volumes/data {spec: {size: 2097152}}
 no   yes  no    PATCH volumes/other {}
+no   yes  yes   PATCH volumes/data {metadata: {annotations: {addax.io/csi-formatting: marker}}}
+no   yes  no    PATCH volumes/other {metadata: {annotations: {addax.io/csi-formatting: marker}}}
+no   yes  no    PATCH volumes/data {metadata: {annotations: {addax.io/confirm-deletion: forged}}}
 no   no   no    PUT volumes/data {spec: {size: 2097152}}
 no   yes  no    PATCH volumes/data/status {status: {ownerID: node-2}}
 no   yes  no    PUT volumes/data/status {status: {ownerID: node-2}}

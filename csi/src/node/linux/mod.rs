@@ -11,6 +11,7 @@ mod local;
 mod luks;
 mod mounts;
 pub mod plain_host;
+pub mod plain_mount;
 pub(super) mod programs;
 
 use std::fs::{self, File};
@@ -267,8 +268,11 @@ impl Host for Linux {
             // An exit code below 4 means that all errors were corrected.
             Change::Check { device } => self.program("e2fsck").arg("-p").arg(device).ends(|code, _| code < 4).map(drop),
             Change::Mount { device, path, file_system, options } => {
+                // systemd reads this option from the table that -n would leave unchanged.
+                let is_listed = options.iter().any(|option| option == plain_mount::NETWORK_DEVICE);
                 let options = options.iter().flat_map(|option| ["-o", option]);
-                self.program("mount").args(["-n", "-t", file_system.name()]).args(options).arg(device).arg(path).run()
+                let mount = self.program("mount").args((!is_listed).then_some("-n"));
+                mount.args(["-t", file_system.name()]).args(options).arg(device).arg(path).run()
             }
             Change::MountNfs { source, path, options } => self.mount_nfs(source, path, options),
             Change::AbortNfs { path } => self.unmount_nfs(path, true),

@@ -55,7 +55,7 @@ impl PlainHost {
         Self(Arc::new(Fabrics::new(nqn, state)))
     }
 
-    fn connections(&self, volume: &str) -> io::Result<Vec<Connection>> {
+    pub(super) fn connections(&self, volume: &str) -> io::Result<Vec<Connection>> {
         let nqn = volume_nqn(volume);
         Ok(self.0.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
     }

@@ -12,6 +12,7 @@
 pub mod archive;
 pub mod channel;
 mod cpio;
+pub mod debian;
 pub mod fio;
 pub mod forward;
 pub mod image;

@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 
 use super::image::{cached, output};
 
-const SUITE: &str = "trixie";
+pub(super) const SUITE: &str = "trixie";
 const BACKPORTS: &str = "trixie-backports";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const LOADER: &str = "ld-linux-x86-64.so.2";
@@ -52,7 +52,7 @@ pub(super) fn unpack_latest_kernel(target: &Path) -> Result<()> {
 }
 
 /// Downloads the packages and all their dependencies, and returns the files.
-fn download(directory: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
+pub(super) fn download(directory: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
     let own = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"];
     let mirrors = output(Command::new("apt-get").args(own))?;
     let mirror = mirrors.lines().next().context("no mirror of Debian is known; run `apt-get update`")?;

@@ -224,6 +224,45 @@ fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn a_socket_keeps_its_path_and_owner_and_a_reused_name_gets_another_path() {
+    use std::os::unix::process::CommandExt;
+
+    let cluster = LocalCluster::up(1).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    let attach = || {
+        let endpoints = cluster.json(&["volume", "attach", "v", "--node", "node-1"]).unwrap();
+        endpoints[0]["path"].as_str().unwrap().trim_start_matches("nbd+unix:///?socket=").to_owned()
+    };
+    let connects = |socket: &str, user: u32, group: u32| {
+        let mut command = Command::new("socat");
+        command.args(["-u", "/dev/null", &format!("UNIX-CONNECT:{socket}")]).current_dir("/").uid(user).gid(group);
+        command.output().unwrap().status.success()
+    };
+    let create = "volume create v --size 16MiB --replicas 1 --frontend nbd --socket-owner";
+    assert!(cli(&format!("{create} ../x")).unwrap_err().to_string().contains("socketOwner"));
+    cli(&format!("{create} 64055:64056")).unwrap();
+    let first = attach();
+    assert!(cli("volume libvirt-xml v").unwrap().contains(&format!("'{first}'")));
+    assert!(connects(&first, 64055, 1) && connects(&first, 1, 64056) && !connects(&first, 1, 1));
+    kill_engine(&cluster, "node-1");
+    wait(|| connects(&first, 64055, 1), |does| *does);
+    cli("volume detach v --yes").unwrap();
+    cli("volume rm v --yes").unwrap();
+
+    cli(&format!("{create} no-such-user")).unwrap();
+    cli("volume attach v --node node-1 --timeout 0").unwrap_err();
+    let is_reported = |found: &Value| found["status"]["conditions"].to_string().contains("no user 'no-such-user'");
+    cluster.wait("v", "refused for its owner", is_reported).unwrap();
+    cli("volume detach v --yes").unwrap();
+    cli("volume set v --socket-owner 64055").unwrap();
+    let second = attach();
+    assert!(connects(&second, 64055, 1) && !connects(&second, 1, 0) && !connects(&first, 0, 0));
+    cli("volume detach v --yes").unwrap();
+    assert!(!Path::new(&second).exists());
+}
+
+#[test]
 #[ignore = "needs SPDK_DIR"]
 fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
     let cluster = LocalCluster::up_with(1, &["--data-plane", "spdk"]).unwrap();

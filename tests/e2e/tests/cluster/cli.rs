@@ -150,9 +150,7 @@ fn completions_are_scripts_of_their_shells() {
         let output = Command::new(program("addax").unwrap()).args(["completions", shell]).output().unwrap();
         assert!(output.status.success(), "{shell}");
         let script = String::from_utf8(output.stdout).unwrap();
-        for word in ["volume", "attach", "host-nqn", "min-in-sync", "completions"] {
-            assert!(script.contains(word), "{shell}: {word} is missing");
-        }
+        assert!(script.contains("ADDAX_COMPLETE="), "{shell}: {script}");
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &script).unwrap();
         // Skip shells that are not installed.
@@ -162,4 +160,99 @@ fn completions_are_scripts_of_their_shells() {
     }
     let none = Command::new(program("addax").unwrap()).args(["completions", "dos"]).output().unwrap();
     assert!(String::from_utf8_lossy(&none.stderr).contains("possible values: bash"));
+}
+
+/// Returns what bash offers for the last word of a command line. The completion must print no error.
+fn complete(cluster: &LocalCluster, line: &str) -> Vec<String> {
+    let script = r#"
+        PATH=${0%/*}:$PATH
+        source <(addax completions bash)
+        COMP_WORDS=(addax "$@") COMP_CWORD=$#
+        [[ $(complete -p addax) =~ -F\ ([^ ]+) ]] && "${BASH_REMATCH[1]}" addax "${!#}"
+        printf '%s\n' "${COMPREPLY[@]}""#;
+    let mut bash = Command::new("bash");
+    bash.args(["-c", script]).arg(program("addax").unwrap()).arg("--dir").arg(cluster.dir()).args(line.split(' '));
+    let output = bash.output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap().split_whitespace().map(str::to_owned).collect()
+}
+
+#[test]
+fn completion_offers_commands_and_is_silent_without_a_cluster() {
+    let unstarted = LocalCluster::plan(1, &[]).unwrap();
+    for (line, word) in [
+        ("vol", "volume"),
+        ("compl", "completions"),
+        ("volume att", "attach"),
+        ("volume attach data --host-n", "--host-nqn"),
+        ("volume create data --min-in", "--min-in-sync"),
+        ("setting get default-replica-c", "default-replica-count"),
+    ] {
+        assert_eq!(complete(&unstarted, line), [word]);
+    }
+    assert!(complete(&unstarted, "volume show d").is_empty());
+}
+
+#[test]
+fn names_of_snapshots_and_backups_are_scoped_to_their_volume_and_are_completed() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let store = tempfile::tempdir().unwrap();
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).map_err(|error| error.to_string());
+    let cli = |line: &str| run(line).unwrap();
+    let json = |line: &str| cluster.json(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    cli(&format!("backup-target create default vfs://{}", store.path().display()));
+    for (volume, size) in [("one", "8MiB"), ("two", "16MiB")] {
+        cli(&format!("volume create {volume} --size {size} --replicas 1"));
+        assert_eq!(cell(&cli(&format!("snapshot create {volume} --name before")), "before", "VOLUME"), volume);
+        let backup = cli(&format!("backup create {volume} --name daily --snapshot before"));
+        assert_eq!(cell(&backup, "daily", "STATE"), "completed");
+        for line in [format!("snapshot create {volume} --name before"), format!("backup create {volume} --name daily")]
+        {
+            assert!(run(&line).unwrap_err().contains("already exists"), "{line}");
+        }
+    }
+    assert_eq!(json("snapshot list one")[0]["metadata"]["name"], "before");
+    assert_eq!(json("backup show one/daily")[0]["metadata"]["name"], "daily");
+    let stored = json(&format!("backup ls --target vfs://{} --volume two", store.path().display()));
+    assert_eq!(stored[0]["name"], "daily");
+    cli("snapshot create two --name later");
+    assert_eq!(cell(&cli("snapshot list two"), "later", "PARENT"), "before");
+    assert!(cli("snapshot tree two").contains("└─ before  "));
+
+    for (line, candidates) in [
+        ("snapshot delete before --yes", "one/before, two/before"),
+        ("volume create copy --from-snapshot before", "one/before, two/before"),
+        ("backup rm daily --yes", "one/daily, two/daily"),
+        ("volume restore two --from-backup daily --yes", "one/daily, two/daily"),
+        ("snapshot revert two one/before --yes", "belongs to volume one"),
+        // Without a terminal, the confirmation prompt fails.
+        ("snapshot delete two/before", "two/before: not deleted"),
+    ] {
+        let error = run(line).unwrap_err();
+        assert!(error.contains(candidates), "{line}: {error}");
+    }
+    for (line, words) in [
+        ("volume show t", &["two"][..]),
+        ("volume attach one --node n", &["node-1"]),
+        ("snapshot revert two b", &["before"]),
+        ("volume export one --snapshot b", &["before"]),
+        ("snapshot delete t", &["two/before"]),
+        ("snapshot delete two/", &["two/before", "two/later"]),
+        ("backup rm o", &["one/daily"]),
+        ("backup create one --target d", &["default"]),
+    ] {
+        assert_eq!(complete(&cluster, line), words, "{line}");
+    }
+    let nodes = json("node ls");
+    let disk = nodes[0]["spec"]["disks"].as_object().unwrap().keys().next().unwrap();
+    assert!(complete(&cluster, "disk show node-1 ").contains(disk));
+
+    assert_eq!(cell(&cli("snapshot revert two before --yes"), "two", "SNAPSHOT"), "before");
+    cli("volume create copy --from-backup two/daily --replicas 1");
+    assert_eq!(cluster.volume("copy").unwrap()["spec"]["size"], 16 << 20);
+    cli("backup rm one/daily --yes");
+    assert_eq!(cell(&cli("backup show daily"), "daily", "VOLUME"), "two");
+    cli("snapshot delete one/before --yes");
+    // The plain object name is free again, but the volume still has a snapshot of that name.
+    assert!(run("snapshot create two --name before").unwrap_err().contains("already exists"));
 }

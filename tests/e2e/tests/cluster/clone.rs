@@ -93,7 +93,7 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
     let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
 
     for (args, why) in [
-        (&["--from-snapshot", "other"][..], "no such snapshot"),
+        (&["--from-snapshot", "other"][..], "snapshot \"other\" does not exist"),
         (&["--from-snapshot", "base", "--size", "1MiB"], "must be at least 64 MiB, the size of snapshot base"),
         (&[], "--size"),
     ] {

@@ -106,6 +106,13 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     assert_eq!((volumes.len(), &volumes[0]["run"]["phase"]), (1, &Value::from("done")), "{shown:#}");
     assert_eq!((list(&cluster, "one").len(), list(&cluster, "two").len()), (4, 3));
 
+    let changed = cluster.json(&["recurring-job", "set", "own", "--retain-age", "2d", "--groups", "a,b"]).unwrap();
+    let spec = &changed[0]["spec"];
+    assert_eq!((&spec["retain"], &spec["retainSeconds"]), (&Value::from(1), &Value::from(172_800)), "{spec}");
+    assert_eq!(spec["groups"], Value::from(["a", "b"]));
+    let refused = cluster.cli(&["recurring-job", "set", "own", "--time-zone", "Moon"]).unwrap_err().to_string();
+    assert!(refused.contains("Moon"), "{refused}");
+
     // Snapshots of a deleted job no longer belong to any job.
     cluster.cli(&["recurring-job", "delete", "often"]).unwrap();
     let cleanup = ["--task", "snapshot-cleanup", "--schedule", "@weekly", "--group", "default"];

@@ -24,7 +24,7 @@ pub(crate) struct Client(pub(crate) Guest);
 impl Drop for Client {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{:?}", self.0.run("cat /follow.log; dmesg | tail -n 30", TIMEOUT));
+            eprintln!("{:?}", self.0.run("tail -n 100 /*.log; dmesg | tail -n 30", TIMEOUT));
         }
     }
 }
@@ -38,10 +38,19 @@ impl Client {
     fn boot_with(hosts: &Hosts, archive: &Path, tools: &[&str]) -> Self {
         let extra_tools: Vec<_> = tools.iter().map(ToString::to_string).collect();
         image::build(&extra_tools).unwrap();
-        let config = GuestConfig { memory_mib: 2048, cpus: 1, use_tsc: true, extra_tools, ..GuestConfig::default() };
+        Self::start(hosts, GuestConfig { extra_tools, ..Self::config(archive) })
+    }
+
+    /// The configuration of a guest whose first disk is the result of [`pack`].
+    pub(crate) fn config(archive: &Path) -> GuestConfig {
+        GuestConfig { memory_mib: 2048, cpus: 1, use_tsc: true, ..GuestConfig::default() }.drive(archive)
+    }
+
+    /// As [`Self::boot`], for a configuration that is derived from [`Self::config`] and whose image is cached.
+    pub(crate) fn start(hosts: &Hosts, config: GuestConfig) -> Self {
         let boot = || {
             setns(File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
-            Guest::boot(config.drive(archive)).unwrap()
+            Guest::boot(config).unwrap()
         };
         let client = Self(std::thread::scope(|scope| scope.spawn(boot).join()).unwrap());
         // Under emulation, the kernel's self-test before its first key exchange exceeds the connection timeout.
@@ -69,7 +78,7 @@ impl Client {
 
 /// Creates an archive with the client's files in `directory`. An enrolled client needs no `kubeconfig`.
 pub(crate) fn pack(directory: &Path, kubeconfig: Option<&Path>) -> PathBuf {
-    let script = r#"mkdir sbin; strip -o sbin/addax $0; tar -cf root.tar sbin
+    let script = r#"mkdir sbin; strip -o sbin/addax $0; tar -cf root.tar sbin/addax
         [ -z "$1" ] || { kubectl --kubeconfig $1 config view --flatten >kubeconfig; tar -rf root.tar kubeconfig; }"#;
     let mut command = Command::new("sh");
     command.args(["-ec", script]).arg(e2e::programs::program("addax").unwrap()).args(kubeconfig);
@@ -246,7 +255,7 @@ fn on_a_kubernetes_api_server() {
     let mut api = tokio::runtime::Runtime::new().unwrap().block_on(api).unwrap();
     let kubeconfig = hosts.kubeconfig.insert(api.kubeconfig()).clone();
     let values = "hosts={node-1,node-2,node-3},settings.storage-minimal-available-percentage=0";
-    helm(Some(&kubeconfig), &format!("install addax ./deploy --create-namespace --set {values}")).unwrap();
+    helm(Some(&kubeconfig), &format!("install addax ./deploy --create-namespace --no-hooks --set {values}")).unwrap();
     let controller = ["cluster-controller", &format!("--listen={address}:7452"), &format!("--webhook={address}:9443")];
     api.start_helper("addax", &addax.with_file_name(""), &controller).unwrap();
     let start = |node: u32| {

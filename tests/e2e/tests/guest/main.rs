@@ -10,6 +10,8 @@ mod guest_control_plane;
 mod guest_engine;
 mod guest_frontends;
 mod guest_image;
+mod guest_libvirt;
+mod guest_mount;
 mod guest_move;
 mod guest_nvme;
 mod guest_paths;

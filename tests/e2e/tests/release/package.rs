@@ -15,7 +15,8 @@ usr/bin/addax-engine --version
 eval "$(sed 's/^#\([A-Z_]*=\)/\1/' etc/default/addax)"
 sed -n 's|^Exec[A-Za-z]*=/||p' lib/systemd/system/*.service >lines
 set -f
-test "$(wc -l <lines)" = 4
+test "$(wc -l <lines)" = 5
+grep -F /run/docker/plugins/addax.sock etc/containers/containers.conf.d/50-addax.conf
 while read -r line; do eval "$line --help" >/dev/null; done <lines
 "#;
 

@@ -68,9 +68,8 @@ pub async fn run(cx: &Context, command: ImageCommand) -> Result<()> {
                 bail!("backup {} depends on backing image {image}; delete that backup first", backup.name_any());
             }
             confirm_deletion("backing image", &[image], yes)?;
-            let names: Vec<String> = objects.iter().map(ResourceExt::name_any).collect();
             let conditions = |backup: BackupBackingImage| backup.status.unwrap_or_default().conditions;
-            delete_stored(cx, &names, wait.limit(), conditions).await
+            delete_stored(cx, &objects, wait.limit(), conditions).await
         }
     }
 }

@@ -15,15 +15,16 @@ pub mod wait;
 use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY, patch_to_delete_data};
-use addax_api::backup_target::DEFAULT;
+use addax_api::backup_target::{DEFAULT, LABEL_TARGET};
+use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::{Backup, BackupSpec, Condition, Snapshot, Volume, condition, name};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
-use kube::{Client, ResourceExt};
+use kube::ResourceExt;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 
 use self::wait::{Step, WaitArgs, follow};
-use super::{Object, api, api_error, existing, ignore_not_found, list, prompt, reason_and_message};
+use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, reason_and_message};
 use crate::context::{Context, GlobalOptions};
 use crate::output::{self, Format, time};
 
@@ -45,13 +46,13 @@ pub enum BackupCommand {
     /// Show one backup.
     #[command(after_help = "Example: addax backup show before-upgrade")]
     Show {
-        /// Name of the backup.
+        /// Name of the backup, or VOLUME/NAME if several volumes have a backup of that name.
         name: String,
     },
     /// Delete backups from their target. Blocks that other backups need are kept.
     #[command(after_help = "Example: addax backup rm before-upgrade --yes")]
     Rm {
-        /// Names of the backups.
+        /// Names of the backups. Use VOLUME/NAME if several volumes have a backup of that name.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Skip the confirmation prompt.
@@ -98,7 +99,8 @@ pub enum BackupCommand {
 pub struct CreateArgs {
     /// Name of the volume.
     volume: String,
-    /// Name of the backup: 2 to 63 lower-case letters, digits and '-'. Defaults to a generated name.
+    /// Name of the backup, unique within the volume: 2 to 63 lower-case letters, digits and '-'. Defaults to a generated
+    /// name.
     #[arg(long)]
     name: Option<String>,
     /// Name of the backup target.
@@ -145,7 +147,9 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
     match command {
         BackupCommand::Create(args) => {
             let cx = options.connect().await?;
-            cx.print(&HEADER, &[create(&cx, args).await?], row)
+            let backup = create(&cx, args).await?;
+            let shown = names::shown::<Backup>(&cx.client, backup.object_name()).await;
+            cx.print(&HEADER, &[backup], |backup| row(backup, &shown))
         }
         BackupCommand::Image(command) => image::run(&options.connect().await?, command).await,
         BackupCommand::Export(args) => offline::export(options, args).await,
@@ -161,20 +165,38 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             if let Some(name) = &filter.target {
                 target::require(&cx.client, name).await?;
             }
-            let mut backups = list::<Backup>(&cx.client).await?;
-            backups.retain(|backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume));
+            let all = list::<Backup>(&cx.client).await?;
+            let names = Names::new(&all);
+            let is_selected = |backup: &&Backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume);
+            let mut backups: Vec<Backup> = all.iter().filter(is_selected).cloned().collect();
             sort(&mut backups);
-            cx.print(&HEADER, &backups, row)
+            cx.print(&HEADER, &backups, |backup| row(backup, names.shown(backup.object_name())))
         }
-        BackupCommand::Show { name } => show(require(&options.client().await?, &name).await?, options.output),
+        BackupCommand::Show { name } => {
+            let client = options.client().await?;
+            let (mut backup, shown) = names::find::<Backup>(&client, &name, None).await?;
+            if let Some(status) = backup.status.as_mut().filter(|_| options.output == Format::Table) {
+                status.snapshot = names::shown::<Snapshot>(&client, &status.snapshot).await;
+            }
+            show(backup, &shown, options.output)
+        }
         BackupCommand::Rm { names, yes, wait } => {
             let cx = options.connect().await?;
+            let all = list::<Backup>(&cx.client).await?;
+            let known = Names::new(&all);
+            let mut backups = Vec::new();
             for name in &names {
-                target::require_writable(&cx.client, &require(&cx.client, name).await?.spec.backup_target).await?;
+                let backup = known.resolve(name, None)?;
+                target::require_writable(&cx.client, &backup.spec.backup_target).await?;
+                if !yes {
+                    let line = format!("{} in target {}", known.full_name(backup), backup.spec.backup_target);
+                    eprintln!("{}", output::printable(&line));
+                }
+                backups.push(backup.clone());
             }
             confirm_deletion("backup", &names, yes)?;
             let conditions = |backup: Backup| backup.status.unwrap_or_default().conditions;
-            delete_stored(&cx, &names, wait.limit(), conditions).await
+            delete_stored(&cx, &backups, wait.limit(), conditions).await
         }
         BackupCommand::Verify { name, filter, timeout } => {
             verify::run(&options.connect().await?, name, filter, Duration::from_secs(timeout)).await
@@ -205,18 +227,25 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
     ensure!(!found.is_being_erased(), "volume {volume} is being removed");
     restore::require_usable(&found, "back up")?;
     target::require_writable(&cx.client, &target).await?;
-    if let Some(snapshot) = &snapshot {
-        let found = api::<Snapshot>(&cx.client).get_opt(snapshot).await.map_err(api_error)?;
-        let of = found.with_context(|| format!("--snapshot {snapshot}: there is no such snapshot"))?.spec.volume;
-        ensure!(of == volume, "--snapshot {snapshot}: the snapshot belongs to volume {of}, not to {volume}");
-    }
-    let snapshot = snapshot.unwrap_or_default();
-    let labels = labels.into_iter().collect();
-    let backup = Backup::new(&name, BackupSpec { snapshot, full, labels, ..BackupSpec::new(&volume, &target) });
-    let backups = api::<Backup>(&cx.client);
-    let created = backups.create(&PostParams::default(), &backup).await.map_err(api_error)?;
+    let snapshot = match snapshot {
+        Some(text) => names::object_name::<Snapshot>(&cx.client, &text, Some(&volume)).await.context("--snapshot")?,
+        None => String::new(),
+    };
+    let spec = BackupSpec { snapshot, full, labels: labels.into_iter().collect(), ..BackupSpec::new(&volume, &target) };
+    let build = |object: &str| {
+        let mut backup = Backup::new(object, BackupSpec { name: spec_name(object, &name), ..spec.clone() });
+        // The CSI driver searches by this label for a backup whose object has another name.
+        backup.labels_mut().insert(LABEL_TARGET.to_owned(), target.clone());
+        backup
+    };
+    // What another cluster has stored in another target, or has since deleted, does not take a name from this one.
+    let holds_name = |other: &Backup| {
+        other.spec.stored_name.is_empty()
+            || (other.spec.backup_target == target && other.state() != BackupState::Unavailable)
+    };
+    let created = names::create(&cx.client, (&volume, &name), holds_name, build).await?;
     let Some(limit) = wait.limit() else { return Ok(created) };
-    follow::<Backup, _>(cx, &name, &format!("{name}: backing up {volume}"), limit, |found| {
+    follow::<Backup, _>(cx, created.object_name(), &format!("{name}: backing up {volume}"), limit, |found| {
         let found = found.with_context(|| format!("backup {name} was deleted before it was complete"))?;
         let status = found.status.clone().unwrap_or_default();
         let note = problem(&status.conditions, CONDITION_READY);
@@ -244,20 +273,25 @@ fn confirm_deletion(kind: &str, names: &[String], yes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Deletes Backup or SystemBackup objects together with their stored data, and waits unless `limit` is `None`.
+/// Deletes these Backup or SystemBackup objects together with their stored data, and never later objects of the same
+/// names. It waits unless `limit` is `None`.
 async fn delete_stored<K: Object>(
     cx: &Context,
-    names: &[String],
+    confirmed: &[K],
     limit: Option<Duration>,
     conditions: fn(K) -> Vec<Condition>,
 ) -> Result<()> {
     let objects = api::<K>(&cx.client);
     let mut deleted = Vec::new();
-    for name in names {
+    for old in confirmed {
+        let name = old.meta().name.as_deref().unwrap_or_default();
         let Some(object) = objects.get_opt(name).await.map_err(api_error)? else { continue };
-        let patch = Patch::Merge(patch_to_delete_data(&object));
-        let patched = ignore_not_found(objects.patch(name, &PatchParams::default(), &patch).await)?;
-        ignore_not_found(objects.delete(name, &DeleteParams::default()).await)?;
+        ensure!(object.uid() == old.uid(), "{name} was replaced in the meantime, and was not deleted");
+        let mut patch = patch_to_delete_data(&object);
+        patch["metadata"]["uid"] = old.uid().into();
+        let patched = ignore_not_found(objects.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await)?;
+        let preconditions = Some(Preconditions { uid: old.uid(), resource_version: None });
+        ignore_not_found(objects.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() }).await)?;
         deleted.extend(patched.map(|object| (name, object.uid())));
     }
     let Some(limit) = limit else { return Ok(()) };
@@ -270,11 +304,6 @@ async fn delete_stored<K: Object>(
         .await?;
     }
     Ok(())
-}
-
-async fn require(client: &Client, name: &str) -> Result<Backup> {
-    let found = api::<Backup>(client).get_opt(name).await.map_err(api_error)?;
-    found.with_context(|| format!("backup {name:?} does not exist; `addax backup ls` lists the backups"))
 }
 
 /// Generates a name with 64 random bits, because several clusters may write to one store.
@@ -294,7 +323,7 @@ fn problem(conditions: &[Condition], type_: &str) -> String {
 
 const HEADER: [&str; 8] = ["name", "volume", "target", "state", "taken", "volume size", "data", "uploaded"];
 
-fn row(backup: &Backup) -> Vec<String> {
+fn row(backup: &Backup, name: &str) -> Vec<String> {
     let status = backup.status.clone().unwrap_or_default();
     let state = match status.state {
         _ if backup.metadata.deletion_timestamp.is_some() => "deleting".to_owned(),
@@ -303,7 +332,7 @@ fn row(backup: &Backup) -> Vec<String> {
         state => state.as_str().to_owned(),
     };
     vec![
-        backup.name_any(),
+        name.to_owned(),
         backup.spec.volume.clone(),
         backup.spec.backup_target.clone(),
         state,
@@ -314,12 +343,13 @@ fn row(backup: &Backup) -> Vec<String> {
     ]
 }
 
-fn show(backup: Backup, format: Format) -> Result<()> {
-    output::print(format, &HEADER, std::slice::from_ref(&backup), row)?;
+fn show(backup: Backup, name: &str, format: Format) -> Result<()> {
+    output::print(format, &HEADER, std::slice::from_ref(&backup), |backup| row(backup, name))?;
     if format != Format::Table {
         return Ok(());
     }
     let reference = backup.reference();
+    let object = Some(backup.name_any()).filter(|object| object != name).unwrap_or_default();
     let status = backup.status.unwrap_or_default();
     let labels: Vec<String> = status.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mode = match (status.state, status.incremental) {
@@ -329,6 +359,7 @@ fn show(backup: Backup, format: Format) -> Result<()> {
     };
     println!();
     for (field, value) in [
+        ("object:", object),
         ("url:", status.url),
         ("id:", reference.id),
         ("volume UID:", reference.volume_uid),

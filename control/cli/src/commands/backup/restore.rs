@@ -9,6 +9,7 @@ use addax_api::backup::{BackupState, CONDITION_READY};
 use addax_api::backup_backing_image::restored_name;
 use addax_api::history::History;
 use addax_api::restore::{BackupReference, RestorePhase, RestoreRequest, RestoreStatus, Standby};
+use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
@@ -22,7 +23,7 @@ use serde_json::json;
 
 use super::wait::{STALL_SECONDS, Step, WaitArgs, follow};
 use super::{location, problem, target};
-use crate::commands::{api, existing, list, merge_spec, prompt, request_id, volume, wait_until};
+use crate::commands::{api, existing, list, merge_spec, names, prompt, request_id, volume, wait_until};
 use crate::context::Context;
 use crate::output::{self, time};
 
@@ -30,7 +31,7 @@ use crate::output::{self, time};
 pub struct RestoreArgs {
     /// Name of the volume.
     name: String,
-    /// Name or URL of the backup to restore.
+    /// The backup to restore: NAME, VOLUME/NAME or its URL.
     #[arg(long, value_name = "BACKUP", required_unless_present = "cancel")]
     from_backup: Option<String>,
     /// Cancel the restore that is in progress, and return the volume to its earlier contents.
@@ -56,21 +57,21 @@ pub struct Source {
 }
 
 impl Source {
-    /// Finds a backup by the name of its object or by its URL.
+    /// Finds a backup by its name or by its URL. `within` restricts a name to one volume.
     ///
     /// # Errors
     /// Fails if the backup is unknown or cannot be restored to a volume.
-    pub async fn find(cx: &Context, backup: &str) -> Result<Self> {
+    pub async fn find(cx: &Context, backup: &str, within: Option<&str>) -> Result<Self> {
         let found = match location::is_url(backup) {
             true => find_by_url(cx, backup).await?,
-            false => super::require(&cx.client, backup).await?,
+            false => names::find::<Backup>(&cx.client, backup, within).await?.0,
         };
         target::require(&cx.client, &found.spec.backup_target).await?;
         Self::of(&found)
     }
 
     fn of(backup: &Backup) -> Result<Self> {
-        let name = backup.name_any();
+        let name = backup.given_name();
         let from = backup.reference();
         let status = backup.status.clone().unwrap_or_default();
         ensure!(backup.metadata.deletion_timestamp.is_none(), "backup {name} is being deleted");
@@ -184,7 +185,7 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
     if !is_cancelled {
         require_usable(&found, "restore")?;
     }
-    let Source { from, sector_size, size, .. } = Source::find(cx, &backup).await?;
+    let Source { from, sector_size, size, .. } = Source::find(cx, &backup, None).await?;
     if sector_size != found.spec.sector_size {
         eprintln!(
             "warning: backup {backup} has {sector_size}-byte sectors, but volume {name} has {}-byte sectors; hosts may be \
@@ -305,7 +306,7 @@ pub async fn choose_source(cx: &Context, name: &str, backup: &str, wait: &WaitAr
     let own = found.spec.from_backup.as_ref().filter(|_| found.is_standby());
     let own = own.with_context(|| format!("volume {name} is not a standby volume"))?;
     target::sync(cx, &own.backup_target, Duration::from_secs(wait.timeout)).await?;
-    let chosen = Source::find(cx, backup).await?.from;
+    let chosen = Source::find(cx, backup, Some(&own.volume)).await?.from;
     ensure!(
         chosen.backup_target == own.backup_target && chosen.volume == own.volume && !chosen.volume_uid.is_empty(),
         "--backup {backup}: must be a backup of volume {0} in target {1}; `addax backup ls --volume {0} --target {1}` \
@@ -400,7 +401,7 @@ pub fn last_backup(volume: &Volume) -> String {
 }
 
 /// Returns the lines of `addax volume show` that describe restores and backups.
-pub fn describe(volume: &Volume) -> Vec<String> {
+pub async fn describe(client: &Client, volume: &Volume) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(BackupReference { backup_target, volume: of, .. }) = &volume.spec.from_backup {
         let is_standby = volume.spec.standby.is_some() && !status(volume).is_some_and(|status| status.initialized);
@@ -429,7 +430,8 @@ pub fn describe(volume: &Volume) -> Vec<String> {
     }
     if let Some(last) = volume.status.as_ref().and_then(|status| status.last_backup.as_ref()) {
         if !last.name.is_empty() {
-            lines.push(format!("last backup: {}, with the data of {}", last.name, time(last.at.as_ref())));
+            let name = names::shown::<Backup>(client, &last.name).await;
+            lines.push(format!("last backup: {name}, with the data of {}", time(last.at.as_ref())));
         }
         if !last.error.is_empty() {
             lines.push(format!("warning: the latest backup attempt failed: {}", last.error));

@@ -105,12 +105,15 @@ pub async fn run(cx: &Context, command: SystemBackupCommand) -> Result<()> {
             cx.print(&HEADER, &backups, row)
         }
         SystemBackupCommand::Rm { names, yes, wait } => {
+            let mut backups = Vec::new();
             for name in &names {
-                target::require_writable(client, &require(client, name).await?.spec.backup_target).await?;
+                let backup = require(client, name).await?;
+                target::require_writable(client, &backup.spec.backup_target).await?;
+                backups.push(backup);
             }
             confirm_deletion("system backup", &names, yes)?;
             let conditions = |backup: SystemBackup| backup.status.unwrap_or_default().conditions;
-            delete_stored(cx, &names, wait.limit(), conditions).await
+            delete_stored(cx, &backups, wait.limit(), conditions).await
         }
         SystemBackupCommand::Restore { name, wait } => restore(cx, &name, wait.limit()).await,
     }

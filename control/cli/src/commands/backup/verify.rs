@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::wait::{Step, follow};
-use super::{Filter, require, target};
-use crate::commands::{list, merge_spec, request_id};
+use super::{Filter, target};
+use crate::commands::{list, merge_spec, names, request_id};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -47,7 +47,7 @@ impl Report {
 pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: Duration) -> Result<()> {
     let mut backup = String::new();
     if let Some(name) = name {
-        let at = require(&cx.client, &name).await?.location();
+        let at = names::find::<Backup>(&cx.client, &name, filter.volume.as_deref()).await?.0.location();
         ensure!(
             filter.matches(&at.backup_target, &at.volume),
             "backup {name} belongs to volume {} in target {}, which does not match the options",

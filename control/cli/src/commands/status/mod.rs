@@ -1,4 +1,4 @@
-//! `addax status`: reads the cluster's objects, and prints the [report](report) about them.
+//! `addax status`: reads the cluster's objects, and prints the [report](report) about them. The web UI shows the same report.
 //!
 //! *Invariants.* The command changes nothing, and asks only API servers. Its table fits on one screen.
 //!
@@ -8,10 +8,11 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+use std::path::Path;
 use std::time::Duration;
 
 use addax_api::volume::Robustness;
-use addax_api::{LABEL_NODE, Node, ResourceExt, Volume};
+use addax_api::{LABEL_NODE, LABEL_VOLUME, Node, ResourceExt, Volume};
 use addax_standalone::{kubeconfig, member};
 use anyhow::{Context, Result};
 use jiff::Timestamp;
@@ -21,7 +22,8 @@ use kube::api::ListParams;
 use kube::config::Kubeconfig;
 use tokio::time::timeout;
 
-use self::report::{Observed, Report, Severity};
+use self::report::Severity;
+pub use self::report::{Observed, Report};
 use super::{Object, api, api_error, control_plane};
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
@@ -62,39 +64,54 @@ pub async fn run(options: &GlobalOptions) -> Result<()> {
 }
 
 async fn observe(options: &GlobalOptions) -> Result<Observed> {
-    let checked = timeout(CHECK_DEADLINE, control_plane::check(options)).await;
-    let control_nodes = checked.context("the API server has stopped responding; run the command again")??;
-    let source = options.kubeconfig.as_ref().map(Kubeconfig::read_from).transpose()?;
-    let is_kubernetes = source.is_some_and(|source| kubeconfig::servers(&source).is_empty());
-    let mut observed = Observed { control_nodes, is_kubernetes, ..Observed::default() };
+    let path = control_plane::kubeconfig_path(options)?;
+    let mut observed = observe_control_plane(&path, options.kubeconfig.is_none()).await?;
     if observed.has_api() {
-        let listed = timeout(LIST_DEADLINE, list_all(&options.client().await?, &mut observed)).await;
-        listed.context("the API server has not listed the objects in time; run the command again")??;
+        observe_objects(&options.client().await?, None, &mut observed).await?;
     }
     Ok(observed)
 }
 
-async fn list_all(client: &Client, observed: &mut Observed) -> Result<()> {
+/// Checks the API servers of a kubeconfig file. `is_local` says whether the file belongs to this machine's cluster.
+pub async fn observe_control_plane(path: &Path, is_local: bool) -> Result<Observed> {
+    let checked = timeout(CHECK_DEADLINE, control_plane::check_kubeconfig(path)).await;
+    let control_nodes = checked.context("the API server has stopped responding; try again")??;
+    let is_kubernetes = !is_local && kubeconfig::servers(&Kubeconfig::read_from(path)?).is_empty();
+    Ok(Observed { control_nodes, is_kubernetes, ..Observed::default() })
+}
+
+/// Adds the objects that `client` may list. With `volume`, the other volumes and the orphans are left out.
+pub async fn observe_objects(client: &Client, volume: Option<&str>, observed: &mut Observed) -> Result<()> {
+    let listed = timeout(LIST_DEADLINE, list_all(client, volume, observed)).await;
+    listed.context("the API server has not listed the objects in time; try again")?
+}
+
+async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed) -> Result<()> {
+    let all = &ListParams::default();
+    let by_name = volume.map(|name| all.clone().fields(&format!("metadata.name={name}"))).unwrap_or_default();
+    let by_label = volume.map(|name| all.clone().labels(&format!("{LABEL_VOLUME}={name}"))).unwrap_or_default();
     let skipped = &mut observed.not_checked;
-    observed.nodes = list(client, skipped).await?.unwrap_or_default();
-    let leases = list::<Lease>(client, skipped).await?;
+    observed.nodes = list(client, all, skipped).await?.unwrap_or_default();
+    let leases = list::<Lease>(client, all, skipped).await?;
     observed.seconds_since_renewal = leases.map(|leases| {
         let of_nodes = leases.into_iter().filter(|lease| lease.labels().contains_key(LABEL_NODE));
         let latest = of_nodes.filter_map(|lease| Some(lease.spec?.renew_time?.0.as_second())).max();
         Timestamp::now().as_second() - latest.unwrap_or(0)
     });
-    if let Some(volumes) = list(client, skipped).await? {
+    if let Some(volumes) = list(client, &by_name, skipped).await? {
         observed.volumes = volumes;
-        observed.orphans = list(client, skipped).await?.unwrap_or_default();
+        if volume.is_none() {
+            observed.orphans = list(client, all, skipped).await?.unwrap_or_default();
+        }
     }
     // Replicas are the most numerous kind, and are needed only to find out why a volume is not healthy.
     let is_healthy =
         |volume: &Volume| volume.status.as_ref().is_none_or(|status| status.robustness == Robustness::Healthy);
     if !observed.volumes.iter().all(is_healthy) {
-        observed.replicas = list(client, skipped).await?.unwrap_or_default();
+        observed.replicas = list(client, &by_label, skipped).await?.unwrap_or_default();
     }
-    observed.targets = list(client, skipped).await?.unwrap_or_default();
-    observed.jobs = list(client, skipped).await?.unwrap_or_default();
+    observed.targets = list(client, all, skipped).await?.unwrap_or_default();
+    observed.jobs = list(client, all, skipped).await?.unwrap_or_default();
     if observed.control_nodes.len() == 1 {
         // All nodes of the control node's machine are listed with its API server.
         let local = member::control_nodes(client).await?;
@@ -105,8 +122,8 @@ async fn list_all(client: &Client, observed: &mut Observed) -> Result<()> {
 }
 
 /// Lists a kind. If that is forbidden, adds the kind to `skipped` and returns `None`.
-async fn list<K: Object>(client: &Client, skipped: &mut Vec<String>) -> Result<Option<Vec<K>>> {
-    match api::<K>(client).list(&ListParams::default()).await {
+async fn list<K: Object>(client: &Client, selector: &ListParams, skipped: &mut Vec<String>) -> Result<Option<Vec<K>>> {
+    match api::<K>(client).list(selector).await {
         Err(kube::Error::Api(status)) if status.code == 403 => {
             skipped.push(K::plural(&()).into_owned());
             Ok(None)

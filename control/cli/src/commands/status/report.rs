@@ -1,4 +1,4 @@
-//! Derives the report of `addax status` from the observed objects, without any I/O.
+//! Derives the report of `addax status` and of the web UI from the observed objects, without any I/O.
 //!
 //! *Invariants.* A cause is reported once. A node that is down stands for its disks, its API server and its volumes; a
 //! disk stands for its volumes; a backup target stands for the jobs that use it. Volumes whose problem has no such cause
@@ -99,10 +99,14 @@ pub enum Problem {
     Unknown,
     Corrupted,
     HostDenied,
+    Unsupported,
     Unschedulable,
     Degraded,
     Rebuilding,
     DeletionPending,
+    ExpansionBlocked,
+    RestoreFailed,
+    BackupFailed,
     JobFailed,
 }
 
@@ -119,26 +123,35 @@ impl Problem {
             Self::Unknown => "in an unknown state",
             Self::Corrupted => "affected by data corruption",
             Self::HostDenied => "closed to a host",
+            Self::Unsupported => "not supported by the data plane",
             Self::Unschedulable => "unschedulable",
             Self::Degraded => "degraded",
             Self::Rebuilding => "being rebuilt",
             Self::DeletionPending => "pending deletion",
+            Self::ExpansionBlocked => "waiting for space to expand",
+            Self::RestoreFailed => "affected by a restore error",
+            Self::BackupFailed => "affected by a failed backup",
             Self::JobFailed => "affected by a failed recurring job",
         }
     }
 
-    /// The condition of the volume that explains the problem.
-    fn condition(self) -> &'static str {
-        match self {
-            Self::Faulted | Self::Degraded | Self::JobFailed => volume::CONDITION_REDUNDANT,
+    /// The message in the volume's status that explains the problem.
+    fn explanation(self, status: &VolumeStatus) -> Option<&str> {
+        let type_ = match self {
+            Self::Faulted | Self::Degraded => volume::CONDITION_REDUNDANT,
             Self::RecoveryHold => volume::CONDITION_RECOVERY_HOLD,
-            Self::Unknown => volume::CONDITION_ENGINE_READY,
+            Self::Unknown | Self::Unsupported => volume::CONDITION_ENGINE_READY,
             Self::Corrupted => volume::CONDITION_INTACT,
             Self::HostDenied => volume::CONDITION_ACCESSIBLE,
             Self::Unschedulable => volume::CONDITION_SCHEDULED,
             Self::Rebuilding => volume::CONDITION_REBUILDING,
             Self::DeletionPending => volume::CONDITION_DELETION_BLOCKED,
-        }
+            Self::ExpansionBlocked => volume::CONDITION_EXPANDED,
+            Self::RestoreFailed => return Some(&status.restore.as_ref()?.error),
+            Self::BackupFailed => return Some(&status.last_backup.as_ref()?.error),
+            Self::JobFailed => return None,
+        };
+        Some(&condition::get(&status.conditions, type_)?.message)
     }
 
     fn next(self, name: &str) -> String {
@@ -258,6 +271,12 @@ impl Report {
             findings,
             not_checked: observed.not_checked.clone(),
         }
+    }
+
+    /// Returns the findings that affect the observed volumes.
+    pub fn into_volume_findings(self) -> Vec<Finding> {
+        let is_relevant = |finding: &Finding| !finding.volumes.is_empty() || finding.cause == Cause::NoManager;
+        self.findings.into_iter().filter(is_relevant).collect()
     }
 }
 
@@ -474,6 +493,38 @@ fn causes(
     causes
 }
 
+/// The keys of the findings about nodes that are down, if the volume has more replicas than there are other nodes.
+fn missing_nodes(observed: &Observed, volume: &Volume, places: &BTreeMap<String, Finding>) -> BTreeSet<String> {
+    let down = places.values().filter(|finding| matches!(finding.cause, Cause::NodeDown | Cause::DataPlaneDown));
+    let total = observed.nodes.len();
+    let wanted = volume.spec.number_of_replicas as usize;
+    let needs_them = wanted <= total && wanted + down.clone().count() > total;
+    down.filter(|_| needs_them).map(|finding| finding.object.clone()).collect()
+}
+
+/// The problems of a volume that a lost replica or engine does not explain.
+fn independent_problems(volume: &Volume, status: &VolumeStatus) -> impl Iterator<Item = Problem> + use<> {
+    let reason = |type_| unmet(&status.conditions, type_).map(|found| found.reason.as_str());
+    let problems = [
+        (Problem::Corrupted, reason(volume::CONDITION_INTACT).is_some()),
+        (Problem::HostDenied, reason(volume::CONDITION_ACCESSIBLE).is_some()),
+        (Problem::Unsupported, reason(volume::CONDITION_ENGINE_READY) == Some(volume::REASON_UNSUPPORTED)),
+        (Problem::DeletionPending, volume.is_deletion_pending()),
+        (Problem::ExpansionBlocked, reason(volume::CONDITION_EXPANDED) == Some(volume::REASON_INSUFFICIENT_SPACE)),
+    ];
+    problems.into_iter().filter_map(|(problem, applies)| applies.then_some(problem))
+}
+
+/// The failure of the volume's restore or latest backup, unless a backup target or a job may be reported for it.
+fn transfer_problem(observed: &Observed, volume: &Volume, status: &VolumeStatus) -> Option<Problem> {
+    let problem = if volume.is_restoring() { Problem::RestoreFailed } else { Problem::BackupFailed };
+    problem.explanation(status).filter(|error| !error.is_empty())?;
+    let mut targets = observed.targets.iter().filter_map(|target| target.status.as_ref());
+    let lacks_target = targets.any(|target| unmet(&target.conditions, backup_target::CONDITION_AVAILABLE).is_some());
+    let has_failed_job = status.recurring_jobs.values().any(|run| run.phase == JobPhase::Failed);
+    (!lacks_target && !has_failed_job).then_some(problem)
+}
+
 /// Adds each volume to the findings in `places` that explain its problem, and returns findings for the other problems.
 fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
     let mut replicas: HashMap<&str, Vec<&Replica>> = HashMap::new();
@@ -483,27 +534,24 @@ fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Ve
     let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
     for (volume, status) in statuses(observed) {
         let name = volume.name_any();
-        let fails = |problem: Problem| unmet(&status.conditions, problem.condition()).map(|_| problem);
-        let problem = replica_problem(status);
+        let is_unschedulable = unmet(&status.conditions, volume::CONDITION_SCHEDULED).is_some();
+        let mut problem = replica_problem(status);
         let own = replicas.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-        let causes = problem.map(|problem| causes(problem, status, own, places)).unwrap_or_default();
+        let mut causes = problem.map(|problem| causes(problem, status, own, places)).unwrap_or_default();
+        if causes.is_empty() && is_unschedulable && matches!(problem, None | Some(Problem::Degraded)) {
+            problem = Some(Problem::Unschedulable);
+            causes = missing_nodes(observed, volume, places);
+        }
         for cause in &causes {
             if let Some((finding, problem)) = places.get_mut(cause).zip(problem) {
                 finding.affects(problem, volume);
             }
         }
-        let unexplained = match problem {
-            _ if !causes.is_empty() => None,
-            None | Some(Problem::Degraded) => fails(Problem::Unschedulable).or(problem),
-            Some(_) => problem,
-        };
-        let deletion = volume.is_deletion_pending().then_some(Problem::DeletionPending);
-        for problem in
-            [unexplained, fails(Problem::Corrupted), fails(Problem::HostDenied), deletion].into_iter().flatten()
-        {
+        let unexplained = problem.or_else(|| transfer_problem(observed, volume, status)).filter(|_| causes.is_empty());
+        for problem in unexplained.into_iter().chain(independent_problems(volume, status)) {
             let first = || {
-                let why = condition::get(&status.conditions, problem.condition()).filter(|why| !why.message.is_empty());
-                let details = why.map(|why| format!("{name}: {}", quote(&why.message))).into_iter().collect();
+                let why = problem.explanation(status).filter(|why| !why.is_empty());
+                let details = why.map(|why| format!("{name}: {}", quote(why))).into_iter().collect();
                 Finding {
                     details,
                     ..Finding::new(Severity::Warning, Cause::Volumes, "", String::new(), problem.next(&name))
@@ -549,7 +597,7 @@ fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
         }
         // A job cannot succeed on an unavailable volume, and that volume is reported already.
         let available = statuses(observed).filter(|(_, status)| {
-            replica_problem(status).is_none_or(|problem| problem.severity() < Severity::Critical)
+            !matches!(replica_problem(status), Some(Problem::Faulted | Problem::RecoveryHold | Problem::Unknown))
         });
         let runs = available.filter_map(|(volume, status)| Some((volume, status.recurring_jobs.get(&name)?)));
         let failed: Vec<_> = runs

@@ -124,6 +124,51 @@ Warning: Node n1 is down: the explanation.
 }
 
 #[test]
+fn a_lost_node_explains_new_volumes_that_need_it_and_the_jobs_of_volumes_that_it_served() {
+    let mut observed = cluster(2);
+    set(&mut node(&mut observed, 1).conditions, "Ready", false, "ManagerDown");
+    observed.replicas.retain(|replica| replica.spec.volume_name != "v0");
+    *volume(&mut observed, 0) = VolumeStatus::default();
+    set(&mut volume(&mut observed, 0).conditions, "Scheduled", false, "Unschedulable");
+    let mut job = RecurringJob::new("hourly", RecurringJobSpec::new(Task::Snapshot, "@hourly"));
+    job.metadata.uid = Some("current".into());
+    observed.jobs.push(job);
+    let run = JobRun { job: "current".into(), phase: JobPhase::Failed, ..JobRun::default() };
+    volume(&mut observed, 1).recurring_jobs.insert("hourly".into(), run);
+    volume(&mut observed, 1).robustness = Robustness::Unknown;
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::NodeDown)]);
+    assert_eq!(problems(&observed), [[(Problem::Unknown, 1), (Problem::Unschedulable, 1)]]);
+
+    // The other nodes suffice for two replicas, and the lost node would not suffice for four.
+    for replicas in [2, 4] {
+        observed.volumes[0].spec.number_of_replicas = replicas;
+        assert_eq!(problems(&observed), [[(Problem::Unknown, 1)], [(Problem::Unschedulable, 1)]]);
+    }
+    observed.volumes.truncate(1);
+    let findings = Report::of(&observed).into_volume_findings();
+    assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.cause)), [Cause::Volumes]);
+}
+
+#[test]
+fn blocked_operations_are_reported_unless_a_backup_target_explains_them() {
+    let mut observed = cluster(5);
+    set(&mut volume(&mut observed, 0).conditions, "EngineReady", false, "Unsupported");
+    set(&mut volume(&mut observed, 1).conditions, "Expanded", false, "InsufficientSpace");
+    set(&mut volume(&mut observed, 2).conditions, "Expanded", false, "Waiting");
+    volume(&mut observed, 3).restore.get_or_insert_default().error = "a block is missing".into();
+    volume(&mut observed, 4).last_backup.get_or_insert_default().error = "the store is full".into();
+    let expected = [Problem::Unsupported, Problem::ExpansionBlocked, Problem::RestoreFailed, Problem::BackupFailed];
+    assert_eq!(problems(&observed), expected.map(|problem| vec![(problem, 1)]));
+    assert!(render(&Report::of(&observed)).contains("v4: the store is full."));
+
+    observed.volumes.drain(..3);
+    let mut target = BackupTarget::new("default", BackupTargetSpec::new("vfs:///backups"));
+    set(&mut target.status.get_or_insert_default().conditions, "Available", false, "Failed");
+    observed.targets.push(target);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::BackupTargetUnavailable)]);
+}
+
+#[test]
 fn a_faulted_volume_is_attributed_only_to_its_in_sync_replicas() {
     let mut observed = cluster(1);
     set(&mut node(&mut observed, 0).conditions, "Ready", false, "AgentDown");

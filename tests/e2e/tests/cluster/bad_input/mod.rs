@@ -97,8 +97,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["snapshot", "list", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "tree", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "delete", "none", "--yes"], "snapshot \"none\" does not exist"),
-    // Without a terminal, the confirmation prompt fails.
-    (&["snapshot", "delete", "none"], "none: not deleted"),
+    (&["snapshot", "delete", "data/none"], "snapshot \"data/none\" does not exist"),
     (&["node", "show", "none"], "node \"none\" does not exist"),
     (&["volume", "ls", "-o", "xml"], "[possible values: table, json, yaml]"),
     (&["up", "--nodes", "5"], "has 3 nodes: --nodes 5 is not allowed for an existing cluster"),

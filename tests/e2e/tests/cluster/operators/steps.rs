@@ -308,7 +308,8 @@ impl World {
         let backup = self.pick(&BACKUPS);
         self.cli("backup-target sync default");
         for object in self.backup_objects(backup) {
-            self.cli(&format!("backup rm {} --yes", object["metadata"]["name"].as_str().unwrap()));
+            let volume = object["spec"]["volume"].as_str().unwrap();
+            self.cli(&format!("backup rm {volume}/{} --yes", object["metadata"]["name"].as_str().unwrap()));
         }
         self.model.backups.iter_mut().filter(|old| old.name == backup).for_each(|old| old.is_deleted = true);
         // An incremental backup may share a block whose loss has not been noticed. A full backup may not.

@@ -1,0 +1,586 @@
+//! `addax mount`, `addax unmount` and the volume plugin: a volume as a file system of this machine (ADR 70).
+//!
+//! ```text
+//! <state>/mounts/VOLUME.json    where the volume is mounted, and for whom
+//! <state>/mounts/VOLUME.lock    held by the command, request or follower that changes the mount
+//! ```
+//!
+//! The device comes from `addax connect`, and the file system from the steps of the CSI node plugin. `rules` decides which host
+//! may mount, and `follower` maintains the mounts.
+//!
+//! *Invariants.* A record applies only to the volume with its UUID. A file system is mounted only after the API server has
+//! shown this host as the only allowed one, on a device that the engine has admitted. A host removes its old device before it
+//! requests a volume.
+//!
+//! *Failures.* A record without users is written before the volume is attached, and deleted after it is detached. The follower
+//! releases such a volume, so an interrupted command leaves nothing attached.
+
+mod follower;
+pub mod plugin;
+mod rules;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use addax_api::name::{engine_name, validate_volume_name};
+use addax_api::{Engine, EngineStatus, InstanceState, Volume};
+use addax_csi::node::host::{Device, FileSystem};
+use addax_csi::node::linux::plain_host::PlainHost;
+use addax_csi::node::linux::plain_mount::{MountSpec, MountState};
+use addax_standalone::access::client::name_in;
+use addax_standalone::layout::write_durable;
+use anyhow::{Context, Result, bail, ensure};
+use kube::Client;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+pub(super) use self::follower::follow;
+use self::rules::{Claim, GRACE, Holder, Presence, Step};
+use super::connect::{self, API_TIMEOUT, State, within};
+use super::{api, api_error, existing, progress, tickets};
+use crate::context::GlobalOptions;
+use crate::output::{self, Format};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum duration of a step on this machine, which may be the check of a large file system.
+const STEP_TIMEOUT: Duration = Duration::from_secs(7200);
+
+#[derive(Debug, clap::Args)]
+pub struct MountArgs {
+    /// Name of the volume.
+    volume: String,
+    /// Mount point. It is created if it does not exist, and must be empty otherwise.
+    #[arg(value_name = "DIR", required_unless_present = "wait")]
+    directory: Option<PathBuf>,
+    /// File system: ext4, xfs or btrfs. Defaults to the existing one, or to ext4 for a blank volume.
+    #[arg(long, value_name = "TYPE", value_parser = parse_file_system)]
+    fs_type: Option<FileSystem>,
+    /// Comma-separated mount options, such as noatime,discard.
+    #[arg(long, value_name = "OPTIONS", value_delimiter = ',')]
+    options: Vec<String>,
+    #[command(flatten)]
+    access: Access,
+    /// Change nothing, and wait until an earlier mount of the volume is back, for example in ExecStartPre of a service.
+    #[arg(long, conflicts_with_all = ["directory", "fs_type", "options", "node", "tls", "force"])]
+    wait: bool,
+    #[command(flatten)]
+    state: State,
+}
+
+/// How a volume is attached.
+#[derive(Debug, Default, clap::Args)]
+struct Access {
+    /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
+    #[arg(long)]
+    node: Option<String>,
+    /// Connect only with TLS, as with `addax connect`.
+    #[arg(long)]
+    tls: bool,
+    /// Take the volume over from another host at once. That host's I/O fails, and the writes that it has cached are lost.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct UnmountArgs {
+    /// Name of the volume, or its mount point.
+    #[arg(value_name = "VOLUME|DIR")]
+    target: String,
+    /// Also unmount a volume that the volume plugin has mounted for containers.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    state: State,
+}
+
+fn parse_file_system(text: &str) -> Result<FileSystem, &'static str> {
+    FileSystem::named(text).ok_or("must be ext4, xfs or btrfs")
+}
+
+/// For whom a volume is mounted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Users {
+    /// The volume is being mounted for the first time, or is being released.
+    None,
+    /// `addax mount`. The mount returns after a reboot.
+    Machine,
+    /// The callers of the volume plugin during one boot.
+    Containers { boot: String, callers: BTreeSet<String> },
+}
+
+impl Users {
+    /// Returns the users that remain in the boot with this ID.
+    fn during(self, current: &str) -> Self {
+        match self {
+            Self::Containers { boot, callers } if boot != current || callers.is_empty() => Self::None,
+            users => users,
+        }
+    }
+}
+
+/// A mounted volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    kubeconfig: PathBuf,
+    /// UUID of the volume.
+    uuid: String,
+    spec: MountSpec,
+    users: Users,
+}
+
+fn boot_id() -> Result<String> {
+    let path = "/proc/sys/kernel/random/boot_id";
+    Ok(fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?.trim().to_owned())
+}
+
+fn record_file(state: &State, volume: &str) -> PathBuf {
+    state.state_dir.join("mounts").join(format!("{volume}.json"))
+}
+
+/// Whether the volume is mounted on this machine, or is meant to be.
+pub(super) fn is_recorded(state: &State, volume: &str) -> bool {
+    record_file(state, volume).exists()
+}
+
+/// The names of the volumes that have a record.
+fn recorded(state: &State) -> Vec<String> {
+    let entries = fs::read_dir(state.state_dir.join("mounts")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
+}
+
+fn load(state: &State, volume: &str) -> Result<Option<Record>> {
+    let path = record_file(state, volume);
+    let text = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let damaged = || format!("{} is damaged; delete it, and mount the volume again", path.display());
+    let record: Record = serde_json::from_slice(&text).with_context(damaged)?;
+    Ok(Some(Record { users: record.users.during(&boot_id()?), ..record }))
+}
+
+/// Returns the volume whose record has this mount point.
+fn volume_at(state: &State, directory: &Path) -> Option<String> {
+    let is_there =
+        |volume: &String| matches!(load(state, volume), Ok(Some(record)) if record.spec.directory == directory);
+    recorded(state).into_iter().find(is_there)
+}
+
+/// Returns an absolute path without symbolic links. The path need not exist, and may be a dead mount.
+fn resolve(path: &Path) -> Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    let real = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+    let real = path.ancestors().find_map(real).with_context(|| format!("cannot resolve {}", path.display()))?;
+    Ok(real.components().collect())
+}
+
+/// Creates a directory and its parents so that all users can enter them, which the process's umask would prevent.
+fn create_directory(path: &Path) -> io::Result<()> {
+    let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+    fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(|created| fs::set_permissions(created, Permissions::from_mode(0o755)))
+}
+
+/// Reads a volume, and determines who has it.
+async fn observe(client: &Client, name: &str, nqn: &str) -> Result<(Volume, Holder)> {
+    within(API_TIMEOUT, async {
+        let volume = existing::<Volume>(client, name).await?;
+        let holder = Holder::of(&volume.spec, &tickets::get(client, name).await?, nqn);
+        Ok((volume, holder))
+    })
+    .await
+}
+
+/// Returns the status of the volume's engine, if it is running.
+async fn running_engine(client: &Client, name: &str) -> Result<Option<EngineStatus>> {
+    let engines = api::<Engine>(client);
+    let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
+    Ok(engine.and_then(|engine| engine.status).filter(|status| status.current_state == InstanceState::Running))
+}
+
+/// Returns what the volume's engine reports about its holder.
+async fn presence(client: &Client, name: &str, holder: &Holder) -> Result<Presence> {
+    let Holder::Other { host, .. } = holder else { return Ok(Presence::Unknown) };
+    Ok(match running_engine(client, name).await? {
+        None => Presence::Unknown,
+        Some(status) if status.connected_hosts.contains(host) => Presence::Connected,
+        Some(_) => Presence::Disconnected,
+    })
+}
+
+/// Whether the engine admits no host except `nqn`. It follows the tickets with a delay.
+async fn others_are_fenced(client: &Client, name: &str, nqn: &str) -> Result<bool> {
+    let status = running_engine(client, name).await?;
+    Ok(status.is_some_and(|at| at.allowed_hosts.iter().all(|host| host == nqn || at.denied_hosts.contains(host))))
+}
+
+/// The exclusive right to change the mount of one volume, among all processes of this machine.
+struct Mount {
+    state: State,
+    name: String,
+    _lock: File,
+}
+
+impl Mount {
+    async fn lock(state: &State, name: &str) -> Result<Self> {
+        let directory = state.state_dir.join("mounts");
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        let file = File::create(directory.join(format!("{name}.lock")))?;
+        let deadline = Instant::now() + Duration::from_secs(state.timeout);
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(Self { state: state.clone(), name: name.to_owned(), _lock: file }),
+                Err(TryLockError::Error(error)) => return Err(error.into()),
+                Err(TryLockError::WouldBlock) => {}
+            }
+            ensure!(Instant::now() < deadline, "another process is still mounting or unmounting volume {name}");
+            sleep(POLL_INTERVAL / 5).await;
+        }
+    }
+
+    fn limit(&self) -> Duration {
+        Duration::from_secs(self.state.timeout)
+    }
+
+    fn load(&self) -> Result<Option<Record>> {
+        load(&self.state, &self.name)
+    }
+
+    fn save(&self, record: &Record) -> Result<()> {
+        write_durable(&record_file(&self.state, &self.name), &serde_json::to_vec(record)?, 0o600)
+    }
+
+    /// Runs `work` on a blocking thread. It does not hold the lock of the connections, so it never delays a failover.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        record: &Record,
+        work: impl FnOnce(&MountSpec) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let spec = record.spec.clone();
+        let task = tokio::task::spawn_blocking(move || work(&spec));
+        let late = || format!("the device of volume {} does not respond; see the kernel log", self.name);
+        Ok(timeout(STEP_TIMEOUT, task).await.with_context(late)???)
+    }
+
+    /// Returns the volume's device, if it serves I/O.
+    fn device(&self, record: &Record) -> Result<Option<Device>> {
+        Ok(PlainHost::new(self.state.nqn()?, &self.state.state_dir).serving_device(&self.name, &record.uuid)?)
+    }
+
+    /// Removes the device of a volume that this host has lost.
+    async fn remove_device(&self) -> Result<()> {
+        let reason = "the volume was detached, or another host has taken it over";
+        self.state.locked(&self.name, |_, volume, host| State::remove_device(volume, &host, reason)).await
+    }
+
+    /// Makes this host the only one that the volume allows.
+    async fn claim(&self, client: &Client, access: &Access) -> Result<()> {
+        let Self { state, name, .. } = self;
+        let nqn = state.nqn()?;
+        let force = format!("`addax mount {name} DIR --force`");
+        let began = Instant::now();
+        let mut claim = Claim::new(access.force);
+        loop {
+            let (volume, holder) = observe(client, name, &nqn).await?;
+            let presence = presence(client, name, &holder).await?;
+            match claim.observe(holder, presence, began.elapsed()) {
+                Step::Keep => return Ok(()),
+                Step::Request { replaces } => {
+                    let mut node = access.node.clone();
+                    if let Some(host) = replaces.first() {
+                        tracing::warn!(volume = name, "taking the volume over from host {host}");
+                        node = Some(volume.spec.node_id).filter(|node| !node.is_empty()).or(node);
+                    }
+                    let request = connect::request(client, state, name, node, &nqn, access.tls, replaces);
+                    return within(self.limit(), request).await;
+                }
+                Step::InUse { host } => bail!(
+                    "volume {name} is in use: it is attached for host {host}, which is connected; unmount it there. If that \
+                     host has failed, try again in a minute, or run {force}"
+                ),
+                Step::NeedsForce { host } => bail!(
+                    "volume {name} is attached for host {host}; disconnect it there and run `addax volume detach {name}`, \
+                     or run {force}"
+                ),
+                Step::Shared => bail!(
+                    "volume {name} is shared, used by Kubernetes or allows several hosts, so it cannot be mounted safely; see \
+                     `addax volume show {name}`"
+                ),
+                Step::Wait => ensure!(
+                    began.elapsed() < self.limit(),
+                    "volume {name} is attached for another host, which was not seen to be disconnected for {GRACE:?}; see \
+                     `addax volume show {name}`, or run {force}"
+                ),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Mounts the device in place of a dead mount, if there is one. `volume` must show this host as its only one.
+    async fn mount_device(&self, client: &Client, volume: Volume, record: &Record, device: Device) -> Result<()> {
+        let name = &self.name;
+        let path = record.spec.directory.display();
+        let limit = self.limit();
+        match record.spec.state(name)? {
+            MountState::Live => return Ok(()),
+            MountState::Foreign => bail!("another file system is mounted at {path}"),
+            MountState::Dead => self.blocking(record, move |spec| spec.unmount(limit)).await.with_context(|| {
+                format!("{path} is a mount of a removed device of volume {name}; stop the processes that use it")
+            })?,
+            MountState::Absent => {}
+        }
+        create_directory(&record.spec.directory).with_context(|| format!("cannot create {path}"))?;
+        let is_permanent = record.users == Users::Machine;
+        let client = client.clone();
+        let mount = move |spec: &MountSpec| {
+            if is_permanent && let Err(error) = spec.set_immutable(true) {
+                tracing::warn!("programs can write to the mount point while the volume is not mounted: {error}");
+            }
+            spec.mount(client, &volume, device)
+        };
+        self.blocking(record, mount).await
+    }
+
+    /// Attaches, connects and mounts the volume for `record`, whose UUID is filled in.
+    async fn establish(&self, mut record: Record, access: &Access) -> Result<()> {
+        let Self { state, name, .. } = self;
+        let (client, nqn) = connect::prepare(state, &record.kubeconfig, name).await?;
+        let (volume, holder) = observe(&client, name, &nqn).await?;
+        ensure!(
+            volume.spec.frontend.transport().is_some(),
+            "volume {name} has frontend {}, but a mount needs nvmf or rdma",
+            output::word(&volume.spec.frontend)
+        );
+        volume.uuid().clone_into(&mut record.uuid);
+        let is_new = !is_recorded(state, name) && !state.record_file(name).exists();
+        // A client keeps its NQN when it enrolls on another machine, so the engine could not tell the two apart.
+        ensure!(
+            !is_new || holder != Holder::ThisHost || name_in(&nqn).is_none() || {
+                !within(API_TIMEOUT, tickets::get(&client, name)).await?.spec.devices.contains_key(&nqn)
+            },
+            "volume {name} is attached for host {nqn}, but another machine or state directory has its device; unmount it \
+             there, or run `addax volume detach {name}`"
+        );
+        let unused = Record { users: Users::None, ..record.clone() };
+        if is_new {
+            self.save(&unused)?;
+        }
+        let mounted = async {
+            self.claim(&client, access).await?;
+            connect::establish(&client, state, &record.kubeconfig, name, access.tls).await?;
+            let deadline = Instant::now() + self.limit();
+            let (volume, device) = loop {
+                let (volume, holder) = observe(&client, name, &nqn).await?;
+                ensure!(holder == Holder::ThisHost, "the hosts of volume {name} have just changed; try again");
+                if others_are_fenced(&client, name, &nqn).await?
+                    && let Some(device) = self.device(&record)?
+                {
+                    break (volume, device);
+                }
+                ensure!(Instant::now() < deadline, "volume {name} is not ready; see `addax volume show {name}`");
+                sleep(POLL_INTERVAL).await;
+            };
+            self.mount_device(&client, volume, &record, device.clone()).await?;
+            self.save(&record)?;
+            // The volume may be larger than its source, or may have been expanded while it was not mounted.
+            if let Err(error) = self.blocking(&record, move |spec| spec.grow(&device)).await {
+                tracing::warn!(volume = name, "cannot expand the file system: {error:#}");
+            }
+            anyhow::Ok(())
+        };
+        let result = mounted.await;
+        if result.is_err()
+            && is_new
+            && let Err(error) = self.release(&unused).await
+        {
+            tracing::warn!(volume = name, "{error:#}");
+        }
+        if result.is_err() && !is_new && !is_recorded(state, name) && record.spec.state(name)? == MountState::Absent {
+            // The volume stays connected as it was before, and its mount point needs no protection.
+            let _ = self.blocking(&record, |spec| spec.set_immutable(false)).await;
+        }
+        result
+    }
+
+    /// Unmounts, disconnects and detaches the volume, and deletes its record. If it cannot be unmounted, nothing changes.
+    async fn release(&self, record: &Record) -> Result<()> {
+        let Self { state, name, .. } = self;
+        let limit = self.limit();
+        if record.spec.state(name)? == MountState::Live && self.device(record)?.is_none() {
+            // The final writes of a host that has lost the volume would wait forever.
+            let client = addax_standalone::client_from_file(&record.kubeconfig).await?;
+            if observe(&client, name, &state.nqn()?).await.is_ok_and(|(_, holder)| holder.excludes_this_host()) {
+                self.remove_device().await?;
+            }
+        }
+        if matches!(record.spec.state(name)?, MountState::Live | MountState::Dead) {
+            let unmounted = self.blocking(record, move |spec| spec.unmount(limit)).await;
+            unmounted.with_context(|| format!("cannot unmount volume {name}; stop the processes that use it"))?;
+        }
+        // A full file system must not keep the volume attached.
+        if let Err(error) = self.save(&Record { users: Users::None, ..record.clone() }) {
+            tracing::warn!(volume = name, "{error:#}");
+        }
+        if record.spec.state(name)? == MountState::Absent {
+            // These steps fail if the directory never had the attribute or does not exist, which is harmless.
+            let _ = self.blocking(record, |spec| spec.set_immutable(false)).await;
+            if record.spec.directory.starts_with(plugin::MOUNT_POINTS) {
+                let _ = fs::remove_dir(&record.spec.directory);
+            }
+        }
+        let disconnected = async {
+            let disconnect = state.locked(name, |state, volume, host| {
+                // Without a record, a device of this volume belongs to another state directory.
+                let file = state.record_file(volume);
+                if file.exists() {
+                    host.disconnect(volume)?;
+                    fs::remove_file(file)?;
+                }
+                Ok(())
+            });
+            disconnect.await?;
+            connect::detach(state, &record.kubeconfig, name).await
+        };
+        disconnected.await.with_context(|| {
+            format!(
+                "volume {name} is unmounted, but still attached; the service addax-connect keeps trying to detach it"
+            )
+        })?;
+        Ok(fs::remove_file(record_file(state, name))?)
+    }
+
+    /// Returns the record if the volume has users, and otherwise finishes an interrupted release that `spec` does not resume.
+    async fn current(&self, spec: &MountSpec) -> Result<Option<Record>> {
+        let Some(record) = self.load()? else { return Ok(None) };
+        if record.users != Users::None {
+            return Ok(Some(record));
+        }
+        if record.spec.directory != spec.directory {
+            self.release(&record).await?;
+        }
+        Ok(None)
+    }
+}
+
+/// Waits until the volume is mounted as its record says, and returns the mount point.
+async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
+    let deadline = Instant::now() + Duration::from_secs(state.timeout);
+    loop {
+        let record = load(state, name)?.filter(|record| record.users == Users::Machine);
+        let record =
+            record.with_context(|| format!("volume {name} has no mount here; run `addax mount {name} DIR`"))?;
+        if record.spec.state(name)? == MountState::Live {
+            return Ok(record.spec.directory);
+        }
+        ensure!(Instant::now() < deadline, "volume {name} is not mounted yet; see `journalctl -u addax-connect`");
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs `addax mount`.
+pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
+    connect::require_root()?;
+    let MountArgs { volume: name, directory, fs_type, options, access, state, .. } = args;
+    validate_volume_name(&name)?;
+    let print = |directory: &Path| output::print_value(global.output, "directory", &directory.to_string_lossy());
+    let Some(directory) = directory else { return print(&wait_mounted(&state, &name).await?) };
+    let directory = resolve(&directory)?;
+    let path = directory.display();
+    let kubeconfig = state.kubeconfig(global.layout().ok().as_ref(), global.kubeconfig.clone())?;
+    let bar = progress(global.quiet, format!("{name}: mounting"));
+    let mount = Mount::lock(&state, &name).await?;
+    let mut spec = MountSpec { directory: directory.clone(), file_system: fs_type, options };
+    let found = spec.state(&name)?;
+    ensure!(found != MountState::Foreign, "another file system is mounted at {path}; choose another directory");
+    if let Some(other) = volume_at(&state, &directory).filter(|other| *other != name) {
+        bail!("{path} is the mount point of volume {other}; choose another directory, or run `addax unmount {other}`");
+    }
+    match mount.current(&spec).await? {
+        Some(old) => {
+            ensure!(old.users == Users::Machine, "volume {name} is mounted for containers; stop them first");
+            spec.file_system = spec.file_system.or(old.spec.file_system);
+            if spec.options.is_empty() {
+                spec.options.clone_from(&old.spec.options);
+            }
+            let is_same = spec.options == old.spec.options
+                && (old.spec.file_system.is_none() || spec.file_system == old.spec.file_system);
+            ensure!(
+                old.spec.directory == directory && (is_same || found != MountState::Live),
+                "volume {name} is already mounted at {}; to change its directory or options, run `addax unmount {name}` first",
+                old.spec.directory.display()
+            );
+            if found == MountState::Live {
+                spec = old.spec;
+            }
+        }
+        None => ensure!(
+            found != MountState::Absent || fs::read_dir(&directory).into_iter().flatten().next().is_none(),
+            "{path} is not empty, and the volume would hide its files; choose an empty directory"
+        ),
+    }
+    let record = Record { kubeconfig, uuid: String::new(), spec, users: Users::Machine };
+    mount.establish(record, &access).await?;
+    drop(mount);
+    bar.finish_and_clear();
+    connect::start_follower(&state);
+    print(&directory)
+}
+
+/// Runs `addax unmount`.
+pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
+    connect::require_root()?;
+    let UnmountArgs { target, force, state } = args;
+    let is_name = validate_volume_name(&target).is_ok() && is_recorded(&state, &target);
+    let name = if is_name { Some(target.clone()) } else { volume_at(&state, &resolve(Path::new(&target))?) };
+    let missing =
+        || format!("{target} is neither a volume nor a directory that `addax mount` has mounted on this machine");
+    let name = name.with_context(missing)?;
+    let bar = progress(global.quiet, format!("{name}: unmounting"));
+    let mount = Mount::lock(&state, &name).await?;
+    if let Some(record) = mount.load()? {
+        ensure!(
+            force || !matches!(record.users, Users::Containers { .. }),
+            "volume {name} is mounted for containers; stop them, or pass --force if they no longer run"
+        );
+        mount.release(&record).await?;
+    }
+    bar.finish_and_clear();
+    if global.output == Format::Table && !global.quiet {
+        println!("unmounted volume {name}");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_mounts_of_containers_end_with_the_boot() {
+        let containers = |callers: &[&str]| Users::Containers {
+            boot: "first".to_owned(),
+            callers: callers.iter().map(|caller| (*caller).to_owned()).collect(),
+        };
+        assert_eq!(containers(&["a"]).during("first"), containers(&["a"]));
+        assert_eq!(containers(&["a"]).during("second"), Users::None);
+        assert_eq!(containers(&[]).during("first"), Users::None);
+        assert_eq!(Users::Machine.during("second"), Users::Machine);
+    }
+
+    #[test]
+    fn a_mount_point_has_one_path_before_and_after_it_is_created() {
+        let root = tempfile::tempdir().unwrap();
+        let real = root.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink(&real, real.join("link")).unwrap();
+        let given = real.join("link/new/data/");
+        assert_eq!(resolve(&given).unwrap(), real.join("new/data"));
+        create_directory(&real.join("new/data")).unwrap();
+        assert_eq!(resolve(&given).unwrap().as_os_str(), real.join("new/data").as_os_str());
+    }
+}

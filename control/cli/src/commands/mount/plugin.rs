@@ -1,0 +1,399 @@
+//! `addax volume-plugin`: the volume plugin protocol of Docker, which Podman also speaks.
+//!
+//! Every request is a POST with an optional JSON body. Errors have the status 500, because Podman ignores `Err` otherwise.
+//!
+//! *Invariants.* A request runs to completion even if its caller times out, and can be repeated. A volume is mounted while its
+//! record has callers. They form a set, because Podman always sends the same ID. `docker cp` reuses the ID of a running
+//! container and removes it early; the volume then stays connected until the kernel no longer holds its device. `Remove`
+//! erases only a detached volume that the plugin has created, and never confirms a pending deletion (rule 32).
+//!
+//! *Failures.* The plugin keeps no state in memory, so it can restart while containers run. A release that fails is left to the
+//! follower, and the caller sees success, because Podman would otherwise count the mount forever.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_api::name::{MAX_VOLUME_NAME, validate_volume_name};
+use addax_api::{Volume, VolumeSpec};
+use addax_csi::node::host::FileSystem;
+use addax_csi::node::linux::plain_mount::{MountSpec, MountState};
+use addax_standalone::layout::Layout;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use axum::Router;
+use axum::body::Bytes;
+use axum::response::{IntoResponse, Response};
+use http::{StatusCode, Uri, header};
+use kube::api::{DeleteParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::net::{UnixListener, UnixStream};
+use uuid::Uuid;
+
+use super::{Access, Mount, Record, Users, boot_id, load, parse_file_system};
+use crate::commands::connect::{self, API_TIMEOUT, State, within};
+use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list, setting, volume, wait_until};
+use crate::context::GlobalOptions;
+
+/// The directory that contains the plugin's mount points.
+pub(super) const MOUNT_POINTS: &str = "/run/addax-volumes";
+/// Annotation of a Volume that the plugin has created: the name by which containers know it.
+const ANNOTATION_NAME: &str = "addax.io/container-volume";
+/// Annotation of a Volume: the file system with which the plugin formats it.
+const ANNOTATION_FILE_SYSTEM: &str = "addax.io/container-fs";
+const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
+const SIZE_DEFAULT: i64 = 1 << 30;
+/// Number of hexadecimal digits of the hash in a derived volume name.
+const HASH_DIGITS: usize = 16;
+
+#[derive(Debug, clap::Args)]
+pub struct PluginArgs {
+    /// Unix socket on which to listen. Docker derives the driver's name from the file name.
+    #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/addax.sock")]
+    socket: PathBuf,
+    #[command(flatten)]
+    state: State,
+}
+
+/// The fields of all requests. Go sends an empty map as `null`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Request {
+    name: String,
+    #[serde(rename = "ID")]
+    id: String,
+    opts: Option<BTreeMap<String, String>>,
+}
+
+/// The options of `Create`.
+#[derive(Debug, PartialEq, Eq)]
+struct CreateOptions {
+    size: i64,
+    replicas: Option<u32>,
+    file_system: Option<FileSystem>,
+}
+
+impl CreateOptions {
+    fn parse(given: &BTreeMap<String, String>) -> Result<Self> {
+        let mut options = Self { size: SIZE_DEFAULT, replicas: None, file_system: None };
+        for (key, value) in given {
+            let invalid = |why: &str| anyhow!("option {key}={value}: {why}");
+            match key.as_str() {
+                "size" => options.size = volume::parse_volume_size(value).map_err(|why| invalid(&why))?,
+                "replicas" => {
+                    let count = value.parse::<u32>().ok().filter(|count| (1..=20).contains(count));
+                    options.replicas = Some(count.ok_or_else(|| invalid("must be a number from 1 to 20"))?);
+                }
+                "fs" => options.file_system = Some(parse_file_system(value).map_err(invalid)?),
+                _ => return Err(invalid("the options are size, replicas and fs")),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Returns the name of the Volume for a container engine's name. A valid name is used unchanged.
+fn volume_name(name: &str) -> String {
+    if validate_volume_name(name).is_ok() {
+        return name.to_owned();
+    }
+    let plain = name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
+    let plain: String = plain.take(MAX_VOLUME_NAME - HASH_DIGITS - 1).collect();
+    let hash = Uuid::new_v5(&Uuid::NAMESPACE_OID, name.as_bytes()).as_u64_pair().1;
+    format!("{}-{hash:0HASH_DIGITS$x}", plain.trim_end_matches('-')).trim_start_matches('-').to_owned()
+}
+
+struct Plugin {
+    state: State,
+    layout: Option<Layout>,
+    kubeconfig: Option<PathBuf>,
+}
+
+impl Plugin {
+    /// The kubeconfig is read for each request, so the plugin can start before the machine is enrolled.
+    fn kubeconfig(&self) -> Result<PathBuf> {
+        self.state.kubeconfig(self.layout.as_ref(), self.kubeconfig.clone())
+    }
+
+    async fn client(&self) -> Result<Client> {
+        addax_standalone::client_from_file(&self.kubeconfig()?).await
+    }
+
+    /// Returns the volume, or `None` if it does not exist or was not granted to this client.
+    async fn find(&self, name: &str) -> Result<Option<Volume>> {
+        within(API_TIMEOUT, async {
+            match api::<Volume>(&self.client().await?).get_opt(name).await {
+                Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
+                found => found.map_err(api_error),
+            }
+        })
+        .await
+    }
+
+    /// Returns the mount point of a volume that is mounted for containers.
+    fn mount_point(&self, name: &str) -> Option<PathBuf> {
+        let record = load(&self.state, name).ok()??;
+        matches!(record.users, Users::Containers { .. }).then_some(record.spec.directory)
+    }
+
+    fn describe(&self, alias: &str, name: &str) -> Value {
+        json!({"Name": alias, "Mountpoint": self.mount_point(name).unwrap_or_default(), "Status": {"volume": name}})
+    }
+
+    async fn create(&self, alias: &str, name: &str, options: CreateOptions) -> Result<()> {
+        let client = self.client().await?;
+        let limit = Duration::from_secs(self.state.timeout);
+        if self.find(name).await?.is_none() {
+            self.require_administrator(&format!(
+                "run `addax volume create {name} --size SIZE` and `addax client grant CLIENT {name}` on a control node"
+            ))?;
+            let volumes = api::<Volume>(&client);
+            let create = async {
+                let number_of_replicas = match options.replicas {
+                    Some(replicas) => replicas,
+                    None => setting::in_force(&client).await?.default_replica_count,
+                };
+                let mut volume =
+                    Volume::new(name, VolumeSpec { number_of_replicas, ..VolumeSpec::with_size(options.size) });
+                capacity::require(&client, name, &volume.spec).await?;
+                let annotations = volume.annotations_mut();
+                annotations.insert(ANNOTATION_NAME.to_owned(), alias.to_owned());
+                if let Some(file_system) = options.file_system {
+                    annotations.insert(ANNOTATION_FILE_SYSTEM.to_owned(), file_system.name().to_owned());
+                }
+                match volumes.create(&PostParams::default(), &volume).await {
+                    Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+                    created => created.map(drop).map_err(api_error),
+                }
+            };
+            within(limit, create).await?;
+        }
+        within(limit + API_TIMEOUT, volume::wait_created(&client, name, limit)).await
+    }
+
+    /// Fails with `remedy` if the plugin has the credentials of a client.
+    fn require_administrator(&self, remedy: &str) -> Result<()> {
+        let identity =
+            addax_standalone::kubeconfig::identity(&kube::config::Kubeconfig::read_from(self.kubeconfig()?)?);
+        ensure!(
+            !matches!(identity, Some(addax_credentials::Identity::Client(_))),
+            "this machine is a client, which can only mount the volumes that it was granted; {remedy}"
+        );
+        Ok(())
+    }
+
+    async fn remove(&self, alias: &str, name: &str) -> Result<()> {
+        let mount = Mount::lock(&self.state, name).await?;
+        if let Some(record) = mount.load()? {
+            ensure!(record.users == Users::None, "volume {name} is in use on this machine, so it was not removed");
+            mount.release(&record).await?;
+        }
+        let Some(volume) = self.find(name).await? else { return Ok(()) };
+        let remedy = format!("to erase it, run `addax volume rm {name}` as an administrator");
+        ensure!(
+            volume.annotations().get(ANNOTATION_NAME).is_some_and(|created| created == alias),
+            "volume {name} was not created by the volume plugin, so it was not removed; {remedy}"
+        );
+        ensure!(!volume.is_deletion_pending(), "volume {name} has a pending deletion, so it was not removed; {remedy}");
+        self.require_administrator(&remedy)?;
+        let client = self.client().await?;
+        let limit = mount.limit();
+        let delete = async {
+            let detached = deletion::require_detached(&client, name, |ticket| ticket.type_.is_for_hosts()).await;
+            detached.with_context(|| format!("volume {name} is in use, so it was not removed"))?;
+            let volumes = api::<Volume>(&client);
+            let is_in_use = |found: &Volume| found.status.as_ref().is_some_and(|status| status.in_use);
+            wait_until(&volumes, name, limit, "detached", |found| (!found.is_some_and(is_in_use)).then_some(()))
+                .await?;
+            // Without a confirmation, the deletion stays pending if another host attaches the volume at this moment.
+            let params = DeleteParams::default().preconditions(deletion::only(&volume));
+            ignore_not_found(volumes.delete(name, &params).await)?;
+            deletion::wait_gone(&client, &volume, limit).await
+        };
+        within(limit + API_TIMEOUT, delete).await
+    }
+
+    async fn mount(&self, name: &str, caller: String) -> Result<PathBuf> {
+        let mount = Mount::lock(&self.state, name).await?;
+        let directory = Path::new(MOUNT_POINTS).join(name);
+        let mut spec = MountSpec { directory: directory.clone(), file_system: None, options: Vec::new() };
+        let old = mount.current(&spec).await?;
+        let mut callers = BTreeSet::from([caller]);
+        if let Some(old) = &old {
+            let Users::Containers { callers: others, .. } = &old.users else {
+                let path = old.spec.directory.display();
+                bail!("volume {name} is mounted at {path}; bind that directory, or run `addax unmount {name}`");
+            };
+            callers.extend(others.iter().cloned());
+        }
+        let users = Users::Containers { boot: boot_id()?, callers };
+        if let Some(old) = old
+            && old.spec.state(name)? == MountState::Live
+            && mount.device(&old)?.is_some()
+        {
+            mount.save(&Record { users, ..old })?;
+            return Ok(directory);
+        }
+        let volume = self.find(name).await?.with_context(|| missing(name))?;
+        spec.file_system = volume.annotations().get(ANNOTATION_FILE_SYSTEM).and_then(|text| FileSystem::named(text));
+        let record = Record { kubeconfig: self.kubeconfig()?, uuid: String::new(), spec, users };
+        mount.establish(record.clone(), &Access::default()).await?;
+        // Container engines and databases initialize only an empty volume. The directory stays if it contains files.
+        let _ = mount.blocking(&record, |spec| fs::remove_dir(spec.directory.join("lost+found"))).await;
+        Ok(directory)
+    }
+
+    async fn unmount(&self, name: &str, caller: &str) -> Result<()> {
+        let mount = Mount::lock(&self.state, name).await?;
+        let Some(mut record) = mount.load()? else { return Ok(()) };
+        let Users::Containers { callers, .. } = &mut record.users else { return Ok(()) };
+        callers.remove(caller);
+        let is_unused = callers.is_empty();
+        mount.save(&record)?;
+        if is_unused && let Err(error) = mount.release(&record).await {
+            tracing::warn!(volume = name, "{error:#}");
+        }
+        Ok(())
+    }
+
+    /// Returns the response to a request, or `None` if the protocol has no such method.
+    async fn answer(&self, method: &str, body: &[u8]) -> Result<Option<Value>> {
+        let request: Option<Request> = match body.trim_ascii() {
+            [] => None,
+            body => serde_json::from_slice(body).context("the request is not valid JSON")?,
+        };
+        let Request { name: alias, id, opts } = request.unwrap_or_default();
+        let name = || {
+            ensure!(!alias.is_empty(), "the request has no Name");
+            Ok(volume_name(&alias))
+        };
+        Ok(Some(match method {
+            "/Plugin.Activate" => json!({"Implements": ["VolumeDriver"]}),
+            "/VolumeDriver.Capabilities" => json!({"Capabilities": {"Scope": "global"}}),
+            "/VolumeDriver.Create" => {
+                self.create(&alias, &name()?, CreateOptions::parse(&opts.unwrap_or_default())?).await?;
+                json!({})
+            }
+            "/VolumeDriver.Remove" => self.remove(&alias, &name()?).await.map(|()| json!({}))?,
+            "/VolumeDriver.Mount" => json!({"Mountpoint": self.mount(&name()?, id).await?}),
+            "/VolumeDriver.Unmount" => self.unmount(&name()?, &id).await.map(|()| json!({}))?,
+            "/VolumeDriver.Path" => json!({"Mountpoint": self.mount_point(&name()?).unwrap_or_default()}),
+            "/VolumeDriver.Get" => {
+                let name = name()?;
+                // A mounted volume stays visible while the API server is down.
+                ensure!(self.mount_point(&name).is_some() || self.find(&name).await?.is_some(), missing(&name));
+                json!({"Volume": self.describe(&alias, &name)})
+            }
+            "/VolumeDriver.List" => {
+                let all = within(API_TIMEOUT, async { list::<Volume>(&self.client().await?).await }).await?;
+                let describe = |volume: &Volume| {
+                    let name = volume.name_any();
+                    // The annotation of a restored or renamed volume may belong to another one.
+                    let alias = volume.annotations().get(ANNOTATION_NAME).filter(|alias| volume_name(alias) == name);
+                    self.describe(alias.unwrap_or(&name), &name)
+                };
+                json!({"Volumes": all.iter().map(describe).collect::<Vec<_>>()})
+            }
+            _ => return Ok(None),
+        }))
+    }
+}
+
+fn missing(name: &str) -> String {
+    format!("no such volume: {name} does not exist, or was not granted to this machine")
+}
+
+async fn respond(plugin: Arc<Plugin>, uri: Uri, body: Bytes) -> Response {
+    let method = uri.path().to_owned();
+    let task = tokio::spawn(async move { plugin.answer(&method, &body).await });
+    let (status, body) = match task.await.map_err(anyhow::Error::from).and_then(|result| result) {
+        Ok(Some(body)) => (StatusCode::OK, body),
+        Ok(None) => {
+            (StatusCode::NOT_FOUND, json!({"Err": format!("{} is not a method of a volume plugin", uri.path())}))
+        }
+        Err(error) => {
+            let message = addax_api::redact::text(&format!("{error:#}")).to_string();
+            tracing::info!(method = uri.path(), "{message}");
+            (StatusCode::INTERNAL_SERVER_ERROR, json!({"Err": message}))
+        }
+    };
+    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], body.to_string()).into_response()
+}
+
+/// Runs `addax volume-plugin` until it is interrupted. Volumes stay mounted when it exits.
+pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
+    connect::require_root()?;
+    let PluginArgs { socket, state } = args;
+    let path = socket.display();
+    let signalled = crate::serve::on_signals()?;
+    ensure!(UnixStream::connect(&socket).await.is_err(), "another process is already listening on {path}");
+    if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        fs::remove_file(&socket)?;
+    }
+    // The process's umask restricts the socket to root.
+    let bound = socket.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| UnixListener::bind(&socket));
+    let listener = bound.with_context(|| format!("cannot listen on {path}"))?;
+    if let Some(manager) = std::env::var_os("NOTIFY_SOCKET") {
+        std::os::unix::net::UnixDatagram::unbound()?.send_to(b"READY=1", manager)?;
+    }
+    tracing::info!(socket = %path, "serving; `addax connect --follow` must also run, or volumes do not fail over");
+    let plugin = Arc::new(Plugin { state, layout: global.layout().ok(), kubeconfig: global.kubeconfig.clone() });
+    let router = Router::new().fallback(move |uri: Uri, body: Bytes| respond(plugin.clone(), uri, body));
+    signalled.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
+    Ok(fs::remove_file(&socket)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_maps_to_its_own_valid_volume_name() {
+        assert_eq!(volume_name("data"), "data");
+        assert_eq!(volume_name("project_data"), "project-data-8ab9c7af192be066");
+        let names = ["a_b", "a.b", "A_b", "a-b", "_", "../x", &"f".repeat(64), &"f".repeat(65)].map(volume_name);
+        names.iter().for_each(|name| validate_volume_name(name).unwrap());
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
+    }
+
+    #[test]
+    fn an_invalid_option_is_named() {
+        let parse = |key: &str, value: &str| CreateOptions::parse(&[(key.to_owned(), value.to_owned())].into());
+        assert_eq!(parse("size", "2G").unwrap().size, 2 << 30);
+        assert_eq!(parse("fs", "xfs").unwrap().file_system, Some(FileSystem::Xfs));
+        for (key, value) in [("size", "1k"), ("replicas", "0"), ("fs", "vfat"), ("sise", "1G")] {
+            assert!(parse(key, value).unwrap_err().to_string().contains(&format!("{key}={value}")));
+        }
+    }
+
+    #[tokio::test]
+    async fn callers_are_counted_across_restarts_and_without_the_api_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
+        let spec = MountSpec { directory: directory.path().join("v"), file_system: None, options: Vec::new() };
+        let users = Users::Containers { boot: boot_id().unwrap(), callers: ["a", "b"].map(str::to_owned).into() };
+        let record = Record { kubeconfig: directory.path().join("absent"), uuid: "u".to_owned(), spec, users };
+        Mount::lock(&state, "v").await.unwrap().save(&record).unwrap();
+        let ask = async |method: &str, body: &str| {
+            let plugin = Plugin { state: state.clone(), layout: None, kubeconfig: None };
+            plugin.answer(method, body.as_bytes()).await
+        };
+        for body in ["", "null\n", "{}"] {
+            assert_eq!(ask("/Plugin.Activate", body).await.unwrap().unwrap()["Implements"][0], "VolumeDriver");
+        }
+        let get = r#"{"Name": "v", "Opts": null}"#;
+        for _ in 0..2 {
+            ask("/VolumeDriver.Unmount", r#"{"Name": "v", "ID": "a"}"#).await.unwrap();
+            let found = ask("/VolumeDriver.Get", get).await.unwrap().unwrap();
+            assert_eq!(found["Volume"]["Mountpoint"], json!(record.spec.directory));
+        }
+        assert!(ask("/VolumeDriver.Remove", get).await.is_err());
+        ask("/VolumeDriver.Unmount", r#"{"Name": "v", "ID": "b"}"#).await.unwrap();
+        assert_eq!(ask("/VolumeDriver.Path", get).await.unwrap().unwrap()["Mountpoint"], "");
+        assert_eq!(load(&state, "v").unwrap().unwrap().users, Users::None, "the follower finishes the release");
+    }
+}

@@ -1,0 +1,174 @@
+//! The file systems of a host without Kubernetes, for `addax mount`. They are formatted, checked and expanded by the steps of
+//! the node plugin. All functions block, need root, and must be called on a blocking thread of a runtime.
+//!
+//! *Invariant.* A mount is identified by its device number, so the mount of a removed device is never mistaken for one of
+//! its successor.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_api::contents::ContentsVersion;
+use addax_api::nqn::volume_nqn;
+use addax_api::{ResourceExt, Volume};
+use nix::sys::stat::{major, minor};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use super::plain_host::PlainHost;
+use super::programs::Program;
+use super::{Linux, device, find_namespace, mounts};
+use crate::capability::VolumeAccess;
+use crate::controller::volumes::overhead_of;
+use crate::node::cluster::{self, Access, Cluster};
+use crate::node::host::{Change, Device, FileSystem, Host, HostKeys};
+use crate::node::steps::{Stage, Steps};
+use crate::objects::Objects;
+use crate::{Abilities, Result};
+
+/// The mount option that makes systemd unmount a file system before it stops the network.
+pub(super) const NETWORK_DEVICE: &str = "_netdev";
+
+/// Where and how a volume is mounted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MountSpec {
+    /// The mount point, as an absolute path.
+    pub directory: PathBuf,
+    /// `None` accepts the existing file system, and formats a blank volume with the default one.
+    pub file_system: Option<FileSystem>,
+    /// Mount options, one in each element.
+    pub options: Vec<String>,
+}
+
+/// What is mounted at a volume's mount point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MountState {
+    /// Nothing.
+    Absent,
+    /// The volume's current device.
+    Live,
+    /// An NVMe device that was removed. All I/O to it fails.
+    Dead,
+    /// Another file system.
+    Foreign,
+}
+
+/// The part of the cluster that formatting needs.
+struct Marker(Objects);
+
+impl Cluster for Marker {
+    fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {
+        Handle::current().block_on(cluster::mark(&self.0, volume, uuid))
+    }
+
+    fn access(&self, _: &str) -> Result<Option<Access>> {
+        Err(Status::unimplemented("a plain host has no publications"))
+    }
+
+    fn keys(&self) -> Result<HostKeys> {
+        Err(Status::unimplemented("a plain host has no node keys"))
+    }
+
+    fn declare_device(&self, _: &str, _: &ContentsVersion) -> Result<()> {
+        Err(Status::unimplemented("a plain host declares its own devices"))
+    }
+}
+
+/// Returns the machine. It makes no connections, so it needs neither a name nor a state directory.
+fn machine() -> Linux {
+    Linux::new("", Path::new(""), Vec::new())
+}
+
+impl PlainHost {
+    /// Returns the device of the volume with this UUID, if it serves I/O.
+    ///
+    /// # Errors
+    /// sysfs cannot be read.
+    pub fn serving_device(&self, volume: &str, uuid: &str) -> io::Result<Option<Device>> {
+        let serves = self.connections(volume)?.iter().any(|one| one.serves);
+        Ok(find_namespace(&volume_nqn(volume))?.filter(|(_, found)| serves && found == uuid).map(|(device, _)| device))
+    }
+}
+
+impl MountSpec {
+    fn is_read_only(&self) -> bool {
+        self.options.iter().any(|option| option == "ro")
+    }
+
+    /// Returns what is mounted at the directory, without accessing it.
+    ///
+    /// # Errors
+    /// The mount table or sysfs cannot be read.
+    pub fn state(&self, volume: &str) -> io::Result<MountState> {
+        let Some(found) = mounts::top(&self.directory)? else { return Ok(MountState::Absent) };
+        let exists =
+            |number: &u64| Path::new(&format!("/sys/dev/block/{}:{}", major(*number), minor(*number))).exists();
+        let number = match FileSystem::named(&found.kind) {
+            None => return Ok(MountState::Foreign),
+            // The mount table shows an anonymous device for Btrfs.
+            Some(FileSystem::Btrfs) => device(&found.source).map(|device| device.number),
+            Some(_) => Some(found.number).filter(exists),
+        };
+        let own = find_namespace(&volume_nqn(volume))?.map(|(device, _)| device.number);
+        Ok(match number {
+            None if found.source.to_string_lossy().starts_with("/dev/nvme") => MountState::Dead,
+            Some(_) if number == own => MountState::Live,
+            _ => MountState::Foreign,
+        })
+    }
+
+    /// Formats the device if it is blank, under the marker of ADR 31, and then checks and mounts it.
+    ///
+    /// # Errors
+    /// The device holds other data, the marker cannot be written, or a command fails.
+    pub fn mount(&self, client: kube::Client, volume: &Volume, device: Device) -> io::Result<()> {
+        // A volume of an encrypted StorageClass has no LUKS header until it is first staged.
+        if overhead_of(volume) > 0 {
+            let name = volume.name_any();
+            return Err(io::Error::other(format!("volume {name} is encrypted, which only the CSI driver supports")));
+        }
+        let cluster = Arc::new(Marker(Objects(client)));
+        let steps = Steps { host: Arc::new(machine()), cluster, can: Abilities::default(), state: PathBuf::new() };
+        let flags = self.options.iter().cloned().chain([NETWORK_DEVICE.to_owned()]).collect();
+        let how = VolumeAccess {
+            file_system: self.file_system,
+            flags,
+            read_only: self.is_read_only(),
+            ..VolumeAccess::default()
+        };
+        let desired = Stage { path: self.directory.clone(), how, mkfs_options: Vec::new(), passphrases: None };
+        let mounted = steps.mount_plain(&volume.name_any(), &desired, device, cluster::formatting_of(volume));
+        mounted.map_err(|status| io::Error::other(status.message()))
+    }
+
+    /// Expands the mounted file system to the size of its device, unless it is read-only.
+    ///
+    /// # Errors
+    /// The command fails.
+    pub fn grow(&self, device: &Device) -> io::Result<()> {
+        let writable = mounts::top(&self.directory)?.filter(|found| !found.read_only);
+        let Some(file_system) = writable.and_then(|found| FileSystem::named(&found.kind)) else { return Ok(()) };
+        machine().apply(Change::Grow { device: &device.path, path: &self.directory, file_system })
+    }
+
+    /// Removes the topmost mount at the directory.
+    ///
+    /// # Errors
+    /// The file system is in use, or its data is not written within `limit`.
+    pub fn unmount(&self, limit: Duration) -> io::Result<()> {
+        Program::new(&Handle::current(), "umount").timeout(limit).arg(&self.directory).run()
+    }
+
+    /// Sets or clears the immutable attribute of the directory, at which nothing may be mounted. While it is set, not even
+    /// root can create files there.
+    ///
+    /// # Errors
+    /// `chattr` is missing, or the directory's file system lacks the attribute.
+    pub fn set_immutable(&self, is_immutable: bool) -> io::Result<()> {
+        let change = if is_immutable { "+i" } else { "-i" };
+        Program::new(&Handle::current(), "chattr").arg(change).arg(&self.directory).run()
+    }
+}
