@@ -11,6 +11,7 @@ import { Dashboard, Events } from "./pages/Dashboard";
 import { Images } from "./pages/Images";
 import { Jobs } from "./pages/Jobs";
 import { Login } from "./pages/Login";
+import { NodeDetail } from "./pages/NodeDetail";
 import { Nodes } from "./pages/Nodes";
 import { Settings, Support } from "./pages/Settings";
 import { VolumeDetail } from "./pages/VolumeDetail";
@@ -37,12 +38,23 @@ export function App() {
   const { setColorScheme } = useMantineColorScheme();
   if (pending) return null;
   if (!session) return <Login />;
+  // On a phone, the header has no room for these, so they are in the navigation.
+  const controls = (
+    <>
+      <Button variant="default" size="xs" onClick={() => setColorScheme(otherScheme)}>
+        Use {otherScheme} theme
+      </Button>
+      <Button variant="default" size="xs" onClick={logOut}>
+        Log out
+      </Button>
+    </>
+  );
   return (
     <ActionProvider>
       <AppShell
         header={{ height: 52 }}
         navbar={{ width: 180, breakpoint: "sm", collapsed: { mobile: !menuOpen } }}
-        padding="lg"
+        padding={{ base: "xs", sm: "lg" }}
       >
         <AppShell.Header>
           <Group h="100%" px="md" gap="sm" wrap="nowrap">
@@ -55,12 +67,9 @@ export function App() {
             <Text size="sm" c="dimmed" truncate visibleFrom="sm">
               {session.user}
             </Text>
-            <Button variant="default" size="xs" onClick={() => setColorScheme(otherScheme)}>
-              Use {otherScheme} theme
-            </Button>
-            <Button variant="default" size="xs" onClick={logOut}>
-              Log out
-            </Button>
+            <Group gap="sm" wrap="nowrap" visibleFrom="sm">
+              {controls}
+            </Group>
           </Group>
         </AppShell.Header>
         <AppShell.Navbar p="xs">
@@ -75,6 +84,9 @@ export function App() {
               {title}
             </Link>
           ))}
+          <Group gap="sm" p="sm" hiddenFrom="sm">
+            {controls}
+          </Group>
         </AppShell.Navbar>
         <AppShell.Main>
           <Switch>
@@ -82,6 +94,7 @@ export function App() {
               <Route key={path} path={path} component={component} />
             ))}
             <Route path="/volumes/:name">{({ name }) => <VolumeDetail key={name} name={name} />}</Route>
+            <Route path="/nodes/:name">{({ name }) => <NodeDetail key={name} name={name} />}</Route>
             <Route>
               <Page title="Page not found">This address does not exist. Choose a page from the navigation.</Page>
             </Route>

@@ -1,6 +1,7 @@
 // Drives the UI against a real three-node cluster. The tests run in order, and each continues from the state of the previous one.
 //
-// If SCREENSHOTS names a directory, every page that is checked for accessibility is also saved there in both themes.
+// If SCREENSHOTS names a directory, every page that is checked for accessibility is also saved there in both themes, and at
+// the width of a phone.
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -19,6 +20,7 @@ const NEW_VOLUME = {
   metadata: { name: "intruder" },
   spec: { size: "4Mi" },
 };
+const PHONE = { width: 390, height: 844 };
 const { SCREENSHOTS } = process.env;
 
 let cluster: Cluster;
@@ -53,6 +55,8 @@ const region = (name: string) => page.getByRole("region", { name, exact: true })
 const row = (text: string) =>
   page.getByRole("row").filter({ has: page.getByRole("cell", { name: text, exact: true }) });
 const dialog = () => page.getByRole("dialog");
+const volumeNames = () => page.getByRole("table").locator("[data-title=Name]");
+const problems = () => page.getByRole("article");
 const status = () => page.getByRole("status", { name: "Volume status" });
 const replicas = () => page.getByRole("group", { name: /^Replica on/ });
 const volume = async (name: string) => (await cluster.json("volume", "show", name))[0];
@@ -98,6 +102,40 @@ async function dismissNotifications() {
   await expect(button("Dismiss")).toHaveCount(0);
 }
 
+/** Returns the elements that extend beyond the screen, or whose contents are clipped, scroll sideways or leave their tree row. */
+const overflowing = () =>
+  page.evaluate(() => {
+    const { clientWidth, scrollWidth } = document.documentElement;
+    const found = [...document.querySelectorAll("header *, main *, [role=dialog] *")].filter((element) => {
+      const box = element.getBoundingClientRect();
+      // Text for screen readers is clipped on purpose, and an input scrolls its value.
+      if (box.width <= 1 || element.matches("input, select, [role=progressbar]")) return false;
+      const treeRow = element.parentElement!.closest(".tree li")?.getBoundingClientRect();
+      if (treeRow && (box.top < treeRow.top - 1 || box.bottom > treeRow.bottom + 1)) return true;
+      // A margin may be negative on purpose, so only text and clipped contents must fit their element.
+      const hasText = [...element.childNodes].some((child) => child instanceof Text);
+      const mustFit = element.clientWidth > 0 && (hasText || getComputedStyle(element).overflowX !== "visible");
+      return box.left < -1 || box.right > clientWidth + 1 || (mustFit && element.scrollWidth > element.clientWidth + 1);
+    });
+    const page = scrollWidth > clientWidth ? [`the page is ${scrollWidth} px wide`] : [];
+    return [...page, ...found.map((element) => element.outerHTML.slice(0, 200))];
+  });
+
+async function checkPhoneWidth(name: string) {
+  const desktop = page.viewportSize()!;
+  await page.setViewportSize(PHONE);
+  // The charts follow the new width asynchronously.
+  await expect.poll(overflowing, `${name} at ${PHONE.width} px`).toEqual([]);
+  if (SCREENSHOTS) {
+    // The option `fullPage` resizes the page during the capture, which clears the charts.
+    const height = await page.evaluate(() => document.documentElement.scrollHeight);
+    if (!(await dialog().count())) await page.setViewportSize({ ...PHONE, height });
+    await page.screenshot({ path: join(SCREENSHOTS, `${name}-phone.png`) });
+  }
+  await page.setViewportSize(desktop);
+}
+
+/** Checks the accessibility of the current page in both themes, and its layout on a phone. */
 async function checkAppearance(name: string) {
   await expect(page.getByText(/^Loading/)).toHaveCount(0);
   for (const colorScheme of ["dark", "light"] as const) {
@@ -116,6 +154,7 @@ async function checkAppearance(name: string) {
     expect(findings, `${name} in the ${colorScheme} theme`).toEqual([]);
     if (SCREENSHOTS) await page.screenshot({ path: join(SCREENSHOTS, `${name}-${colorScheme}.png`) });
   }
+  await checkPhoneWidth(name);
 }
 
 /** Returns the arguments with which addax-perf connects to the volume `data`, using the keys that the UI generated. */
@@ -150,6 +189,9 @@ test("no request works without login", async ({ request }) => {
     ["GET", SECRETS],
     ["GET", "/ui/session"],
     ["POST", "/ui/watch"],
+    ["GET", "/ui/status"],
+    ["GET", "/ui/status/data"],
+    ["GET", "/ui/stats"],
     ["GET", "/ui/stats/data"],
     ["POST", "/ui/support-bundle"],
   ];
@@ -174,6 +216,7 @@ test("a link logs in once", async ({ page: other }) => {
   await expect(heading("Dashboard")).toBeVisible();
   expect(page.url()).not.toContain("login=");
   await expect(region("Nodes")).toContainText("3 ready");
+  await expect(region("Problems")).toContainText("No problem was found.");
   await other.goto(link);
   await expect(other.getByRole("alert")).toContainText("The login link was rejected");
 });
@@ -337,7 +380,7 @@ test("watch a killed replica rebuild", async () => {
     await expect(status()).toContainText("degraded");
     await expect(replica).not.toContainText("in sync");
     await open("/");
-    await expect(region("Problems")).toContainText("The volume is degraded");
+    await expect(region("Problems")).toContainText(/1 volume is degraded.*: data/);
     await checkAppearance("dashboard-degraded");
     await open("/volumes/data");
   } finally {
@@ -367,10 +410,57 @@ test("show live statistics", async () => {
   // A screenshot should show filled charts.
   if (SCREENSHOTS) await page.waitForTimeout(55_000);
   await checkAppearance("volume");
+
+  await open("/");
+  await expect(region("Cluster I/O").getByRole("group", { name: "IOPS" })).toContainText(/read [1-9].*write [1-9]/);
+  await expect(region("Cluster I/O").getByRole("link")).toHaveText(["data"]);
+  const isPainted = (canvas: HTMLCanvasElement) =>
+    canvas.width > 0 && canvas.getContext("2d")!.getImageData(0, 0, canvas.width, canvas.height).data.some(Boolean);
+  await expect.poll(() => region("Cluster I/O").locator("canvas").first().evaluate(isPainted)).toBe(true);
+  await checkAppearance("dashboard-io");
+
+  // A node counts only the volumes that it serves, and not the I/O of its replicas.
+  await open("/nodes/node-2");
+  await expect(page.getByRole("group", { name: "IOPS" })).toContainText(/read 0\s*write 0/);
+  await open("/nodes/node-1");
+  await expect(page.getByRole("group", { name: "IOPS" })).toContainText(/read [1-9].*write [1-9]/);
+  await checkAppearance("node");
   load.kill();
 });
 
-test("create a recurring job, and download a support bundle", async () => {
+test("a node's page shows its disks, volumes and replicas, and edits the node", async () => {
+  await open("/nodes");
+  await page.getByRole("link", { name: "node-1", exact: true }).click();
+  await expect(page.getByRole("status", { name: "Node status" })).toHaveText("ready");
+  await expect(region("Disks").getByRole("row")).toHaveText([/Disk/, /node-1\//]);
+  await expect(region("Attached volumes").getByRole("link")).toHaveText(["data"]);
+  await expect(region("Replicas").getByRole("row", { name: /^data-r-/ })).toContainText("in sync");
+  await button("Edit").click();
+  await submit("addax node set node-1 --tags ssd", { Tags: "ssd" });
+  await expect(region("Details")).toContainText("Tagsssd");
+  await open("/nodes/missing");
+  await expect(page.getByText("Node missing does not exist.")).toBeVisible();
+});
+
+test("long names and messages stay within their rows", async () => {
+  const name = "pvc-0a1b2c3d-4e5f-6a7b-8c9d-0e1f2a3b4c5d";
+  const description = `${"Taken before the migration of the schema. ".repeat(4)}${"0123456789".repeat(8)}`;
+  await cluster.addax("volume", "create", name, "--size", "4MiB", "--replicas", "1");
+  await cluster.addax("snapshot", "create", name, "--description", description);
+  await open(`/volumes/${name}`);
+  await expect(region("Snapshots")).toContainText(description);
+  await expect.poll(overflowing).toEqual([]);
+  await region("Snapshots").scrollIntoViewIfNeeded();
+  await checkAppearance("volume-long-text");
+  for (const title of ["Volumes", "Events"]) {
+    await open(`/${title.toLowerCase()}`);
+    await expect(heading(title)).toBeVisible();
+    await checkPhoneWidth(`${title.toLowerCase()}-long-text`);
+  }
+  await cluster.addax("volume", "rm", name, "--yes");
+});
+
+test("create and edit a recurring job, and download a support bundle", async () => {
   await open("/jobs");
   await button("Create job").click();
   await submit("addax recurring-job create nightly --schedule '0 3 * * *' --group production --retain 7", {
@@ -382,6 +472,32 @@ test("create a recurring job, and download a support bundle", async () => {
   await choose("nightly", "Suspend");
   await submit("addax recurring-job suspend nightly");
   await expect(row("nightly")).toContainText("suspended");
+  await choose("nightly", "Edit");
+  await checkAppearance("edit-job");
+  await submit(
+    "addax recurring-job set nightly --schedule @daily --groups production,test --retain 0 --retain-age 30d",
+    {
+      Schedule: "@daily",
+      Groups: "production, test",
+      "Number to keep": "",
+      "Maximum age": "30d",
+    },
+  );
+  await expect(row("nightly")).toContainText("for 30d");
+  const [{ spec }] = await cluster.json("recurring-job", "list");
+  expect(spec).toMatchObject({
+    schedule: "@daily",
+    groups: ["production", "test"],
+    retainSeconds: 30 * 86400,
+    suspend: true,
+  });
+  expect(spec.retain ?? 0).toBe(0);
+  await choose("nightly", "Edit");
+  await expect(dialog().getByLabel("Maximum age")).toHaveValue("30d");
+  await fill({ "Time zone": "Moon" });
+  await page.keyboard.press("Enter");
+  await expect(dialog().getByRole("alert")).toContainText("Moon");
+  await page.keyboard.press("Escape");
 
   await open("/support");
   await button("Download support bundle").click();
@@ -438,13 +554,25 @@ test("clone a volume, and create a backing image and a system backup", async () 
   await expect(row("weekly")).toContainText("completed");
 });
 
-test("no page has serious accessibility findings", async () => {
+test("no page has serious accessibility findings, or overflows on a phone", async () => {
   for (const link of await page.getByRole("navigation").getByRole("link").all()) {
     await link.click();
     const title = await link.innerText();
     await expect(heading(title)).toBeVisible();
     await checkAppearance(title.toLowerCase().replaceAll(" ", "-"));
   }
+});
+
+test("the navigation and the session controls work on a phone", async () => {
+  const desktop = page.viewportSize()!;
+  await page.setViewportSize(PHONE);
+  await button("Navigation").click();
+  await expect(button("Log out")).toBeInViewport();
+  await page.getByRole("navigation").getByRole("link", { name: "Recurring jobs" }).click();
+  await choose("nightly", "Run now");
+  await expect(dialog().locator("[type=submit]")).toBeInViewport();
+  await page.keyboard.press("Escape");
+  await page.setViewportSize(desktop);
 });
 
 test("a read-only user can change nothing", async ({ page: viewer, request }) => {
@@ -454,6 +582,7 @@ test("a read-only user can change nothing", async ({ page: viewer, request }) =>
   await expect(button("Create volume", viewer)).toBeDisabled();
   await expect(button("Actions for data", viewer)).toBeDisabled();
   const headers = await bearer(viewer);
+  expect((await request.get(`${origin}/ui/status`, { headers })).status()).toBe(200);
   const attempts = [
     request.post(origin + VOLUMES, { headers, data: NEW_VOLUME }),
     request.put(`${origin}${VOLUMES}/data`, { headers, data: await volume("data") }),
@@ -473,18 +602,18 @@ test("a read-only user can change nothing", async ({ page: viewer, request }) =>
 test("delete the volumes that match a search or a filter", async () => {
   await open("/volumes");
   await page.getByLabel("Search volumes").fill("restored");
-  await expect(page.getByRole("table").getByRole("link")).toHaveText(["restored", "restored-2"]);
+  await expect(volumeNames()).toHaveText(["restored", "restored-2"]);
   await page.getByLabel("Select all matching volumes").check();
   await button("Delete").click();
   await submit("addax volume rm restored\naddax volume rm restored-2", {}, "2 volumes");
   await page.getByLabel("Search volumes").clear();
-  await expect(page.getByRole("table").getByRole("link")).toHaveText(["base", "base-clone", "data"]);
+  await expect(volumeNames()).toHaveText(["base", "base-clone", "data"]);
   await page.getByLabel("Filter by state").selectOption("detached");
   await page.getByLabel("Select all matching volumes").check();
   await button("Delete").click();
   await submit("addax volume rm base\naddax volume rm base-clone", {}, "2 volumes");
   await page.getByLabel("Filter by state").selectOption("");
-  await expect(page.getByRole("table").getByRole("link")).toHaveText(["data"]);
+  await expect(volumeNames()).toHaveText(["data"]);
 });
 
 test("delete a backing image and a backup", async () => {
@@ -546,6 +675,36 @@ test("the token form logs in, and a forbidden kind or a broken watch does not br
   await other.unroute("**/ui/watch");
   await expect(other.getByRole("cell", { name: "rack-a" })).toBeVisible();
   await expect(other.getByText("reconnecting")).toHaveCount(0);
+});
+
+test("a dead node is one problem, with its consequences and its remedy", async () => {
+  for (const name of ["logs", "mail", "web"]) await cluster.addax("volume", "create", name, "--size", "4MiB");
+  for (const process of ["run/node-3-manager", "run/node-3-agent", "nodes/node-3/agent/data-plane"])
+    cluster.signal(`${process}.pid`, "SIGKILL");
+  await open("/");
+  await expect(region("Problems")).toContainText("4 volumes are degraded because of it");
+  await cluster.addax("volume", "create", "late", "--size", "4MiB", "--no-wait");
+  await expect(region("Problems")).toContainText("1 volume is unschedulable because of it: late.");
+  await expect(problems()).toHaveText([/Node node-3 is down.*run addax up on it.*addax node rm node-3/]);
+  await checkAppearance("dashboard-dead-node");
+
+  // The command exits with 3, because the cluster needs attention.
+  const printed = await cluster.addax("status", "-o", "json").catch((error) => error.stdout);
+  const [{ findings }] = JSON.parse(printed);
+  expect(findings).toHaveLength(1);
+  await expect(problems().getByRole("listitem")).toHaveText(findings[0].details);
+
+  await problems().getByRole("link", { name: "Volume logs" }).click();
+  await expect(problems()).toHaveText([/Node node-3 is down.*1 volume is degraded because of it: logs/]);
+  await checkAppearance("volume-dead-node");
+  await problems().getByRole("link", { name: "Node node-3" }).click();
+  await expect(page.getByRole("status", { name: "Node status" })).toHaveText("not ready");
+  await expect(problems()).toHaveText([/4 volumes are degraded/]);
+  await expect(region("Disks")).toContainText("unavailable");
+  await checkAppearance("node-dead");
+  await open("/nodes/node-1");
+  await expect(heading("node-1")).toBeVisible();
+  await expect(problems()).toHaveCount(0);
 });
 
 test("logging out invalidates the token", async ({ request }) => {

@@ -3,6 +3,7 @@ import { create, find, get, ignoring, list, ownedBy, patch, patchSpec, remove } 
 import { waitFor } from "../api/store";
 import type { Backup, BackupTarget, SystemBackup, Volume } from "../api/types";
 import { MIB, bytes, parseSeconds, plural } from "../model/format";
+import { givenName } from "../model/names";
 import { nameOf } from "../model/objects";
 import { isRestoring } from "../model/volume";
 import {
@@ -22,6 +23,7 @@ import {
   specOf,
 } from "./action";
 import { HOST_TICKET_TYPES, ticketsOf, usableVolume } from "./attachment";
+import { createInVolume } from "./scoped";
 
 const FINALIZER = "addax.io/backup";
 
@@ -45,7 +47,7 @@ export const storedName = (prefix: string) => `${prefix}-${randomHex(8)}`;
 const referenceOf = ({ metadata, spec, status }: Backup) => ({
   backupTarget: spec.backupTarget,
   volume: spec.volume,
-  backup: spec.storedName || metadata.name,
+  backup: spec.storedName || givenName({ metadata, spec }),
   id: status?.identity?.id,
   volumeUID: status?.identity?.volumeUID,
 });
@@ -89,9 +91,10 @@ export function backUp(volume: Volume, snapshot?: string, isNamed = true): Actio
     async run({ backupTarget, full, ...values }) {
       await usableVolume(name);
       await requireWritable(backupTarget);
-      return create("Backup", values.name || storedName("backup"), {
-        spec: { volume: name, backupTarget, snapshot, full: !!full },
-      });
+      const spec = { volume: name, backupTarget, snapshot, full: !!full };
+      // The CSI driver searches by this label for a backup whose object has another name.
+      const labels = { "addax.io/backup-target": backupTarget };
+      return createInVolume("Backup", values.name || storedName("backup"), spec, { labels });
     },
   };
 }
@@ -162,10 +165,11 @@ export function activate(volume: Volume): Action {
 function deleteStored(kind: "Backup" | "SystemBackup", backup: Backup | SystemBackup): Action {
   const name = nameOf(backup);
   const noun = kind === "Backup" ? "backup" : "system backup";
+  const shown = kind === "Backup" ? givenName(backup as Backup) : name;
   return {
     label: "Delete",
-    title: `Delete ${noun} ${name}`,
-    confirm: name,
+    title: `Delete ${noun} ${shown}`,
+    confirm: shown,
     description: `The ${noun} is deleted permanently from its target. Data that other backups need is kept.`,
     command: () => addax(`${noun.replace(" ", "-")} rm`, name),
     async run() {
@@ -186,7 +190,7 @@ export const deleteBackup = (backup: Backup) => deleteStored("Backup", backup);
 
 export const verifyBackup = (backup: Backup): Action => ({
   label: "Verify",
-  title: `Verify backup ${nameOf(backup)}`,
+  title: `Verify backup ${givenName(backup)}`,
   description: "Addax downloads and checks the stored blocks, and repairs bad ones if the volume still has their data.",
   command: () => addax("backup verify", nameOf(backup)),
   async run() {

@@ -2,13 +2,14 @@
 import { request } from "../api/http";
 import { create, list, patchSpec, remove } from "../api/objects";
 import type { BackingImage, EngineImage, RecurringJob, Setting } from "../api/types";
-import { parseSeconds } from "../model/format";
+import { duration, parseSeconds } from "../model/format";
 import { isTrue, nameOf } from "../model/objects";
 import { DEFINITIONS } from "../model/settings";
 import {
   type Action,
   type Actions,
   type Field,
+  type Values,
   addax,
   editing,
   ensure,
@@ -86,6 +87,44 @@ export const createJob: Action = {
   },
 };
 
+/** The values that emptied fields stand for. */
+const UNSET: Values = { retain: "0", retainSeconds: "0s", fullBackupInterval: "0", timeZone: "UTC", concurrency: "5" };
+
+function editJob(job: RecurringJob): Action {
+  const name = nameOf(job);
+  const { spec } = job;
+  const options = JOB_OPTIONS.filter(
+    (field) => field.name !== "task" && (field.visible?.({ task: spec.task }) ?? true),
+  );
+  const fields = editing(
+    options.map((field): Field => ({
+      ...field,
+      ...(field.name === "groups" && { type: "tags", flag: "--groups" }),
+      advanced: false,
+      visible: undefined,
+    })),
+    {
+      ...spec,
+      retainSeconds: spec.retainSeconds ? duration(spec.retainSeconds) : "",
+      backupTarget: spec.backupTarget || TARGET.initial,
+    },
+  );
+  const filled = (values: Values): Values =>
+    Object.fromEntries(fields.map(({ name, initial }) => [name, values[name] || (initial && UNSET[name]) || ""]));
+  return {
+    label: "Edit",
+    title: `Edit job ${name}`,
+    description: `The task remains ${spec.task}. If you lower a retention limit, the next run deletes what exceeds it.`,
+    fields,
+    command: (values) => addax("recurring-job set", name, ...flagsOf(fields, filled(values))),
+    async run(values) {
+      const changes = specOf(fields, filled(values));
+      if (changes.backupTarget) await requireWritable(values.backupTarget);
+      return patchSpec("RecurringJob", name, changes);
+    },
+  };
+}
+
 export function jobActions(job: RecurringJob): Actions {
   const name = nameOf(job);
   const change = (label: string, subcommand: string, description: string, spec: () => object): Action => ({
@@ -96,6 +135,7 @@ export function jobActions(job: RecurringJob): Actions {
     run: () => patchSpec("RecurringJob", name, spec()),
   });
   return [
+    editJob(job),
     change("Run now", "run-now", "The job runs once, outside its schedule.", () => ({ runNow: requestId() })),
     job.spec.suspend
       ? change("Resume", "resume", "Skipped runs are not made up.", () => ({ suspend: false }))

@@ -4,6 +4,7 @@ import { create, find, get, ignoring, patch, patchSpec, remove } from "../api/ob
 import { waitFor } from "../api/store";
 import type { Backup, Snapshot, Volume } from "../api/types";
 import { MIB, bytes, parseList, parseSize } from "../model/format";
+import { givenName } from "../model/names";
 import { condition, isTrue, nameOf } from "../model/objects";
 import { GROUP_LABEL, JOB_LABEL, isAttached, isBeingErased, isRestoring, isStandby, sizeOf } from "../model/volume";
 import {
@@ -24,6 +25,7 @@ import {
 } from "./action";
 import { attach, detach, move, ticketsOf } from "./attachment";
 import { activate, backUp, cancelRestore, restorable, restoreInPlace } from "./backup";
+import { createInVolume } from "./scoped";
 
 const REPLICAS: Field = { name: "numberOfReplicas", label: "Replicas", type: "number", flag: "--replicas" };
 const SIZE: Field = { name: "size", label: "Size", flag: "--size", placeholder: "10GiB", parse: parseSize };
@@ -161,7 +163,7 @@ export const restoreToNewVolume = (backup: Backup) =>
   creation(
     {
       label: "Restore to a new volume",
-      title: `Restore backup ${nameOf(backup)}`,
+      title: `Restore backup ${givenName(backup)}`,
       description: "The new volume can be attached when the restore is complete.",
     },
     [
@@ -182,7 +184,7 @@ const cloneSnapshot = (volume: Volume, snapshot: Snapshot) =>
   creation(
     {
       label: "Clone to a new volume",
-      title: `Clone snapshot ${nameOf(snapshot)}`,
+      title: `Clone snapshot ${givenName(snapshot)}`,
       description: "A linked clone shares unchanged data with the snapshot.",
     },
     [FULL],
@@ -198,10 +200,11 @@ const cloneSnapshot = (volume: Volume, snapshot: Snapshot) =>
 /** Creates a snapshot and waits until it is ready. A snapshot for which a disk lacks space is withdrawn. */
 async function snapshotOf(volume: string, description: string, name = `${volume}-s-${randomHex(4)}`) {
   ensure(!isBeingErased(await get("Volume", volume)), `Volume ${volume} is being deleted.`);
-  await create("Snapshot", name, { spec: { volume, description } }, { labels: { "addax.io/volume": volume } });
+  const labels = { "addax.io/volume": volume };
+  const created = await createInVolume("Snapshot", name, { volume, description }, { labels });
   const snapshot = await waitFor(
     "Snapshot",
-    name,
+    nameOf(created),
     (found) => (found?.status?.ready || condition(found?.status, "Ready")?.reason === "NoSpace") && found,
   );
   if (snapshot.status?.ready) return snapshot;
@@ -430,9 +433,9 @@ export function volumeActions(volume: Volume): Actions {
 
 const REVERT_SECONDS = 200;
 
-const revert = (volume: string, snapshot: string): Action => ({
+const revert = (volume: string, snapshot: string, shown: string): Action => ({
   label: "Revert",
-  title: `Revert volume ${volume} to snapshot ${snapshot}`,
+  title: `Revert volume ${volume} to snapshot ${shown}`,
   confirm: volume,
   description:
     "Later writes are lost unless another snapshot contains them. The volume must be detached, or attached without hosts.",
@@ -449,19 +452,23 @@ const revert = (volume: string, snapshot: string): Action => ({
       found?.status?.revert?.id === id && found.status.revert.phase !== "reverting" && found.status.revert;
     const { phase, message } = await waitFor("Volume", volume, ended, REVERT_SECONDS);
     ensure(phase === "reverted", `Volume ${volume} was not reverted, and is unchanged: ${message}`);
-    return `Volume ${volume} was reverted to snapshot ${snapshot}.`;
+    return `Volume ${volume} was reverted to snapshot ${shown}.`;
   },
 });
 
 export function snapshotActions(volume: Volume, snapshot: Snapshot): Actions {
   const name = nameOf(snapshot);
-  const whenReady = [revert(nameOf(volume), name), cloneSnapshot(volume, snapshot), backUp(volume, name)];
+  const whenReady = [
+    revert(nameOf(volume), name, givenName(snapshot)),
+    cloneSnapshot(volume, snapshot),
+    backUp(volume, name),
+  ];
   return [
     ...(snapshot.status?.ready ? whenReady : []),
     {
       label: "Delete",
-      title: `Delete snapshot ${name}`,
-      confirm: name,
+      title: `Delete snapshot ${givenName(snapshot)}`,
+      confirm: givenName(snapshot),
       description: "The snapshot is deleted from all replicas. Data that later snapshots or the volume need is kept.",
       command: () => addax("snapshot delete", name),
       run: () => remove("Snapshot", snapshot),

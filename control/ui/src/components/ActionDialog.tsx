@@ -117,7 +117,11 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
 
   const inputs = (shown: Field[]) =>
     shown.length > 0 && (
-      <SimpleGrid cols={shown.length > 7 || shown === more ? 2 : 1} spacing="sm" style={{ alignItems: "end" }}>
+      <SimpleGrid
+        cols={{ base: 1, xs: shown.length > 7 || shown === more ? 2 : 1 }}
+        spacing="sm"
+        style={{ alignItems: "end" }}
+      >
         {shown.map((field) => {
           const Component = field.source ? ObjectInput : Input;
           return (

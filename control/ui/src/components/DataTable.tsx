@@ -108,7 +108,7 @@ export function DataTable<T>({
           <TextInput
             type="search"
             size="xs"
-            w={260}
+            w={{ base: "100%", sm: 260 }}
             aria-label={`Search ${label}`}
             placeholder={`Search ${label}`}
             value={search}
@@ -133,8 +133,8 @@ export function DataTable<T>({
         </Text>
       )}
       {rows.length > 0 && (
-        <Table.ScrollContainer minWidth={0} type="native">
-          <Table aria-label={label} highlightOnHover verticalSpacing={6}>
+        <Table.ScrollContainer minWidth={0} type="native" pos="relative">
+          <Table className="data-table" aria-label={label} highlightOnHover verticalSpacing={6}>
             <Table.Thead>
               <Table.Tr>
                 {bulk && (
@@ -190,10 +190,12 @@ export function DataTable<T>({
                       </Table.Td>
                     )}
                     {columns.map(({ title, value, cell = value }) => (
-                      <Table.Td key={title}>{cell(row)}</Table.Td>
+                      <Table.Td key={title} data-title={title}>
+                        <div>{cell(row)}</div>
+                      </Table.Td>
                     ))}
                     {actions && (
-                      <Table.Td>
+                      <Table.Td className="actions">
                         <ActionMenu subject={key} actions={() => actions(row)} />
                       </Table.Td>
                     )}

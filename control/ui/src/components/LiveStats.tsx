@@ -1,12 +1,19 @@
-// Charts of a volume's I/O during the last minute. This module is loaded on demand, because it includes the chart library.
+// Charts of the I/O of a volume, a node or the cluster during the last minute. LiveSection loads this module on demand.
 import "uplot/dist/uPlot.min.css";
 import { Group, SimpleGrid, Stack, Text, useComputedColorScheme } from "@mantine/core";
 import { useDocumentVisibility, useElementSize } from "@mantine/hooks";
 import { useEffect, useRef, useState } from "react";
 import uPlot from "uplot";
 import { jsonLines, messageOf, request, sleep } from "../api/http";
-import { bytes, count, latency } from "../model/format";
-import { Note, Notice } from "./widgets";
+import { bytes, count, latency, plural } from "../model/format";
+import { type Column, DataTable } from "./DataTable";
+import { Note, Notice, PageLink } from "./widgets";
+
+/** Selects one volume, or the volumes that one node serves. The default is all volumes. */
+export interface Scope {
+  volume?: string;
+  node?: string;
+}
 
 interface Rate {
   perSecond: number;
@@ -15,11 +22,20 @@ interface Rate {
   p99Ns: number | null;
   p999Ns: number | null;
 }
+interface VolumeRates {
+  name: string;
+  node: string;
+  read: Rate;
+  write: Rate;
+}
 interface Sample {
   at: number;
   read: Rate;
   write: Rate;
   errors: number;
+  busiest: VolumeRates[];
+  /** The nodes that are missing from the rates, each with the reason. */
+  skipped: string[];
 }
 interface Metric {
   title: string;
@@ -58,7 +74,28 @@ const METRICS: Metric[] = [
   percentiles("Write latency", "write"),
 ];
 
-function useSamples(volume: string) {
+const iops = ({ read, write }: VolumeRates) => read.perSecond + write.perSecond;
+const throughput = ({ read, write }: VolumeRates) => read.bytesPerSecond + write.bytesPerSecond;
+const p99Column = (title: string, side: "read" | "write"): Column<VolumeRates> => ({
+  title,
+  value: (row) => row[side].p99Ns ?? 0,
+  cell: ({ [side]: { p99Ns } }) => (p99Ns === null ? "–" : latency(p99Ns)),
+});
+const BUSIEST_COLUMNS: Column<VolumeRates>[] = [
+  {
+    title: "Busiest volumes",
+    // The initial order is by load.
+    value: iops,
+    cell: ({ name }) => <PageLink href={`/volumes/${name}`}>{name}</PageLink>,
+  },
+  { title: "Node", value: ({ node }) => node },
+  { title: "IOPS", value: iops, cell: (row) => count(iops(row)) },
+  { title: "Throughput", value: throughput, cell: (row) => `${bytes(throughput(row))}/s` },
+  p99Column("Read p99", "read"),
+  p99Column("Write p99", "write"),
+];
+
+function useSamples(path: string) {
   const [samples, setSamples] = useState<Sample[]>([]);
   const [error, setError] = useState("");
   // A hidden tab releases its connection, because all tabs share the browser's limit.
@@ -72,7 +109,7 @@ function useSamples(volume: string) {
       for (; !signal.aborted; await sleep(1000)) {
         try {
           for await (const line of jsonLines<Sample | { error: string }>(
-            await request("GET", `/ui/stats/${volume}`, undefined, signal),
+            await request("GET", path, undefined, signal),
           )) {
             setError("error" in line ? line.error : "");
             if (!("error" in line))
@@ -84,7 +121,7 @@ function useSamples(volume: string) {
       }
     })();
     return () => controller.abort();
-  }, [volume, visibility]);
+  }, [path, visibility]);
   return { samples, error };
 }
 
@@ -160,12 +197,17 @@ function Chart({ metric, samples }: { metric: Metric; samples: Sample[] }) {
   );
 }
 
-export default function LiveStats({ volume }: { volume: string }) {
-  const { samples, error } = useSamples(volume);
+export default function LiveStats({ volume, node }: Scope) {
+  const { samples, error } = useSamples(volume ? `/ui/stats/${volume}` : node ? `/ui/stats?node=${node}` : "/ui/stats");
+  const { busiest = [], skipped = [] } = samples.at(-1) ?? {};
+  const active = busiest.filter(iops);
   return (
     <Stack gap="xs">
-      {error && <Notice tone="warn" text={`The statistics of volume ${volume} are unavailable: ${error}`} />}
-      {samples.some(({ errors }) => errors > 0) && (
+      {error && <Notice tone="warn" text={`The statistics are unavailable: ${error}`} />}
+      {skipped.length > 0 && (
+        <Notice tone="warn" text={`The statistics omit ${plural(skipped.length, "node")}. ${skipped[0]}`} />
+      )}
+      {volume && samples.some(({ errors }) => errors > 0) && (
         <Notice text="The engine reports I/O errors. Check the events of the volume." />
       )}
       <SimpleGrid cols={{ base: 1, sm: 2, lg: 4 }}>
@@ -173,6 +215,16 @@ export default function LiveStats({ volume }: { volume: string }) {
           <Chart key={metric.title} metric={metric} samples={samples} />
         ))}
       </SimpleGrid>
+      {!volume && active.length > 0 && (
+        <DataTable
+          label="busiest volumes"
+          listing={{ items: active }}
+          columns={BUSIEST_COLUMNS}
+          rowKey={({ name }) => name}
+          descending
+          empty=""
+        />
+      )}
     </Stack>
   );
 }

@@ -3,16 +3,17 @@ import { Text } from "@mantine/core";
 import { snapshotActions } from "../actions/volume";
 import type { Snapshot, Volume } from "../api/types";
 import { bytes } from "../model/format";
+import { givenName } from "../model/names";
 import { condition, nameOf, obstacle, reasonOf } from "../model/objects";
 import { type TreeRow, snapshotTree } from "../model/volume";
 import { ActionMenu } from "./actions";
-import { Note, Status, Time } from "./widgets";
+import { Note, Prose, Status, Time } from "./widgets";
 
 const LANE_WIDTH = 18;
 const x = (lane: number) => (lane + 0.5) * LANE_WIDTH;
 
 const Graph = ({ snapshot, lane, from, hasChildren }: TreeRow) => (
-  <svg width={(lane + 1) * LANE_WIDTH} height={44} aria-hidden>
+  <svg width={(lane + 1) * LANE_WIDTH} aria-hidden>
     {Array.from({ length: lane }, (_, passing) => (
       <line key={passing} x1={x(passing)} x2={x(passing)} y2="100%" />
     ))}
@@ -27,14 +28,20 @@ function Entry({ volume, snapshot }: { volume: Volume; snapshot: Snapshot }) {
   const state = metadata.deletionTimestamp ? "deleting" : !status?.ready && reasonOf(status, "Ready");
   return (
     <>
-      <div style={{ flex: 1 }}>
-        {metadata.name} {state && <Status value={state} />}
-        <Note>{condition(status, "DeletionBlocked")?.message || obstacle(status, "Ready") || spec.description}</Note>
+      <div className="entry">
+        <div>
+          {givenName(snapshot)} {state && <Status value={state} />}
+          <Note>
+            <Prose
+              text={condition(status, "DeletionBlocked")?.message || obstacle(status, "Ready") || spec.description}
+            />
+          </Note>
+        </div>
+        <Note>
+          <span className="nowrap">{bytes(status?.allocatedBytes)}</span> · <Time value={status?.createdAt} />
+        </Note>
       </div>
-      <Note>
-        <span className="nowrap">{bytes(status?.allocatedBytes)}</span> · <Time value={status?.createdAt} />
-      </Note>
-      <ActionMenu subject={metadata.name} actions={() => snapshotActions(volume, snapshot)} />
+      <ActionMenu subject={givenName(snapshot)} actions={() => snapshotActions(volume, snapshot)} />
     </>
   );
 }
@@ -44,7 +51,7 @@ const retainedNote = (size: number) => `Deleted snapshots still hold ${bytes(siz
 export const SnapshotTree = ({ volume, snapshots }: { volume: Volume; snapshots: Snapshot[] }) => (
   <ul className="tree" tabIndex={0} aria-label="Snapshot tree">
     {snapshotTree(volume, snapshots).map((row) => (
-      <li key={row.snapshot ? nameOf(row.snapshot) : ""}>
+      <li key={row.snapshot ? nameOf(row.snapshot) : ""} style={{ paddingLeft: (row.lane + 1.5) * LANE_WIDTH }}>
         <Graph {...row} />
         {row.snapshot ? (
           <Entry volume={volume} snapshot={row.snapshot} />

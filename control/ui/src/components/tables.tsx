@@ -4,6 +4,7 @@ import { restoreToNewVolume } from "../actions/volume";
 import { useObjects } from "../api/store";
 import type { Backup, Event } from "../api/types";
 import { bytes } from "../model/format";
+import { givenName } from "../model/names";
 import { lastSeen, nameOf, obstacle, volumeOfEvent } from "../model/objects";
 import { type Column, DataTable, statusColumn, timeColumn } from "./DataTable";
 import { PageLink, Prose, Status } from "./widgets";
@@ -64,7 +65,7 @@ export const backupState = ({ metadata, status }: Pick<Backup, "metadata"> & { s
 
 const BACKUP_COLUMNS: Column<Backup>[] = [
   timeColumn("Taken", ({ metadata, status }) => status?.snapshotCreatedAt ?? metadata.creationTimestamp),
-  { title: "Name", value: nameOf },
+  { title: "Name", value: givenName },
   { title: "Volume", value: ({ spec }) => spec.volume },
   { title: "Target", value: ({ spec }) => spec.backupTarget },
   {

@@ -105,7 +105,7 @@ export const PageLink = ({ href, children }: PropsWithChildren<{ href: string }>
 );
 
 export const Meter = ({ label, part, total }: { label: string; part: number; total: number }) => (
-  <Stack gap={3} miw={130}>
+  <Stack gap={3} miw={{ sm: 130 }}>
     <Note>
       {bytes(part)} of {bytes(total)}
     </Note>
@@ -125,7 +125,7 @@ export const Command = ({ text }: { text: string }) => (
     </pre>
     <CopyButton value={text}>
       {({ copied, copy }) => (
-        <Button variant="default" size="xs" h={36} onClick={copy}>
+        <Button variant="default" size="xs" h={36} flex="none" onClick={copy}>
           {copied ? "Copied" : "Copy"}
         </Button>
       )}
@@ -141,7 +141,7 @@ export const Facts = ({ facts }: { facts: Record<string, ReactNode> }) => (
         !!value && (
           <Fragment key={term}>
             <dt>{term}</dt>
-            <dd>{value}</dd>
+            <dd>{typeof value === "string" ? <Prose text={value} /> : value}</dd>
           </Fragment>
         ),
     )}
@@ -159,7 +159,7 @@ export function Page({ title, status, controls, children }: Framed & { status?: 
           {title}
         </Title>
         {status}
-        <Group gap="xs" ml="auto">
+        <Group gap="xs" ml={{ sm: "auto" }}>
           {controls}
         </Group>
       </Group>

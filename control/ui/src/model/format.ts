@@ -17,12 +17,20 @@ export function parseSize(size: string | number) {
   return Number(match[1]) * 1024 ** (match[2] ? "kmgt".indexOf(match[2].toLowerCase()) + 1 : 0);
 }
 
+const SECONDS = { d: 86400, h: 3600, m: 60, s: 1 };
+
+/** Formats a duration in the largest unit that divides it. */
+export function duration(seconds: number) {
+  const [unit, size] = Object.entries(SECONDS).find(([, size]) => seconds % size === 0)!;
+  return `${seconds / size}${unit}`;
+}
+
 export function parseSeconds(text: string) {
   if (text === "0") return 0;
   const match = /^(\d+)([smhd])$/.exec(text);
   if (!match)
     throw new Error(`"${text}" is not a duration. Enter a whole number with a unit, such as 90m, 12h or 30d.`);
-  return Number(match[1]) * { s: 1, m: 60, h: 3600, d: 86400 }[match[2]]!;
+  return Number(match[1]) * SECONDS[match[2] as keyof typeof SECONDS];
 }
 
 export const parseList = (text = "") => [...new Set(text.split(/[\s,]+/).filter(Boolean))];

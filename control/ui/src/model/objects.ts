@@ -20,6 +20,8 @@ export const obstacle = (status: WithConditions, type: string) =>
 export interface Disk {
   node: string;
   name: string;
+  /** The status is stale while the node is down. */
+  isNodeDown: boolean;
   spec?: DiskSpec;
   status?: DiskStatus;
 }
@@ -29,6 +31,7 @@ export function disksOf({ metadata, spec, status }: Node): Disk[] {
   return names.map((name) => ({
     node: metadata.name,
     name,
+    isNodeDown: !isTrue(status, "Ready"),
     spec: spec.disks?.[name],
     status: status?.diskStatus?.[name],
   }));

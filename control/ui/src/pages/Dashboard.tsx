@@ -1,13 +1,13 @@
-// The dashboard with health, capacity, problems and recent events, and the page of all events.
+// The dashboard with health, capacity, problems, I/O and recent events, and the page of all events.
 import { Group, Paper, Progress, SimpleGrid, Stack, Text } from "@mantine/core";
-import { useMemo } from "react";
+import { useReport } from "../api/status";
 import { type Listing, useObjects } from "../api/store";
-import { type Column, DataTable, statusColumn } from "../components/DataTable";
+import { Findings } from "../components/Findings";
+import { LiveSection } from "../components/LiveSection";
 import { EventTable } from "../components/tables";
-import { Note, Page, PageLink, Prose, Section, Status, toneOf } from "../components/widgets";
+import { Note, Page, PageLink, Section, Status, toneOf } from "../components/widgets";
 import { bytes, count } from "../model/format";
 import { capacity, disksOf, isTrue } from "../model/objects";
-import { type Problem, nodeProblems, targetProblems, volumeProblems } from "../model/problems";
 import { robustnessOf } from "../model/volume";
 
 const COLORS: Record<string, string> = { good: "green.7", warn: "yellow.6", bad: "red.7", neutral: "gray.5" };
@@ -23,7 +23,7 @@ interface TileProps {
 const Tile = ({ title, listing, value, parts, note }: TileProps) => (
   <Section title={title}>
     <Stack gap={8}>
-      <Text fz={28} fw={600} lh={1.1}>
+      <Text fz={{ base: 22, sm: 28 }} fw={600} lh={1.1}>
         {listing.error || (listing.loading && !listing.items.length) ? "–" : value}
       </Text>
       <Progress.Root>
@@ -51,45 +51,17 @@ function tally(states: string[], order: string[]) {
   };
 }
 
-const PROBLEM_COLUMNS: Column<Problem>[] = [
-  statusColumn("Severity", ({ severity }) => severity),
-  {
-    title: "Object",
-    value: ({ object }) => object,
-    cell: ({ object, href }) => (
-      <span className="nowrap">
-        <PageLink href={href}>{object}</PageLink>
-      </span>
-    ),
-  },
-  { title: "Problem", value: ({ cause }) => cause, cell: ({ cause }) => <Prose text={cause} /> },
-  { title: "Remedy", value: ({ remedy }) => remedy, cell: ({ remedy }) => <Prose text={remedy} /> },
-];
-
 export function Dashboard() {
-  const [volumes, nodes, targets] = [useObjects("Volume"), useObjects("Node"), useObjects("BackupTarget")];
-  const items = useMemo(
-    () => [
-      ...nodes.items.flatMap(nodeProblems),
-      ...targets.items.flatMap(targetProblems),
-      ...volumes.items.flatMap(volumeProblems),
-    ],
-    [volumes, nodes, targets],
-  );
-  const problems = {
-    items,
-    loading: volumes.loading || nodes.loading || targets.loading,
-    error: volumes.error ?? nodes.error ?? targets.error,
-  };
-  const worst = (items.find(({ severity }) => severity === "critical") ?? items[0])?.severity;
+  const volumes = useObjects("Volume");
+  const nodes = useObjects("Node");
+  const { report, error } = useReport();
+  const notChecked = report?.notChecked?.join(", ");
+  const health = report?.health === "ok" ? !notChecked && "healthy" : report?.health;
   const disks = nodes.items.flatMap(disksOf);
   const { total, used, free, scheduled } = capacity(disks);
   return (
-    <Page
-      title="Dashboard"
-      status={<Status value={worst ?? (problems.loading || problems.error ? "unknown" : "healthy")} />}
-    >
-      <SimpleGrid cols={{ base: 1, xs: 2, lg: 4 }}>
+    <Page title="Dashboard" status={<Status value={health || "unknown"} />}>
+      <SimpleGrid cols={{ base: 2, lg: 4 }}>
         <Tile
           title="Volumes"
           listing={volumes}
@@ -119,15 +91,17 @@ export function Dashboard() {
         />
       </SimpleGrid>
       <Section title="Problems">
-        <DataTable
-          label="problems"
-          listing={problems}
-          columns={PROBLEM_COLUMNS}
-          rowKey={({ object, cause }) => object + cause}
-          pageSize={6}
-          empty="No volume, node, disk or backup target reports a problem."
-        />
+        <Stack gap="xs">
+          <Findings findings={report?.findings} error={error} />
+          {!error && !report?.findings.length && (
+            <Text size="sm" c="dimmed" ta="center" py="md">
+              {report ? "No problem was found." : "Loading problems…"}
+            </Text>
+          )}
+          {notChecked && <Note>These kinds were not checked, because you may not list them: {notChecked}.</Note>}
+        </Stack>
       </Section>
+      <LiveSection title="Cluster I/O" />
       <Section
         title="Recent events"
         controls={

@@ -6,6 +6,7 @@ import type { RecurringJob } from "../api/types";
 import { ActionButton } from "../components/actions";
 import { type Column, DataTable, statusColumn, timeColumn } from "../components/DataTable";
 import { Page } from "../components/widgets";
+import { duration } from "../model/format";
 import { nameOf, obstacle, reasonOf } from "../model/objects";
 
 const COLUMNS: Column<RecurringJob>[] = [
@@ -21,7 +22,12 @@ const COLUMNS: Column<RecurringJob>[] = [
     ),
   },
   { title: "Groups", value: ({ spec }) => spec.groups?.join(", ") },
-  { title: "Kept", value: ({ spec }) => spec.retain || undefined },
+  {
+    title: "Kept",
+    value: ({ spec }) => spec.retain,
+    cell: ({ spec }) =>
+      [spec.retain, spec.retainSeconds && `for ${duration(spec.retainSeconds)}`].filter(Boolean).join(", "),
+  },
   statusColumn(
     "State",
     ({ status }) => reasonOf(status, "Scheduled"),

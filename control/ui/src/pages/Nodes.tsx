@@ -1,9 +1,9 @@
 // Nodes, their disks, and the orphaned replicas on those disks.
 import { diskActions, nodeActions, orphanActions } from "../actions/node";
-import { useObjects } from "../api/store";
+import { type Listing, useObjects } from "../api/store";
 import type { Node, Orphan } from "../api/types";
 import { type Column, DataTable, statusColumn } from "../components/DataTable";
-import { Meter, Note, Page, Prose, Section } from "../components/widgets";
+import { Meter, Note, Page, PageLink, Prose, Section } from "../components/widgets";
 import { bytes } from "../model/format";
 import {
   type Disk,
@@ -17,19 +17,25 @@ import {
   replicaCount,
 } from "../model/objects";
 
+/** The number of nodes up to which the tables have no search field. */
+const UNSEARCHABLE_MAX = 10;
+
 function sharedColumns<T extends Node | Disk>(disks: (row: T) => Disk[]): Column<T>[] {
   const meter = (title: string, part: "used" | "scheduled"): Column<T> => ({
     title,
     value: (row) => capacity(disks(row))[part],
     cell: (row) => <Meter label={title} part={capacity(disks(row))[part]} total={capacity(disks(row)).total} />,
   });
+  const isStale = (row: T) => "isNodeDown" in row && row.isNodeDown;
+  const stateOf = ({ status }: T) =>
+    !isTrue(status, "Ready") ? "not ready" : isTrue(status, "LowSpace") ? "low space" : "ready";
   return [
     statusColumn(
       "State",
-      ({ status }) => (!isTrue(status, "Ready") ? "not ready" : isTrue(status, "LowSpace") ? "low space" : "ready"),
-      ({ status }) => obstacle(status, "Ready"),
+      (row) => (isStale(row) ? "unavailable" : stateOf(row)),
+      (row) => (isStale(row) ? "the node is down" : obstacle(row.status, "Ready")),
     ),
-    statusColumn("Scheduling", ({ status }) => reasonOf(status, "Schedulable")),
+    statusColumn("Scheduling", (row) => (isStale(row) ? "unknown" : reasonOf(row.status, "Schedulable"))),
     meter("Used", "used"),
     meter("Scheduled", "scheduled"),
     { title: "Replicas", value: (row) => disks(row).reduce((sum, disk) => sum + replicaCount(disk), 0) },
@@ -43,7 +49,7 @@ const NODE_COLUMNS: Column<Node>[] = [
     value: nameOf,
     cell: (node) => (
       <>
-        {nameOf(node)}
+        <PageLink href={`/nodes/${nameOf(node)}`}>{nameOf(node)}</PageLink>
         <Note>{node.status?.agentAddress}</Note>
       </>
     ),
@@ -80,9 +86,20 @@ const ORPHAN_COLUMNS: Column<Orphan>[] = [
   { title: "Reason for keeping it", value: retention, cell: (orphan) => <Prose text={retention(orphan)} /> },
 ];
 
+export const DiskTable = ({ nodes }: { nodes: Listing<Node> }) => (
+  <DataTable
+    label="disks"
+    listing={{ ...nodes, items: nodes.items.flatMap(disksOf) }}
+    columns={DISK_COLUMNS}
+    rowKey={diskName}
+    actions={diskActions}
+    searchable={nodes.items.length > UNSEARCHABLE_MAX}
+    empty="There are no disks. Use the action Add disk of a node."
+  />
+);
+
 export function Nodes() {
   const [nodes, orphans] = [useObjects("Node"), useObjects("Orphan")];
-  const searchable = nodes.items.length > 10;
   return (
     <Page title="Nodes and disks">
       <Section title="Nodes">
@@ -92,21 +109,13 @@ export function Nodes() {
           columns={NODE_COLUMNS}
           rowKey={nameOf}
           actions={nodeActions}
-          searchable={searchable}
+          searchable={nodes.items.length > UNSEARCHABLE_MAX}
           pageSize={10}
           empty="There are no nodes. A node appears when its manager starts."
         />
       </Section>
       <Section title="Disks">
-        <DataTable
-          label="disks"
-          listing={{ ...nodes, items: nodes.items.flatMap(disksOf) }}
-          columns={DISK_COLUMNS}
-          rowKey={diskName}
-          actions={diskActions}
-          searchable={searchable}
-          empty="There are no disks. Add one from the menu of a node."
-        />
+        <DiskTable nodes={nodes} />
       </Section>
       <Section title="Orphans">
         <DataTable

@@ -1,20 +1,19 @@
 // One volume: its problems, data path, live I/O, details, snapshots, backups and events.
 import { SimpleGrid } from "@mantine/core";
-import { Suspense, lazy } from "react";
 import { volumeActions } from "../actions/volume";
+import { useReport } from "../api/status";
 import { useObject, useObjects } from "../api/store";
 import type { Volume } from "../api/types";
 import { ActionButton, ActionMenu } from "../components/actions";
+import { Findings } from "../components/Findings";
+import { LiveSection } from "../components/LiveSection";
 import { SnapshotTree } from "../components/SnapshotTree";
 import { BackupTable, EventTable } from "../components/tables";
 import { Topology } from "../components/Topology";
 import { Facts, Notice, Page, Section, Status } from "../components/widgets";
 import { bytes, sentence } from "../model/format";
-import { nameOf, obstacle, volumeOfEvent } from "../model/objects";
-import { volumeProblems } from "../model/problems";
+import { condition, nameOf, obstacle, volumeOfEvent } from "../model/objects";
 import { GROUP_LABEL, JOB_LABEL, assigned, connectedHosts, robustnessOf, sizeOf, stateOf } from "../model/volume";
-
-const LiveStats = lazy(() => import("../components/LiveStats"));
 
 /** The number of actions that have their own button. The others are in the menu. */
 const BUTTONS = 4;
@@ -43,6 +42,15 @@ function facts(volume: Volume) {
     "Source snapshot": spec.source?.snapshot,
     "Backing image": spec.backingImage,
     "Restored backup": status?.restore?.restoredBackup,
+    "Restore error": status?.restore?.error,
+    "Backup error": status?.lastBackup?.error,
+    Scheduling: obstacle(status, "Scheduled"),
+    Rebuild: condition(status, "Rebuilding")?.message,
+    "Recovery hold": condition(status, "RecoveryHold")?.message,
+    Integrity: obstacle(status, "Intact"),
+    Access: obstacle(status, "Accessible"),
+    Expansion: obstacle(status, "Expanded"),
+    Deletion: condition(status, "DeletionBlocked")?.message,
     Flattening: obstacle(status, "Flattened"),
     "Slow replica": status?.conditions?.find(({ type }) => type === "SlowReplica")?.message,
     "Replica removal": status?.conditions?.find(({ type }) => type === "ReplicaRemovalPending")?.message,
@@ -60,6 +68,7 @@ export function VolumeDetail({ name }: { name: string }) {
     error,
   } = useObject("Volume", name);
   const allSnapshots = useObjects("Snapshot");
+  const problems = useReport(name);
   const failure = error && <Notice text={`Volume ${name} cannot be loaded: ${error}`} />;
   if (!volume)
     return (
@@ -93,19 +102,11 @@ export function VolumeDetail({ name }: { name: string }) {
     >
       {failure}
       {waiting && <Notice tone="busy" text={sentence(waiting)} />}
-      {volumeProblems(volume).map(({ severity, cause, remedy }) => (
-        <Notice key={cause} tone={severity === "critical" ? "bad" : "warn"} text={`${cause} ${remedy}`} />
-      ))}
+      <Findings findings={problems.report?.findings} error={problems.error} />
       <Section title="Data path">
         <Topology volume={volume} />
       </Section>
-      {state === "attached" && (
-        <Section title="Live I/O">
-          <Suspense fallback="Loading…">
-            <LiveStats volume={name} />
-          </Suspense>
-        </Section>
-      )}
+      {state === "attached" && <LiveSection volume={name} />}
       <SimpleGrid cols={{ base: 1, lg: 2 }}>
         <Section title="Details">
           <Facts facts={facts(volume)} />

@@ -16,7 +16,7 @@ import { robustnessOf, sizeOf, stateOf } from "../model/volume";
 
 const inSync = ({ status }: Volume) => status?.config?.inSync.length ?? 0;
 
-const COLUMNS: Column<Volume>[] = [
+export const VOLUME_COLUMNS: Column<Volume>[] = [
   {
     title: "Name",
     value: nameOf,
@@ -27,7 +27,12 @@ const COLUMNS: Column<Volume>[] = [
   { title: "Size", value: sizeOf, cell: (volume) => bytes(sizeOf(volume)) },
   { title: "Used", value: ({ status }) => status?.usedBytes ?? 0, cell: ({ status }) => bytes(status?.usedBytes) },
   { title: "In sync", value: inSync, cell: (volume) => `${inSync(volume)}/${volume.spec.numberOfReplicas}` },
-  { title: "Node", value: ({ status }) => status?.currentNodeID },
+  {
+    title: "Node",
+    value: ({ status }) => status?.currentNodeID,
+    cell: ({ status }) =>
+      status?.currentNodeID && <PageLink href={`/nodes/${status.currentNodeID}`}>{status.currentNodeID}</PageLink>,
+  },
   { title: "PVC", value: ({ status }) => status?.kubernetes?.persistentVolumeClaim },
   timeColumn("Last backup", ({ status }) => status?.lastBackup?.at),
 ];
@@ -88,7 +93,7 @@ export function Volumes() {
         <DataTable
           label="volumes"
           listing={{ ...volumes, items }}
-          columns={COLUMNS}
+          columns={VOLUME_COLUMNS}
           rowKey={nameOf}
           searchable
           actions={volumeActions}
