@@ -62,7 +62,7 @@ images-spdk: build ui spdk ## Build the container image addax-spdk from SPDK_DIR
 deb-spdk: deb spdk ## Build the Debian packages addax and, from SPDK_DIR, addax-spdk into target/debian
 	deploy/debian/package-spdk.sh $(OPTIMIZED) $(TARGET)/debian "$(SPDK_DIR)"
 
-generated: programs ## Regenerate deploy/manifests.yaml and docs/reference
+generated: programs ## Regenerate docs/reference and the generated parts of deploy/
 	ADDAX_RECORD=1 $(CARGO) test --workspace --test release generated::
 
 # The demo optimizes only the data plane and the load generator. Everything else is the debug build, which `make test` reuses.

@@ -6,14 +6,15 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: addax
+  name: "addax"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/part-of: addax } }
   policyTypes: [Ingress, Egress]
   egress:
     - ports: [{ port: 443 }, { port: 6443 }, { port: 8443 }, ]
+    - ports: [{ port: 53, protocol: UDP }, { port: 53, protocol: TCP }, { port: 5353, protocol: UDP }, { port: 5353, protocol: TCP }, ]
     - ports: [{ port: 7452 }]
       to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } } }]
 ---
@@ -21,9 +22,9 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: addax-manager
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   policyTypes: [Ingress, Egress]
@@ -34,9 +35,9 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: addax-cluster-controller
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
   policyTypes: [Ingress, Egress]
@@ -49,83 +50,87 @@ spec:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: addax-agent
+  name: "addax-agent"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: addax-cluster-controller
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: addax-csi-controller
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/csi-node.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: addax-csi-node
+  name: "addax-csi-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/manager.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: addax-manager
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/cluster-controller.yaml
 # The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
 kind: Secret
 metadata:
-  name: addax-node
+  name: "addax-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/cluster-controller.yaml
 # The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
 kind: Secret
 metadata:
-  name: addax-webhook
+  name: "addax-webhook"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/cluster-controller.yaml
 # The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: addax-ca
+  name: "addax-ca"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 ---
 # Source: addax/templates/classes.yaml
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
-  name: addax
-  annotations: { storageclass.kubernetes.io/is-default-class: "false" }
+  name: "addax"
+  labels: {"app.kubernetes.io/part-of":"addax"}
+  annotations: {"storageclass.kubernetes.io/is-default-class":"false"}
 provisioner: csi.addax.io
 allowVolumeExpansion: true
 reclaimPolicy: Delete
+volumeBindingMode: Immediate
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-cluster-controller }
+metadata:
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
@@ -147,7 +152,9 @@ rules:
 # Permissions of the sidecars. Only kubelets read Secrets in other namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-csi-controller }
+metadata:
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 rules:
   - { apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update] }
@@ -167,28 +174,36 @@ rules:
 # Source: addax/templates/manager.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-manager }
+metadata:
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: { name: addax-cluster-controller }
+metadata:
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-cluster-controller }
 subjects: [{ kind: ServiceAccount, name: addax-cluster-controller, namespace: addax-system }]
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: { name: addax-csi-controller }
+metadata:
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-csi-controller }
 subjects: [{ kind: ServiceAccount, name: addax-csi-controller, namespace: addax-system }]
 ---
 # Source: addax/templates/manager.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: { name: addax-manager }
+metadata:
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-manager }
 subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system }]
 ---
@@ -196,9 +211,9 @@ subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system 
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: addax-agent
+  name: "addax-agent"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
@@ -214,9 +229,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: addax-cluster-controller
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 rules:
   # Host keys have arbitrary names. Some API servers require the right to delete an object in order to change its owner.
   - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, update, patch, delete] }
@@ -244,9 +259,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: addax-csi-controller
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 rules:
   - { apiGroups: [addax.io], resources: [snapshots, volumes], verbs: [get, list, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [get, list, patch] }
@@ -261,6 +276,10 @@ rules:
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [get, create, patch] }
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
+  # The provisioner publishes capacity. It follows the owners of its pod to the Deployment, which then owns these objects.
+  - { apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [list, watch, create, update, delete] }
+  - { apiGroups: [""], resources: [pods], verbs: [get] }
+  - { apiGroups: [apps], resources: [replicasets], verbs: [get] }
   # Leader election of the sidecars.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
@@ -268,9 +287,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: addax-csi-node
+  name: "addax-csi-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
@@ -284,9 +303,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: addax-manager
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 rules:
   - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes","backingimages","engineimages","recurringjobs","supportbundles"], verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes"], verbs: [create] }
@@ -303,9 +322,9 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: addax-agent
+  name: "addax-agent"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-agent }
 subjects: [{ kind: ServiceAccount, name: addax-agent, namespace: addax-system }]
 ---
@@ -313,9 +332,9 @@ subjects: [{ kind: ServiceAccount, name: addax-agent, namespace: addax-system }]
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: addax-cluster-controller
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-cluster-controller }
 subjects: [{ kind: ServiceAccount, name: addax-cluster-controller, namespace: addax-system }]
 ---
@@ -323,9 +342,9 @@ subjects: [{ kind: ServiceAccount, name: addax-cluster-controller, namespace: ad
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: addax-csi-controller
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-csi-controller }
 subjects: [{ kind: ServiceAccount, name: addax-csi-controller, namespace: addax-system }]
 ---
@@ -333,9 +352,9 @@ subjects: [{ kind: ServiceAccount, name: addax-csi-controller, namespace: addax-
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: addax-csi-node
+  name: "addax-csi-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-csi-node }
 subjects: [{ kind: ServiceAccount, name: addax-csi-node, namespace: addax-system }]
 ---
@@ -343,30 +362,35 @@ subjects: [{ kind: ServiceAccount, name: addax-csi-node, namespace: addax-system
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: addax-manager
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-manager }
 subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system }]
 ---
 # Source: addax/templates/cluster-controller.yaml
-# The cluster controller serves these webhooks and keeps their `caBundle` up to date.
-# They are optional. If they are unavailable or deleted, the API server admits every object that the schemas allow.
 apiVersion: v1
 kind: Service
-metadata: { name: addax-webhook, namespace: addax-system }
 spec:
-  selector: { app.kubernetes.io/name: addax-cluster-controller }
-  ports: [{ name: https, port: 443, targetPort: 9443 }]
+  ports:
+  - name: https
+    port: 443
+    targetPort: 9443
+  selector:
+    app.kubernetes.io/name: addax-cluster-controller
+metadata:
+  name: "addax-webhook"
+  labels: {"app.kubernetes.io/part-of":"addax"}
+  namespace: addax-system
 ---
 # Source: addax/templates/monitoring.yaml
 # The Service is headless, because each manager reports on different objects and all must be scraped.
 apiVersion: v1
 kind: Service
 metadata:
-  name: addax-metrics
+  name: "addax-metrics"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   clusterIP: None
   selector: { app.kubernetes.io/name: addax-manager }
@@ -376,16 +400,16 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: addax-agent
+  name: "addax-agent"
+  labels: {"app.kubernetes.io/part-of":"addax"}
+  annotations: {"addax.io/rollout":"automatic"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
-  # The cluster controller deletes outdated pods, because a rolling update would not wait for volumes.
-  annotations: { addax.io/rollout: automatic }
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-agent } }
   updateStrategy: { type: OnDelete }
   template:
-    metadata: { labels: { app.kubernetes.io/name: addax-agent, app.kubernetes.io/part-of: addax } }
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-agent","app.kubernetes.io/part-of":"addax"}
     spec:
       serviceAccountName: addax-agent
       nodeSelector: {"kubernetes.io/os":"linux"}
@@ -441,13 +465,14 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: addax-csi-node
+  name: "addax-csi-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-csi-node } }
   template:
-    metadata: { labels: { app.kubernetes.io/name: addax-csi-node, app.kubernetes.io/part-of: addax } }
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-csi-node","app.kubernetes.io/part-of":"addax"}
     spec:
       serviceAccountName: addax-csi-node
       nodeSelector: {"kubernetes.io/os":"linux"}
@@ -543,20 +568,21 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: addax-manager
+  name: "addax-manager"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   template:
-    metadata: { labels: { app.kubernetes.io/name: addax-manager, app.kubernetes.io/part-of: addax } }
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-manager","app.kubernetes.io/part-of":"addax"}
     spec:
       serviceAccountName: addax-manager
       nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations: [{"operator":"Exists"}]
       priorityClassName: "system-node-critical"
       imagePullSecrets: []
-      securityContext: { fsGroup: 65532 }
+      securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
       containers:
         - name: manager
           image: "localhost/addax:0.1.0"
@@ -570,7 +596,7 @@ spec:
             - --token-file=/etc/addax/token/token
             - --metrics=$(POD_IP):9808
             - --tls-dir=/etc/addax/tls
-            - --disk-size=20GiB
+            - --disk-size=20Gi
           env:
             - { name: ADDAX_LOG, value: "info" }
             - { name: ADDAX_LOG_FORMAT, value: text }
@@ -582,8 +608,6 @@ spec:
           # disk.
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -602,15 +626,16 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: addax-cluster-controller
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
   # An old pod would overwrite the address that the new one has published.
   strategy: { type: Recreate }
   template:
-    metadata: { labels: { app.kubernetes.io/name: addax-cluster-controller, app.kubernetes.io/part-of: addax } }
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-cluster-controller","app.kubernetes.io/part-of":"addax"}
     spec:
       serviceAccountName: addax-cluster-controller
       nodeSelector: {"kubernetes.io/os":"linux"}
@@ -618,6 +643,7 @@ spec:
       affinity: {"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchExpressions":[{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"}]},"weight":100}]}}
       priorityClassName: "system-cluster-critical"
       imagePullSecrets: []
+      securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
       containers:
         - name: cluster-controller
           image: "localhost/addax:0.1.0"
@@ -632,8 +658,6 @@ spec:
           ports: [{ name: credentials, containerPort: 7452 }, { name: webhook, containerPort: 9443 }]
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -645,14 +669,15 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: addax-csi-controller
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 spec:
   replicas: 2
   selector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
   template:
-    metadata: { labels: { app.kubernetes.io/name: addax-csi-controller, app.kubernetes.io/part-of: addax } }
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-csi-controller","app.kubernetes.io/part-of":"addax"}
     spec:
       serviceAccountName: addax-csi-controller
       nodeSelector: {"kubernetes.io/os":"linux"}
@@ -665,6 +690,7 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
+      securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
       # The containers connect only to the API server and to each other. Snapshot metadata also involves agents and
       # backup clients.
       containers:
@@ -680,8 +706,6 @@ spec:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -695,12 +719,13 @@ spec:
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--default-fstype=ext4","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
+          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--default-fstype=ext4","--enable-capacity","--capacity-ownerref-level=2","--capacity-for-immediate-binding","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          env:
+            - { name: NAMESPACE, value: addax-system }
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -713,8 +738,6 @@ spec:
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -727,8 +750,6 @@ spec:
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -741,8 +762,6 @@ spec:
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -755,8 +774,6 @@ spec:
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
@@ -768,83 +785,129 @@ spec:
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
-metadata: { name: addax-webhook }
 webhooks:
-  - name: mutate.addax.io
-    clientConfig:
-      service: { name: addax-webhook, namespace: addax-system, path: /mutate }
-    rules:
-      - apiGroups: [addax.io]
-        apiVersions: [v1alpha1]
-        operations: [CREATE]
-        resources: [nodes, snapshots, volumeattachments, volumes]
-    matchConditions:
-      - name: not-by-a-manager
-        expression: "!has(request.options.fieldManager) || request.options.fieldManager != 'addax-manager'"
-    failurePolicy: Ignore
-    timeoutSeconds: 3
-    sideEffects: None
-    admissionReviewVersions: [v1]
+- admissionReviewVersions:
+  - v1
+  clientConfig:
+    service:
+      name: addax-webhook
+      namespace: addax-system
+      path: /mutate
+  failurePolicy: Ignore
+  matchConditions:
+  - expression: '!has(request.options.fieldManager) || request.options.fieldManager
+      != ''addax-manager'''
+    name: not-by-a-manager
+  name: mutate.addax.io
+  rules:
+  - apiGroups:
+    - addax.io
+    apiVersions:
+    - v1alpha1
+    operations:
+    - CREATE
+    resources:
+    - nodes
+    - snapshots
+    - volumeattachments
+    - volumes
+  sideEffects: None
+  timeoutSeconds: 3
+metadata:
+  name: "addax-webhook"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
-metadata: { name: addax-webhook }
 webhooks:
-  - name: validate.addax.io
-    clientConfig:
-      service: { name: addax-webhook, namespace: addax-system, path: /validate }
-    rules:
-      - apiGroups: [addax.io]
-        apiVersions: [v1alpha1]
-        operations: [CREATE]
-        resources: ["*"]
-      - apiGroups: [addax.io]
-        apiVersions: [v1alpha1]
-        operations: [UPDATE]
-        resources: [nodes, recurringjobs, replicas, volumeattachments, volumes]
-      - apiGroups: [addax.io]
-        apiVersions: [v1alpha1]
-        operations: [DELETE]
-        resources: [engineimages, engines, nodes, replicas, sharemanagers, volumeattachments]
-    matchConditions:
-      # A failover must not wait for the webhook of a lost node.
-      - name: not-an-engine-that-addax-deletes
-        expression: "request.resource.resource != 'engines' || !request.userInfo.username.startsWith('system:serviceaccount:addax-system:')"
-      - name: not-by-a-manager
-        expression: "!has(request.options.fieldManager) || request.options.fieldManager != 'addax-manager'"
-    failurePolicy: Ignore
-    timeoutSeconds: 3
-    sideEffects: None
-    admissionReviewVersions: [v1]
+- admissionReviewVersions:
+  - v1
+  clientConfig:
+    service:
+      name: addax-webhook
+      namespace: addax-system
+      path: /validate
+  failurePolicy: Ignore
+  matchConditions:
+  - expression: request.resource.resource != 'engines' || !request.userInfo.username.startsWith('system:serviceaccount:addax-system:')
+    name: not-an-engine-that-addax-deletes
+  - expression: '!has(request.options.fieldManager) || request.options.fieldManager
+      != ''addax-manager'''
+    name: not-by-a-manager
+  name: validate.addax.io
+  rules:
+  - apiGroups:
+    - addax.io
+    apiVersions:
+    - v1alpha1
+    operations:
+    - CREATE
+    resources:
+    - '*'
+  - apiGroups:
+    - addax.io
+    apiVersions:
+    - v1alpha1
+    operations:
+    - UPDATE
+    resources:
+    - nodes
+    - recurringjobs
+    - replicas
+    - volumeattachments
+    - volumes
+  - apiGroups:
+    - addax.io
+    apiVersions:
+    - v1alpha1
+    operations:
+    - DELETE
+    resources:
+    - engineimages
+    - engines
+    - nodes
+    - replicas
+    - sharemanagers
+    - volumeattachments
+  sideEffects: None
+  timeoutSeconds: 3
+metadata:
+  name: "addax-webhook"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
-metadata: { name: csi.addax.io }
+metadata:
+  name: "csi.addax.io"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec:
   attachRequired: true
   podInfoOnMount: true
   fsGroupPolicy: File
   seLinuxMount: true
+  storageCapacity: true
   volumeLifecycleModes: [Persistent]
 ---
 # Source: addax/templates/cluster-controller.yaml
-# A guard pod, which a drain cannot evict while its node is still needed.
+# A guard pod, which a drain cannot evict while its node is still needed. Pull pods copy its metadata and security contexts.
 apiVersion: v1
 kind: PodTemplate
 metadata:
-  name: addax-guard
+  name: "addax-guard"
+  labels: {"app.kubernetes.io/part-of":"addax"}
   namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
 template:
-  metadata: { labels: { app.kubernetes.io/name: addax-guard, app.kubernetes.io/part-of: addax } }
+  metadata:
+    labels: {"app.kubernetes.io/name":"addax-guard","app.kubernetes.io/part-of":"addax"}
   spec:
     automountServiceAccountToken: false
     terminationGracePeriodSeconds: 0
     tolerations: [{ operator: Exists }]
     priorityClassName: "system-node-critical"
     imagePullSecrets: []
+    securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
     containers:
       - name: guard
         image: registry.k8s.io/pause:3.10.2
@@ -852,8 +915,6 @@ template:
         # The container only sleeps.
         securityContext:
           runAsNonRoot: true
-          runAsUser: 65532
-          runAsGroup: 65532
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: { drop: [ALL] }
@@ -862,7 +923,9 @@ template:
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-node }
+metadata:
+  name: "addax-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec:
   matchConditions:
     - name: node-account
@@ -943,7 +1006,9 @@ spec:
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-cluster-controller }
+metadata:
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec:
   matchConditions:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-cluster-controller'" }
@@ -978,7 +1043,7 @@ spec:
         object.spec.containers.all(container,
           (variables.name.startsWith('addax-guard-') && container.image == 'registry.k8s.io/pause:3.10.2' && !('args' in container) ||
             variables.name.startsWith('addax-pull-') && container.?args.orValue([]) == ['--version'] &&
-            ['node', 'spdk'].exists(name, container.image == 'localhost/addax-' + name + ':0.1.0')) &&
+            container.image in ["localhost/addax-node:0.1.0","localhost/addax-spdk:0.1.0"]) &&
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
           ['command', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
             !(field in container)))
@@ -1035,7 +1100,9 @@ spec:
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-csi-controller }
+metadata:
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec:
   matchConditions:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
@@ -1098,17 +1165,23 @@ spec:
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: { name: addax-node }
+metadata:
+  name: "addax-node"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec: { policyName: addax-node, validationActions: [Deny] }
 ---
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: { name: addax-cluster-controller }
+metadata:
+  name: "addax-cluster-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec: { policyName: addax-cluster-controller, validationActions: [Deny] }
 ---
 # Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: { name: addax-csi-controller }
+metadata:
+  name: "addax-csi-controller"
+  labels: {"app.kubernetes.io/part-of":"addax"}
 spec: { policyName: addax-csi-controller, validationActions: [Deny] }

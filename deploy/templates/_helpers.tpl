@@ -1,22 +1,41 @@
 {{/* Object names are fixed, because components look objects up by name and a cluster has only one Addax installation. */}}
 
-{{/* Metadata of a namespaced object. Takes the object's name. */}}
+{{/* Metadata of a cluster-scoped object. Takes the root context, the name, and optionally a dict of `labels` and `annotations`. */}}
+{{- define "addax.clusterMetadata" -}}
+{{- $values := (first .).Values -}}
+{{- $own := slice . 2 | first | default dict -}}
+name: {{ index . 1 | quote }}
+labels: {{ merge (dict "app.kubernetes.io/part-of" "addax") ($own.labels | default dict) $values.commonLabels | toJson }}
+{{- with merge (dict) ($own.annotations | default dict) $values.commonAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* Metadata of a namespaced object. Takes the same arguments. */}}
 {{- define "addax.metadata" -}}
-name: {{ . }}
+{{ include "addax.clusterMetadata" . }}
 namespace: addax-system
-labels: { app.kubernetes.io/part-of: addax }
 {{- end }}
 
-{{/* Pod labels. Takes the name of the workload. */}}
-{{- define "addax.podLabels" -}}
-{ app.kubernetes.io/name: {{ . }}, app.kubernetes.io/part-of: addax }
+{{/* Labels and annotations of a pod. Takes the root context and the name of the workload. */}}
+{{- define "addax.podMetadata" -}}
+{{- $values := (first .).Values -}}
+labels: {{ merge (dict "app.kubernetes.io/name" (last .) "app.kubernetes.io/part-of" "addax") $values.podLabels | toJson }}
+{{- with $values.podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
 {{- end }}
 
-{{/* Image and pull policy. Takes the root context and the image name. */}}
+{{/* Reference of an Addax image. Takes the root context and the image name. */}}
+{{- define "addax.imageReference" -}}
+{{- $image := (first .).Values.image -}}
+{{ $image.registry }}/{{ last . }}:{{ $image.tag | default (first .).Chart.AppVersion }}{{ with get $image.digests (last .) }}@{{ . }}{{ end }}
+{{- end }}
+
+{{/* Image and pull policy. Takes the same arguments. */}}
 {{- define "addax.image" -}}
-{{- $root := first . -}}
-image: "{{ $root.Values.image.registry }}/{{ last . }}:{{ $root.Values.image.tag | default $root.Chart.AppVersion }}"
-imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+image: {{ include "addax.imageReference" . | quote }}
+imagePullPolicy: {{ (first .).Values.image.pullPolicy }}
 {{- end }}
 
 {{- define "addax.pullSecrets" -}}
@@ -34,12 +53,26 @@ priorityClassName: {{ quote (last .).priorityClassName }}
 {{ include "addax.pullSecrets" (first .) }}
 {{- end }}
 
+{{/* Security context of an unprivileged pod. OpenShift assigns the IDs from the namespace's range, and rejects others. */}}
+{{- define "addax.podSecurityContext" -}}
+{{- $context := .Values.podSecurityContext | default dict }}
+{{- if include "addax.openShift" . }}
+{{- $context = omit $context "runAsUser" "runAsGroup" "fsGroup" }}
+{{- end -}}
+securityContext: {{ toJson $context }}
+{{- end }}
+
+{{/* The RBAC rule that lets a service account run privileged pods on OpenShift. */}}
+{{- define "addax.usePrivileged" -}}
+{{- if include "addax.openShift" . -}}
+- { apiGroups: [security.openshift.io], resources: [securitycontextconstraints], resourceNames: [privileged], verbs: [use] }
+{{- end }}
+{{- end }}
+
 {{/* Security context of an unprivileged container: the "restricted" Pod Security Standard and a read-only root file system. */}}
 {{- define "addax.restricted" -}}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
@@ -55,6 +88,9 @@ securityContext:
 - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
 - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
 - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+{{- range .Values.extraEnv }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* Arguments common to the manager and the agent. */}}
@@ -118,6 +154,10 @@ securityContext:
 {{- if or (eq $choice "true") (and (eq $choice "auto") ((first .).Capabilities.APIVersions.Has (last .))) }}true{{ end -}}
 {{- end }}
 
+{{- define "addax.openShift" -}}
+{{ include "addax.chosen" (list . .Values.openShift "security.openshift.io/v1") }}
+{{- end }}
+
 {{- define "addax.snapshots" -}}
 {{ include "addax.chosen" (list . .Values.csi.snapshots "snapshot.storage.k8s.io/v1") }}
 {{- end }}
@@ -126,7 +166,7 @@ securityContext:
 {{ include "addax.chosen" (list . .Values.csi.groupSnapshots "groupsnapshot.storage.k8s.io/v1") }}
 {{- end }}
 
-{{/* A service account, bound to the Role of the same name. */}}
+{{/* A service account, bound to the Role of the same name. Takes the root context and the name. */}}
 {{- define "addax.account" -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -135,17 +175,17 @@ metadata: {{- include "addax.metadata" . | nindent 2 }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {{- include "addax.metadata" . | nindent 2 }}
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ . }} }
-subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ last . }} }
+subjects: [{ kind: ServiceAccount, name: {{ last . }}, namespace: addax-system }]
 {{- end }}
 
-{{/* Binds a service account to the ClusterRole of the same name. */}}
+{{/* Binds a service account to the ClusterRole of the same name. Takes the same arguments. */}}
 {{- define "addax.clusterBinding" -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: { name: {{ . }} }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ . }} }
-subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
+metadata: {{- include "addax.clusterMetadata" . | nindent 2 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ last . }} }
+subjects: [{ kind: ServiceAccount, name: {{ last . }}, namespace: addax-system }]
 {{- end }}
 
 {{/* A sidecar container. Takes the root context, a key of `sidecars`, and additional arguments. */}}
@@ -158,7 +198,23 @@ subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
   resources: {{ toJson $root.Values.csi.resources }}
 {{- end }}
 
-{{/* Renders a map with string values. `quote` alone would render one million as 1e+06. */}}
+{{/* Renders a scalar as text. `toString` would render one million as 1e+06. */}}
+{{- define "addax.text" -}}
+{{ ternary . (toJson .) (kindIs "string" .) }}
+{{- end }}
+
+{{/* Renders a map with string values. */}}
 {{- define "addax.texts" -}}
-{ {{- range $key, $value := . }} {{ quote $key }}: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }},{{ end }} }
+{ {{- range $key, $value := . }} {{ quote $key }}: {{ include "addax.text" $value | quote }},{{ end }} }
+{{- end }}
+
+{{/* Converts a number of MiB or a quantity to MiB. Takes the value's name, the value, and its minimum and maximum in MiB. */}}
+{{- define "addax.mebibytes" -}}
+{{- $text := include "addax.text" (index . 1) }}
+{{- $unit := get (dict "" 1 "M" 1 "G" 1024 "T" 1048576) (regexFind "[MGT]" $text) }}
+{{- $size := mul (regexFind "^[0-9]+" $text | atoi) $unit }}
+{{- if or (lt $size (index . 2)) (gt $size (last .)) (mod $size 2) }}
+{{- fail (printf "%s: '%s' must be a multiple of 2 MiB from %d to %d MiB" (first .) $text (index . 2) (last .)) }}
+{{- end }}
+{{- $size }}
 {{- end }}

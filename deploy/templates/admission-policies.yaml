@@ -1,7 +1,7 @@
 {{- /* These policies narrow the permissions that RBAC can only grant for a whole kind. docs/design/threat-model.md explains them. */ -}}
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-node }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-node") | nindent 2 }}
 spec:
   matchConditions:
     - name: node-account
@@ -77,7 +77,7 @@ spec:
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-cluster-controller }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-cluster-controller") | nindent 2 }}
 spec:
   matchConditions:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-cluster-controller'" }
@@ -99,7 +99,7 @@ spec:
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
         (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
     # An arbitrary pod in this namespace would be root on any node.
-    {{- $tag := .Values.image.tag | default .Chart.AppVersion }}
+    {{- $agentImages := list (include "addax.imageReference" (list . "addax-node")) (include "addax.imageReference" (list . "addax-spdk")) }}
     - message: the cluster controller may create only unprivileged guard pods, and pull pods for the agent images of the chart
       expression: >-
         variables.resource != '/pods' || object == null ||
@@ -108,7 +108,7 @@ spec:
         object.spec.containers.all(container,
           (variables.name.startsWith('addax-guard-') && container.image == '{{ .Values.sidecars.pause }}' && !('args' in container) ||
             variables.name.startsWith('addax-pull-') && container.?args.orValue([]) == ['--version'] &&
-            ['node', 'spdk'].exists(name, container.image == '{{ .Values.image.registry }}/addax-' + name + ':{{ $tag }}')) &&
+            container.image in {{ toJson $agentImages }}) &&
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
           ['command', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
             !(field in container)))
@@ -152,7 +152,7 @@ spec:
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-csi-controller }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-csi-controller") | nindent 2 }}
 spec:
   matchConditions:
     - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
@@ -197,6 +197,6 @@ spec:
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: { name: {{ . }} }
+metadata: {{- include "addax.clusterMetadata" (list $ .) | nindent 2 }}
 spec: { policyName: {{ . }}, validationActions: [Deny] }
 {{- end }}

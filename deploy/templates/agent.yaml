@@ -1,11 +1,8 @@
-{{- if ne .Release.Namespace "addax-system" }}
-{{- fail (printf "namespace: '%s' must be 'addax-system'" .Release.Namespace) }}
-{{- end }}
-{{ include "addax.account" "addax-agent" }}
+{{ include "addax.account" (list $ "addax-agent") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-agent") | nindent 2 }}
 rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
@@ -15,37 +12,45 @@ rules:
   # An incremental backup needs a base snapshot that the replica is known to hold.
   - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   {{- include "addax.readCA" . | nindent 2 }}
+  {{- with include "addax.usePrivileged" . }}
+  {{ . }}
+  {{- end }}
 {{- range $spdk := ternary (list false true) (list false) .Values.spdk.enabled }}
 {{- $name := ternary "addax-agent-spdk" "addax-agent" $spdk }}
 {{- $plane := ternary $.Values.spdk $.Values.agent $spdk }}
-{{- $hugepagesMiB := ternary $plane.hugepagesMiB (ternary $plane.memoryMiB 0 $.Values.agent.hugepages) $spdk | int }}
-{{- if and $spdk $hugepagesMiB (lt $hugepagesMiB (add $plane.memoryMiB $plane.spdkMemoryMiB)) }}
+{{- $memoryMiB := include "addax.mebibytes" (list (ternary "spdk.memoryMiB" "agent.memoryMiB" $spdk) $plane.memoryMiB 8 65536) | int }}
+{{- $spdkMemoryMiB := include "addax.mebibytes" (list "spdk.spdkMemoryMiB" $.Values.spdk.spdkMemoryMiB 320 65536) | int }}
+{{- $spdkHugepagesMiB := include "addax.mebibytes" (list "spdk.hugepagesMiB" $.Values.spdk.hugepagesMiB 0 16777216) }}
+{{- $hugepagesMiB := ternary $spdkHugepagesMiB (ternary $memoryMiB 0 $.Values.agent.hugepages) $spdk | int }}
+{{- if and $spdk $hugepagesMiB (lt $hugepagesMiB (add $memoryMiB $spdkMemoryMiB)) }}
 {{- fail (printf "spdk.hugepagesMiB: %d must be 0, or at least the sum of spdk.memoryMiB and spdk.spdkMemoryMiB" $hugepagesMiB) }}
 {{- end }}
+{{- $placement := deepCopy $.Values.nodes }}
+{{- if $.Values.spdk.enabled }}
+{{- /* A node needs to match only one term, so every term must select the data plane. */}}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $selectsPlane := dict "key" "addax.io/data-plane" "operator" (ternary "In" "NotIn" $spdk) "values" (list "spdk") }}
+{{- $terms := dig "affinity" "nodeAffinity" $required "nodeSelectorTerms" list $placement | default (list dict) }}
+{{- range $terms }}
+{{- $_ := set . "matchExpressions" (append (.matchExpressions | default list) $selectsPlane) }}
+{{- end }}
+{{- $placement = mergeOverwrite $placement (dict "affinity" (dict "nodeAffinity" (dict $required (dict "nodeSelectorTerms" $terms)))) }}
+{{- end }}
+{{- /* With this annotation, the cluster controller deletes outdated pods, because a rolling update would not wait for volumes. */}}
+{{- $annotations := ternary (dict "addax.io/rollout" "automatic") dict (eq $.Values.agent.updateStrategy "Automatic") }}
 {{- with $ }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {{- include "addax.metadata" $name | nindent 2 }}
-  {{- if eq .Values.agent.updateStrategy "Automatic" }}
-  # The cluster controller deletes outdated pods, because a rolling update would not wait for volumes.
-  annotations: { addax.io/rollout: automatic }
-  {{- end }}
+metadata: {{- include "addax.metadata" (list $ $name (dict "annotations" $annotations)) | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: {{ $name }} } }
   updateStrategy: { type: {{ .Values.agent.updateStrategy | replace "Automatic" "OnDelete" }} }
   template:
-    metadata: { labels: {{ include "addax.podLabels" $name }} }
+    metadata: {{- include "addax.podMetadata" (list $ $name) | nindent 6 }}
     spec:
       serviceAccountName: addax-agent
-      {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
-      {{- if .Values.spdk.enabled }}
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-              - matchExpressions: [{ key: addax.io/data-plane, operator: {{ ternary "In" "NotIn" $spdk }}, values: [spdk] }]
-      {{- end }}
+      {{- include "addax.placement" (list . $placement) | nindent 6 }}
       # Hosts and other nodes must reach the volumes at the same address after the pod is replaced.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -59,7 +64,7 @@ spec:
             - --supervise
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --tls-dir={{ .Values.stateDir }}/tls
-            - --memory-mib={{ $plane.memoryMiB }}
+            - --memory-mib={{ $memoryMiB }}
             {{- with .Values.agent.storageNetwork }}
             - --storage-address={{ . }}
             {{- end }}
@@ -69,7 +74,7 @@ spec:
             {{- if $spdk }}
             - --data-plane=spdk
             - --reactor-mode={{ $plane.reactorMode }}
-            - --data-plane-arg=--spdk-mem-size={{ $plane.spdkMemoryMiB }}
+            - --data-plane-arg=--spdk-mem-size={{ $spdkMemoryMiB }}
             {{- if not $hugepagesMiB }}
             # The node may have free hugepages, which this container is not allowed to use.
             - --data-plane-arg=--no-huge

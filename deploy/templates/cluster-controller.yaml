@@ -1,9 +1,9 @@
-{{ include "addax.account" "addax-cluster-controller" }}
+{{ include "addax.account" (list $ "addax-cluster-controller") }}
 ---
 # The policy of the same name narrows these rules.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-cluster-controller") | nindent 2 }}
 rules:
   # Host keys have arbitrary names. Some API servers require the right to delete an object in order to change its owner.
   - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, update, patch, delete] }
@@ -28,11 +28,11 @@ rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [delete] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 ---
-{{ include "addax.clusterBinding" "addax-cluster-controller" }}
+{{ include "addax.clusterBinding" (list $ "addax-cluster-controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-cluster-controller }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-cluster-controller") | nindent 2 }}
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
@@ -54,21 +54,22 @@ rules:
 # The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
 kind: {{ first . }}
-metadata: {{- include "addax.metadata" (last .) | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ (last .)) | nindent 2 }}
 {{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-cluster-controller") | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
   # An old pod would overwrite the address that the new one has published.
   strategy: { type: Recreate }
   template:
-    metadata: { labels: {{ include "addax.podLabels" "addax-cluster-controller" }} }
+    metadata: {{- include "addax.podMetadata" (list $ "addax-cluster-controller") | nindent 6 }}
     spec:
       serviceAccountName: addax-cluster-controller
       {{- include "addax.placement" (list . .Values.controllers) | nindent 6 }}
+      {{- include "addax.podSecurityContext" . | nindent 6 }}
       containers:
         - name: cluster-controller
           {{- include "addax.image" (list . "addax") | nindent 10 }}
@@ -78,21 +79,26 @@ spec:
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.clusterController.resources }}
           readinessProbe: { tcpSocket: { port: webhook } }
+{{- range splitList "\n---\n" (.Files.Get "webhooks.yaml") }}
+{{- $object := fromYaml . }}
 ---
-{{ .Files.Get "webhooks.yaml" }}
+{{ omit $object "metadata" | toYaml }}
+metadata: {{- include (ternary "addax.metadata" "addax.clusterMetadata" (hasKey $object.metadata "namespace")) (list $ $object.metadata.name) | nindent 2 }}
+{{- end }}
 ---
-# A guard pod, which a drain cannot evict while its node is still needed.
+# A guard pod, which a drain cannot evict while its node is still needed. Pull pods copy its metadata and security contexts.
 apiVersion: v1
 kind: PodTemplate
-metadata: {{- include "addax.metadata" "addax-guard" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-guard") | nindent 2 }}
 template:
-  metadata: { labels: { app.kubernetes.io/name: addax-guard, app.kubernetes.io/part-of: addax } }
+  metadata: {{- include "addax.podMetadata" (list $ "addax-guard") | nindent 4 }}
   spec:
     automountServiceAccountToken: false
     terminationGracePeriodSeconds: 0
     tolerations: [{ operator: Exists }]
     priorityClassName: {{ quote .Values.nodes.priorityClassName }}
     {{- include "addax.pullSecrets" . | nindent 4 }}
+    {{- include "addax.podSecurityContext" . | nindent 4 }}
     containers:
       - name: guard
         image: {{ .Values.sidecars.pause }}

@@ -3,19 +3,20 @@
 {{- $groups := include "addax.groupSnapshots" . -}}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
-metadata: { name: csi.addax.io }
+metadata: {{- include "addax.clusterMetadata" (list $ "csi.addax.io") | nindent 2 }}
 spec:
   attachRequired: true
   podInfoOnMount: true
   fsGroupPolicy: File
   seLinuxMount: true
+  storageCapacity: {{ .Values.csi.storageCapacity }}
   volumeLifecycleModes: [Persistent{{ if .Values.csi.ephemeralMaxSize }}, Ephemeral{{ end }}]
 ---
-{{ include "addax.account" "addax-csi-controller" }}
+{{ include "addax.account" (list $ "addax-csi-controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "addax.metadata" "addax-csi-controller" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-csi-controller") | nindent 2 }}
 rules:
   - { apiGroups: [addax.io], resources: [snapshots, volumes], verbs: [get, list, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [get, list, patch] }
@@ -34,15 +35,21 @@ rules:
   {{- end }}
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
+  {{- if .Values.csi.storageCapacity }}
+  # The provisioner publishes capacity. It follows the owners of its pod to the Deployment, which then owns these objects.
+  - { apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [list, watch, create, update, delete] }
+  - { apiGroups: [""], resources: [pods], verbs: [get] }
+  - { apiGroups: [apps], resources: [replicasets], verbs: [get] }
+  {{- end }}
   # Leader election of the sidecars.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
-{{ include "addax.clusterBinding" "addax-csi-controller" }}
+{{ include "addax.clusterBinding" (list $ "addax-csi-controller") }}
 ---
 # Permissions of the sidecars. Only kubelets read Secrets in other namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-csi-controller }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-csi-controller") | nindent 2 }}
 rules:
   - { apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update] }
@@ -74,12 +81,12 @@ rules:
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {{- include "addax.metadata" "addax-csi-controller" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-csi-controller") | nindent 2 }}
 spec:
   replicas: {{ .Values.csi.controllerReplicas }}
   selector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
   template:
-    metadata: { labels: {{ include "addax.podLabels" "addax-csi-controller" }} }
+    metadata: {{- include "addax.podMetadata" (list $ "addax-csi-controller") | nindent 6 }}
     spec:
       serviceAccountName: addax-csi-controller
       {{- include "addax.placement" (list . .Values.controllers) | nindent 6 }}
@@ -98,9 +105,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           {{- end }}
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
-      {{- if $metadata }}
-      securityContext: { fsGroup: 65532 }
-      {{- end }}
+      {{- include "addax.podSecurityContext" . | nindent 6 }}
       # The containers connect only to the API server and to each other. Snapshot metadata also involves agents and
       # backup clients.
       containers:
@@ -124,8 +129,9 @@ spec:
         {{- range $name, $thirds := dict "lease-duration" 3 "renew-deadline" 2 "retry-period" 1 }}
         {{- $leads = append $leads (printf "--leader-election-%s=%ds" $name (div (mul $.Values.csi.leaseSeconds $thirds) 3)) }}
         {{- end }}
+        {{- $capacity := list "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-for-immediate-binding" }}
         {{- $sidecars := list
-          (concat (list "provisioner" "--extra-create-metadata" "--default-fstype=ext4") $leads)
+          (concat (list "provisioner" "--extra-create-metadata" "--default-fstype=ext4") (ternary $capacity list .Values.csi.storageCapacity) $leads)
           (concat (list "attacher" "--default-fstype=ext4") $leads)
           (concat (list "resizer" "--handle-volume-inuse-error=false") $leads)
           (list "livenessprobe" "--http-endpoint=:9809" "--probe-timeout=10s") }}
@@ -135,6 +141,11 @@ spec:
         {{- end }}
         {{- range $sidecars }}
         {{- include "addax.sidecar" (prepend . $) | nindent 8 }}
+          {{- if has "--enable-capacity" . }}
+          env:
+            - { name: NAMESPACE, value: addax-system }
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+          {{- end }}
           {{- include "addax.restricted" . | nindent 10 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         {{- end }}

@@ -1,9 +1,9 @@
 {{- $plugin := printf "%s/plugins/csi.addax.io" .Values.kubeletDir -}}
-{{ include "addax.account" "addax-csi-node" }}
+{{ include "addax.account" (list $ "addax-csi-node") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-csi-node") | nindent 2 }}
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
@@ -12,6 +12,9 @@ rules:
   - { apiGroups: [addax.io], resources: [sharemanagers/status, volumeattachments], verbs: [patch] }
   # It reads the CA bundle and writes its registration. Some API servers require the right to delete in order to change an owner.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, create, patch, delete] }
+  {{- with include "addax.usePrivileged" . }}
+  {{ . }}
+  {{- end }}
   {{- if .Values.csi.ephemeralMaxSize }}
   - { apiGroups: [addax.io], resources: [volumes], verbs: [create, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [list] }
@@ -21,11 +24,11 @@ rules:
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-csi-node") | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-csi-node } }
   template:
-    metadata: { labels: {{ include "addax.podLabels" "addax-csi-node" }} }
+    metadata: {{- include "addax.podMetadata" (list $ "addax-csi-node") | nindent 6 }}
     spec:
       serviceAccountName: addax-csi-node
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}

@@ -4,19 +4,19 @@
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {{- include "addax.metadata" $account | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ $account) | nindent 2 }}
 {{- range list "agent" "manager" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: {{- include "addax.metadata" (printf "%s:%s" $account .) | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ (printf "%s:%s" $account .)) | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-{{ . }} }
 subjects: [{ kind: ServiceAccount, name: {{ $account }}, namespace: addax-system }]
 {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: { name: {{ $account }} }
+metadata: {{- include "addax.clusterMetadata" (list $ $account) | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-manager }
 subjects: [{ kind: ServiceAccount, name: {{ $account }}, namespace: addax-system }]
 {{- end }}

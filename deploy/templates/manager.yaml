@@ -1,8 +1,8 @@
-{{ include "addax.account" "addax-manager" }}
+{{ include "addax.account" (list $ "addax-manager") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-manager") | nindent 2 }}
 rules:
   {{- $made := list "engines" "instancemanagers" "nodes" "orphans" "replicas" "settings" "snapshots" "volumeattachments" "volumes" }}
   {{- $all := concat $made (list "backingimages" "engineimages" "recurringjobs" "supportbundles") }}
@@ -17,11 +17,11 @@ rules:
   # It reads the settings and the CA bundle, and writes the parts of support bundles.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch, delete] }
 ---
-{{ include "addax.clusterBinding" "addax-manager" }}
+{{ include "addax.clusterBinding" (list $ "addax-manager") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-metadata: { name: addax-manager }
+metadata: {{- include "addax.clusterMetadata" (list $ "addax-manager") | nindent 2 }}
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
   {{- $fast := include "addax.fastPodFailover" . }}
@@ -38,15 +38,15 @@ rules:
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-manager") | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   template:
-    metadata: { labels: {{ include "addax.podLabels" "addax-manager" }} }
+    metadata: {{- include "addax.podMetadata" (list $ "addax-manager") | nindent 6 }}
     spec:
       serviceAccountName: addax-manager
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
-      securityContext: { fsGroup: 65532 }
+      {{- include "addax.podSecurityContext" . | nindent 6 }}
       containers:
         - name: manager
           {{- include "addax.image" (list . "addax") | nindent 10 }}
@@ -85,6 +85,6 @@ spec:
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {{- include "addax.metadata" "addax-settings" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-settings") | nindent 2 }}
 data: {{- include "addax.texts" . | nindent 2 }}
 {{- end }}

@@ -1,8 +1,8 @@
-{{- $labels := merge (dict "app.kubernetes.io/part-of" "addax") .Values.monitoring.labels -}}
+{{- $labels := .Values.monitoring.labels -}}
 # The Service is headless, because each manager reports on different objects and all must be scraped.
 apiVersion: v1
 kind: Service
-metadata: {{- include "addax.metadata" "addax-metrics" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-metrics") | nindent 2 }}
 spec:
   clusterIP: None
   selector: { app.kubernetes.io/name: addax-manager }
@@ -11,7 +11,7 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
+metadata: {{- include "addax.metadata" (list $ "addax" (dict "labels" $labels)) | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/part-of: addax } }
   # The `node` label is the node that a metric describes, not the node that reports it.
@@ -27,14 +27,14 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
+metadata: {{- include "addax.metadata" (list $ "addax" (dict "labels" $labels)) | nindent 2 }}
 spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: { name: addax-dashboard, namespace: addax-system, labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }} }
+metadata: {{- include "addax.metadata" (list $ "addax-dashboard" (dict "labels" (merge (dict "grafana_dashboard" "1") $labels))) | nindent 2 }}
 data:
   addax.json: {{ .Files.Get "monitoring/dashboard.json" | quote }}
 {{- end }}

@@ -4,12 +4,18 @@
 # ports. This includes the NFS servers of shares; examples/deny-share-ports.yaml blocks them for the pods of a namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "addax.metadata" "addax" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax") | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/part-of: addax } }
   policyTypes: [Ingress, Egress]
   egress:
     - ports: [{{ range .apiPorts }}{ port: {{ . }} }, {{ end }}]
+    {{- if .dnsPorts }}
+    - ports: [{{ range .dnsPorts }}{ port: {{ . }}, protocol: UDP }, { port: {{ . }}, protocol: TCP }, {{ end }}]
+      {{- with .dnsTo }}
+      to: {{ toJson . }}
+      {{- end }}
+    {{- end }}
     - ports: [{ port: 7452 }]
       to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } } }]
     {{- range .extraEgress }}
@@ -18,7 +24,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-manager") | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   policyTypes: [Ingress, Egress]
@@ -29,7 +35,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-cluster-controller") | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
   policyTypes: [Ingress, Egress]

@@ -2,14 +2,14 @@
 {{- if .tlsSecret -}}
 apiVersion: v1
 kind: Service
-metadata: {{- include "addax.metadata" "addax-snapshot-metadata" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-snapshot-metadata") | nindent 2 }}
 spec:
   selector: { app.kubernetes.io/name: addax-csi-controller }
   ports: [{ name: metadata, port: 6443, targetPort: metadata }]
 ---
 apiVersion: cbt.storage.k8s.io/v1beta1
 kind: SnapshotMetadataService
-metadata: { name: csi.addax.io }
+metadata: {{- include "addax.clusterMetadata" (list $ "csi.addax.io") | nindent 2 }}
 spec:
   address: addax-snapshot-metadata.addax-system:6443
   audience: csi.addax.io
@@ -18,7 +18,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "addax.metadata" "addax-snapshot-metadata" | nindent 2 }}
+metadata: {{- include "addax.metadata" (list $ "addax-snapshot-metadata") | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
   policyTypes: [Ingress, Egress]

@@ -4,10 +4,10 @@
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# claim NAME CLASS [EXTRA SPEC FIELDS]
+# [size=SIZE] claim NAME CLASS [EXTRA SPEC FIELDS]
 claim() {
 	echo "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
-		spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: 320Mi}}, ${3:-}}}" | apply
+		spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: ${size:-320Mi}}}, ${3:-}}}" | apply
 }
 # pod CLAIM [VOLUME USAGE]
 pod() {
@@ -180,6 +180,41 @@ classes() {
 	all_is_gone
 }
 
+capacity() {
+	step "published capacity, and claims that fit on no disk"
+	echo "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: delayed}, provisioner: csi.addax.io,
+		volumeBindingMode: WaitForFirstConsumer}" | apply
+	local class
+	for class in addax delayed; do
+		eventually has_capacity $class
+		size=1Ti claim "huge-$class" $class
+		pod "huge-$class"
+	done
+	kubectl -n addax-system get csistoragecapacities -o custom-columns=CLASS:.storageClassName,TOTAL:.capacity,MAXIMUM:.maximumVolumeSize
+	[ "$(kubectl -n addax-system get csistoragecapacities -o 'jsonpath={.items[0].metadata.ownerReferences[*].name}')" = addax-csi-controller ]
+	# With immediate binding the driver rejects the claim. Otherwise the scheduler rejects the pod, and never selects a node.
+	eventually has_event PersistentVolumeClaim huge-addax 'no eligible disk for a replica of'
+	eventually has_event Pod huge-delayed 'did not have enough free storage'
+	none ours
+
+	step "a claim that fits"
+	claim fits delayed
+	pod fits
+	await condition=Ready pod/fits
+	inside fits 'echo hello >/data/greeting && sync'
+	[ "$(kubectl get pvc,pod huge-addax huge-delayed -o 'jsonpath={.items[*].status.phase}')" = "Pending Pending Pending Pending" ]
+	kubectl delete pod,pvc fits huge-addax huge-delayed
+	all_is_gone
+	kubectl delete storageclass delayed
+}
+# Whether every node has published a maximum volume size above zero for a StorageClass.
+has_capacity() {
+	[ "$(kubectl -n addax-system get csistoragecapacities -o custom-columns=CLASS:.storageClassName,MAXIMUM:.maximumVolumeSize |
+		grep -c "^$1  *[1-9]")" = "$nodes" ]
+}
+# has_event KIND NAME WORDS: prints the events of an object that contain the words.
+has_event() { kubectl get events --field-selector "involvedObject.kind=$1,involvedObject.name=$2" | grep -F "$3"; }
+
 shared() {
 	step "two pods share a ReadWriteMany file system"
 	kubectl apply -f deploy/examples/shared.yaml
@@ -278,6 +313,7 @@ web_ui() {
 	eventually responds 200 ''
 	responds 401 $nodes_path
 	responds 200 $nodes_path -H "$login"
+	responds 200 ui/status -H "$login"
 	responds 403 $nodes_path/node-1 -H "$login" -X DELETE
 	kill $!
 	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=false
@@ -339,6 +375,6 @@ removal() {
 	for number in $(seq "$nodes"); do eventually on_node '! pidof addax addax-engine' "node-$number"; done
 }
 
-[ $# != 0 ] || set -- install guides care migration classes shared shared_encrypted benchmark metadata web_ui deaths
+[ $# != 0 ] || set -- install guides care migration classes capacity shared shared_encrypted benchmark metadata web_ui deaths
 for part; do $part; done
 step passed

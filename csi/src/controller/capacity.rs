@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use addax_api::placement::DataLocality;
 use addax_api::volume::MAX_SIZE_BYTES;
 use addax_api::{MIB, VolumeSpec};
 use addax_plan::model::observed::Observed;
@@ -14,7 +15,7 @@ use super::Controller;
 use crate::capability::VolumeAccess;
 use crate::objects::Objects;
 use crate::parameters::Class;
-use crate::{Map, Result, pb};
+use crate::{Map, Result, names, pb};
 
 /// Size of a volume whose request has no capacity range.
 const DEFAULT_SIZE: i64 = 1024 * MIB;
@@ -101,21 +102,42 @@ impl CapacityView {
         fits * MIB
     }
 
-    /// Returns the total capacity for new volumes with this spec, and the maximum size of a single volume.
-    fn capacity(&self, spec: &VolumeSpec) -> (i64, i64) {
-        let disks = self.observed.nodes.entries().flat_map(|(node, object)| {
-            object.spec.disks.keys().map(move |disk| Place { node: node.to_owned(), disk: disk.clone() })
-        });
-        let all = disks.map(|disk| self.largest(spec, 1, Some(&[disk]))).fold(0, i64::saturating_add);
-        match self.largest(spec, spec.number_of_replicas, None) {
-            0 => (0, 0),
-            one => (all / i64::from(spec.number_of_replicas), one),
+    /// Returns the total capacity for new volumes with this spec, and the maximum size of a single volume, for pods on
+    /// `node`. Every node can reach every volume, so the node matters only if the replica must be on it.
+    fn capacity(&self, spec: &VolumeSpec, node: Option<&str>) -> (i64, i64) {
+        let local = node.filter(|_| spec.data_locality == DataLocality::StrictLocal);
+        let nodes = self.observed.nodes.entries().filter(|(name, _)| local.is_none_or(|local| local == *name));
+        let nodes: Vec<Vec<Place>> = nodes
+            .map(|(name, object)| {
+                object.spec.disks.keys().map(|disk| Place { node: name.to_owned(), disk: disk.clone() }).collect()
+            })
+            .collect();
+        let local_disks = local.map(|_| nodes.concat());
+        let one = self.largest(spec, spec.number_of_replicas, local_disks.as_deref());
+        if one == 0 {
+            return (0, 0);
         }
+        let free = nodes.iter().map(|disks| {
+            disks
+                .iter()
+                .map(|disk| self.largest(spec, 1, Some(std::slice::from_ref(disk))))
+                .fold(0, i64::saturating_add)
+        });
+        let may_share_node = Request::new("", spec, &self.observed.settings_in_force()).may_share.node;
+        (replicated_capacity(free.collect(), spec.number_of_replicas, may_share_node), one)
     }
 }
 
+/// Returns the total size of the volumes with `replicas` replicas that fit on nodes with this free space.
+fn replicated_capacity(mut free: Vec<i64>, replicas: u32, may_share_node: bool) -> i64 {
+    free.sort_unstable_by(|a, b| b.cmp(a));
+    // The k largest nodes hold at most k replicas of each volume, so the other nodes must hold the rest.
+    let limits = (0..if may_share_node { 1 } else { replicas })
+        .map(|k| free.iter().skip(k as usize).copied().fold(0, i64::saturating_add) / i64::from(replicas - k));
+    limits.min().unwrap_or(0)
+}
+
 impl Controller {
-    /// Reports the same capacity for every node, because each node can reach all volumes.
     pub(super) async fn capacity(&self, request: pb::GetCapacityRequest) -> Result<pb::GetCapacityResponse> {
         let class = Class::parse(&request.parameters, &Map::new())?;
         // The external provisioner sends a capability without an access mode.
@@ -133,7 +155,9 @@ impl Controller {
                 recent().insert((Instant::now(), room)).1.clone()
             }
         };
-        let (all, one) = room.capacity(&room.spec(&class, MIB)?);
+        let node =
+            request.accessible_topology.as_ref().and_then(|topology| topology.segments.get(names::TOPOLOGY_NODE));
+        let (all, one) = room.capacity(&room.spec(&class, MIB)?, node.map(String::as_str));
         Ok(pb::GetCapacityResponse {
             available_capacity: all,
             maximum_volume_size: Some((one - super::volumes::overhead(&request.parameters)).max(0)),
@@ -147,6 +171,15 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+
+    #[test]
+    fn a_large_node_adds_capacity_only_if_other_nodes_hold_the_other_replicas() {
+        assert_eq!(replicated_capacity(vec![10, 100, 10], 3, false), 10);
+        assert_eq!(replicated_capacity(vec![10, 100, 10], 2, false), 20);
+        assert_eq!(replicated_capacity(vec![10, 100, 10], 3, true), 40);
+        assert_eq!(replicated_capacity(vec![30, 30, 30, 30, 0], 3, false), 40);
+        assert_eq!(replicated_capacity(vec![30, 30], 3, false), 0);
+    }
 
     #[test]
     fn sizes_are_whole_mib_within_the_range() {

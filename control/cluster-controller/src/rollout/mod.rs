@@ -13,6 +13,7 @@ mod decision;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use addax_api::kubernetes::GUARD;
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::{Robustness, VolumeState};
 use addax_api::{InstanceManager, NAMESPACE, Node, Volume, condition};
@@ -22,7 +23,7 @@ use addax_plan::model::observed::Tabled;
 use addax_reconcile::events::EventWriter;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodTemplate};
 use kube::api::{DeleteParams, ListParams, PostParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
@@ -234,7 +235,8 @@ impl Rollout {
             Step::Done | Step::Wait(_) | Step::Blocked(_) => {}
             Step::Pull(agent) => {
                 let revision = self.desired.get(&agent.desired_revision).ok_or("the revision is unknown")?;
-                let pod = pull_pod(agent, revision, &self.incarnation(&agent.node).await?)?;
+                let guard = self.api::<PodTemplate>().get(GUARD).await?;
+                let pod = pull_pod(agent, revision, &guard, &self.incarnation(&agent.node).await?)?;
                 pods.create(&PostParams::default(), &pod).await?;
             }
             Step::Replace(agent) => {
@@ -320,19 +322,29 @@ fn agent(pod: &Pod, desired_revision: String, ready_nodes: &[String]) -> Agent {
 }
 
 /// An unprivileged pod that prints the version of the revision's image. The chart's admission policy allows no other.
-fn pull_pod(agent: &Agent, revision: &ControllerRevision, incarnation: &str) -> Result<Pod, Error> {
+///
+/// It has the labels, annotations and security contexts of the `guard` pods, which follow the cluster's policies.
+fn pull_pod(
+    agent: &Agent,
+    revision: &ControllerRevision,
+    guard: &PodTemplate,
+    incarnation: &str,
+) -> Result<Pod, Error> {
     let data = serde_json::to_value(&revision.data)?;
     let template = &data["spec"]["template"]["spec"];
     let container = &template["containers"][0];
+    let guard = serde_json::to_value(&guard.template)?;
+    let mut labels = guard["metadata"]["labels"].clone();
+    labels[LABEL_NAME] = json!(PULL);
+    let mut annotations = guard["metadata"]["annotations"].clone();
+    annotations[ANNOTATION_REVISION] = json!(agent.desired_revision);
+    annotations[ANNOTATION_REPLACES] = json!(agent.uid);
+    annotations[ANNOTATION_INCARNATION] = json!(incarnation);
     Ok(serde_json::from_value(json!({
         "metadata": {
             "name": format!("{PULL}-{}", agent.uid),
-            "labels": {LABEL_NAME: PULL, "app.kubernetes.io/part-of": "addax"},
-            "annotations": {
-                ANNOTATION_REVISION: agent.desired_revision,
-                ANNOTATION_REPLACES: agent.uid,
-                ANNOTATION_INCARNATION: incarnation,
-            },
+            "labels": labels,
+            "annotations": annotations,
             // A drain needs the pod to have a controller. The DaemonSet would release a pod that it does not select.
             "ownerReferences": [{
                 "apiVersion": "apps/v1", "kind": "ControllerRevision", "controller": true,
@@ -347,16 +359,13 @@ fn pull_pod(agent: &Agent, revision: &ControllerRevision, incarnation: &str) -> 
             "tolerations": [{"operator": "Exists"}],
             "priorityClassName": template["priorityClassName"],
             "imagePullSecrets": template["imagePullSecrets"],
+            "securityContext": guard["spec"]["securityContext"],
             "containers": [{
                 "name": "pull",
                 "image": container["image"],
                 "imagePullPolicy": container["imagePullPolicy"],
                 "args": ["--version"],
-                "securityContext": {
-                    "runAsNonRoot": true, "runAsUser": 65532, "runAsGroup": 65532, "allowPrivilegeEscalation": false,
-                    "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},
-                    "seccompProfile": {"type": "RuntimeDefault"},
-                },
+                "securityContext": guard["spec"]["containers"][0]["securityContext"],
             }],
         },
     }))?)

@@ -62,6 +62,29 @@ fn sanity_passes() {
 }
 
 #[test]
+fn capacity_depends_on_the_node_only_if_the_replica_must_be_local() {
+    let of = Orchestrator::start();
+    let largest = |node: &str, parameters: &[(&str, &str)]| {
+        let request = pb::GetCapacityRequest {
+            parameters: map(parameters),
+            accessible_topology: Some(pb::Topology { segments: map(&[("topology.addax.io/node", node)]) }),
+            ..Default::default()
+        };
+        let capacity = of.answer(of.controller().get_capacity(request)).unwrap();
+        assert!(capacity.maximum_volume_size.unwrap() <= capacity.available_capacity, "{capacity:?}");
+        capacity.maximum_volume_size.unwrap()
+    };
+    let node = of.objects.list("nodes", &json!({})).remove(0)["metadata"]["name"].as_str().unwrap().to_owned();
+    let local = [("numberOfReplicas", "1"), ("dataLocality", "strict-local")];
+    assert!(largest(&node, &local) > 0);
+    assert_eq!(largest("without-disks", &local), 0);
+    assert_eq!(largest(&node, &[("numberOfReplicas", "4")]), 0);
+    let size = largest("without-disks", &[]);
+    assert!(size > 0);
+    assert_eq!(largest(&node, &[]), size);
+}
+
+#[test]
 fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
     let of = Orchestrator::start();
     let code = |name, mib, parameters, source| {

@@ -6,13 +6,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use addax_api::setting::{SETTINGS, SettingType};
 use e2e::engine::Engine;
 use e2e::helm::{ROOT, helm};
 use serde_json::Value;
 
 fn holds(file: &str, made: &str) {
     let path = Path::new(ROOT).join(file);
-    if std::env::var_os("ADDAX_RECORD").is_some() {
+    // Other tests render the chart concurrently, so an unchanged file is not written.
+    if std::env::var_os("ADDAX_RECORD").is_some() && !fs::read_to_string(&path).is_ok_and(|old| old == made) {
         fs::write(&path, made).unwrap();
     }
     assert!(fs::read_to_string(&path).unwrap() == made, "{file} is out of date: run `make generated`");
@@ -66,6 +68,9 @@ fn kind(field: &Value) -> String {
             words.iter().filter(|word| !word.is_null()).map(|word| format!("`{}`", word.to_string().trim_matches('"')));
         return words.collect::<Vec<_>>().join(", ");
     }
+    if let Some(types) = field["type"].as_array() {
+        return types.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" or ");
+    }
     let bound = |key, word| field[key].as_f64().map(|limit| format!(" {word} {limit}")).unwrap_or_default();
     match field["type"].as_str() {
         Some("array") => format!("list of {}", kind(&field["items"])),
@@ -96,12 +101,54 @@ fn kinds() {
     page("kinds", "Kinds and their fields", "the definitions", &body);
 }
 
+/// Replaces the comments of a values file with the schema's description of each key that starts a line.
+fn with_descriptions(values: &str, schema: &Value) -> String {
+    let mut text =
+        "# `make generated` copies the comments in this file from the descriptions in values.schema.json.\n".to_owned();
+    let mut path = Vec::new();
+    for line in values.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#')) {
+        let (indent, entry) = line.split_at(line.len() - line.trim_start().len());
+        path.truncate(indent.len() / 2);
+        path.push(entry.split(':').next().unwrap());
+        let field = path.iter().fold(schema, |parent, name| &parent["properties"][*name]);
+        let mut rows: Vec<String> = Vec::new();
+        for word in field["description"].as_str().unwrap_or_default().split_whitespace() {
+            match rows.last_mut() {
+                Some(row) if row.len() + word.len() < 120 => *row += &format!(" {word}"),
+                _ => rows.push(format!("{indent}# {word}")),
+            }
+        }
+        text.extend(indent.is_empty().then_some('\n'));
+        text.extend(rows.iter().map(String::as_str).chain([line]).flat_map(|row| [row, "\n"]));
+    }
+    text
+}
+
 #[test]
 fn values_of_the_chart() {
     let schema = serde_json::from_str(&read("deploy/values.schema.json")).unwrap();
+    let values = read("deploy/values.yaml");
     let mut body = format!("\n{FIELDS}");
-    fields(&schema, "", &serde_saphyr::from_str(&read("deploy/values.yaml")).unwrap(), &mut body);
+    fields(&schema, "", &serde_saphyr::from_str(&values).unwrap(), &mut body);
     page("chart", "Values of the chart", "its schema and its defaults", &body);
+    holds("deploy/values.yaml", &with_descriptions(&values, &schema));
+}
+
+#[test]
+fn setting_rules_of_the_chart() {
+    let mut text =
+        "# Made from the definitions of the settings by `make generated`. templates/checks.yaml validates `settings` with it.\n"
+            .to_owned();
+    for info in SETTINGS {
+        let rule = match info.type_ {
+            SettingType::Bool => "pattern: '^(true|false)$'".to_owned(),
+            SettingType::Name => "pattern: '^[-.a-z0-9]{1,63}$'".to_owned(),
+            SettingType::Word(words) => format!("pattern: '^({})$'", words.join("|")),
+            SettingType::Integer { min, max } => format!("pattern: '^[0-9]{{1,9}}$', min: {min}, max: {max}"),
+        };
+        text += &format!("{}: {{ allowed: \"{}\", {rule} }}\n", info.name, info.type_.allowed());
+    }
+    holds("deploy/setting-rules.yaml", &text);
 }
 
 /// The help of a command and all its subcommands, without the options that its parent has already shown.
@@ -185,7 +232,7 @@ fn calls() {
 
 #[test]
 fn manifests() {
-    let made = helm(None, "template addax ./deploy --set csi.snapshots=true").unwrap();
+    let made = helm(None, "template addax ./deploy --no-hooks --set csi.snapshots=true").unwrap();
     // Helm releases differ in blank lines and trailing whitespace.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());
     let head =

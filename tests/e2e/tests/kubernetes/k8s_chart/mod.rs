@@ -49,6 +49,21 @@ fn the_chart_is_sound_and_bad_values_are_named() {
     assert!(chart.contains(concat!("appVersion: ", env!("CARGO_PKG_VERSION"))), "{chart}");
 }
 
+#[test]
+fn an_installation_fails_if_pod_security_would_reject_the_agents() {
+    let site = Site::begin();
+    site.kubectl("create serviceaccount default");
+    let check = site.helm("template addax ./deploy -s templates/pod-security.yaml");
+    let create_check = || site.kubectl.run(&["create", "--dry-run=server", "-f", "-"], &check);
+    create_check().unwrap();
+    site.kubectl("label --overwrite namespace addax-system pod-security.kubernetes.io/enforce=baseline");
+    let error = wait(create_check, Result::is_err).unwrap_err().to_string();
+    assert!(error.contains("needs-pod-security-level-privileged") && error.contains("violates PodSecurity"), "{error}");
+    let error = helm(Some(&site.api.kubeconfig()), "install addax ./deploy").unwrap_err().to_string();
+    assert!(error.contains("level 'baseline'") && error.contains("enforce=privileged"), "{error}");
+    site.helm("install addax ./deploy --set podSecurityCheck=false");
+}
+
 struct Site {
     programs: Vec<Child>,
     objects: Objects,

@@ -57,8 +57,26 @@ fn a_rollout_waits_for_volumes_stops_at_a_failed_pod_and_is_rolled_back() {
     let succeeded = json!({"phase": "Succeeded"});
 
     set_robustness("degraded");
-    site.helm("upgrade addax ./deploy --set agent.memoryMiB=128");
-    start(&site, "addax-pull", "a", &succeeded);
+    let digest = format!("sha256:{}", "a".repeat(64));
+    let values = "podLabels.tier=system,podAnnotations.logs=json,extraEnv[0].name=TZ,podSecurityContext.runAsUser=1000";
+    site.helm(&format!("upgrade addax ./deploy --set image.digests.addax-node={digest},{values}"));
+    // These values also replace the managers. A rollout waits for them, so they must become ready.
+    let replace_managers = |site: &Site| {
+        for _ in ["a", "b"] {
+            let find = || {
+                let mut managers = ["a", "b"].into_iter().flat_map(|node| pods(site, "addax-manager", node));
+                managers.find(|pod| pod["status"]["phase"] == "Pending")
+            };
+            let name = wait(find, Option::is_some).unwrap()["metadata"]["name"].as_str().unwrap().to_owned();
+            site.objects.patch(&format!("pods/{name}/status"), json!({ "status": ready }));
+        }
+    };
+    replace_managers(&site);
+    let pull = site.objects.get(&format!("pods/{}", start(&site, "addax-pull", "a", &succeeded)));
+    assert!(pull["spec"]["containers"][0]["image"].as_str().unwrap().ends_with(&digest), "{pull}");
+    assert_eq!(pull["spec"]["securityContext"]["runAsUser"], 1000);
+    assert_eq!(pull["metadata"]["labels"]["tier"], "system");
+    assert_eq!(pull["metadata"]["annotations"]["logs"], "json");
     wait_until_blocked(&site, "volume v");
     assert!(is_untouched(&old_a));
 
@@ -69,6 +87,7 @@ fn a_rollout_waits_for_volumes_stops_at_a_failed_pod_and_is_rolled_back() {
     wait_until_blocked(&site, &broken);
 
     site.helm("rollback addax");
+    replace_managers(&site);
     start(&site, "addax-pull", "a", &succeeded);
     site.objects.until(&format!("pods/{broken}"), Value::Null);
     assert!(is_untouched(&old_b) && pods(&site, "addax-pull", "b").is_empty());

@@ -1,0 +1,31 @@
+{{- /* Checks that values.schema.json cannot make, or cannot explain. This template renders no object. */ -}}
+{{- if ne .Release.Namespace "addax-system" }}
+{{- fail (printf "namespace: '%s' must be 'addax-system'" .Release.Namespace) }}
+{{- end }}
+
+{{- $rules := .Files.Get "setting-rules.yaml" | fromYaml }}
+{{- range $name, $value := .Values.settings }}
+{{- $rule := get $rules $name }}
+{{- if not $rule }}
+{{- fail (printf "settings: there is no setting '%s'; valid settings are: %s" $name (keys $rules | sortAlpha | join ", ")) }}
+{{- end }}
+{{- $text := include "addax.text" $value }}
+{{- $isInRange := or (not (hasKey $rule "min")) (and (ge (atoi $text) (int $rule.min)) (le (atoi $text) (int $rule.max))) }}
+{{- if and $text (not (and (regexMatch $rule.pattern $text) $isInRange)) }}
+{{- fail (printf "settings.%s: '%s' must be %s" $name $text $rule.allowed) }}
+{{- end }}
+{{- end }}
+
+{{- range $name := list "commonLabels" "podLabels" }}
+{{- range $label, $_ := pick (get $.Values $name) "app.kubernetes.io/name" "app.kubernetes.io/part-of" }}
+{{- fail (printf "%s: Addax selects its objects by the label '%s'; use another label" $name $label) }}
+{{- end }}
+{{- end }}
+
+{{- $variables := dict }}
+{{- range include "addax.env" . | fromYamlArray }}
+{{- if hasKey $variables .name }}
+{{- fail (printf "extraEnv: the variable '%s' is already set, by the chart or by another entry; remove it" .name) }}
+{{- end }}
+{{- $_ := set $variables .name true }}
+{{- end }}
