@@ -181,7 +181,7 @@ fn complete(cluster: &LocalCluster, line: &str) -> Vec<String> {
 fn completion_offers_commands_and_is_silent_without_a_cluster() {
     let unstarted = LocalCluster::plan(1, &[]).unwrap();
     for (line, word) in [
-        ("vol", "volume"),
+        ("snap", "snapshot"),
         ("compl", "completions"),
         ("volume att", "attach"),
         ("volume attach data --host-n", "--host-nqn"),

@@ -62,7 +62,8 @@ impl Source {
     /// # Errors
     /// Fails if the backup is unknown or cannot be restored to a volume.
     pub async fn find(cx: &Context, backup: &str, within: Option<&str>) -> Result<Self> {
-        let found = match location::is_url(backup) {
+        // A slash alone does not make a URL, because VOLUME/NAME has one.
+        let found = match backup.starts_with('/') || backup.contains([':', '?']) {
             true => find_by_url(cx, backup).await?,
             false => names::find::<Backup>(&cx.client, backup, within).await?.0,
         };
