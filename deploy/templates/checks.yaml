@@ -16,6 +16,14 @@
 {{- end }}
 {{- end }}
 
+{{- $parameters := .Files.Get "class-parameters.yaml" | fromYamlArray }}
+{{- range $name, $_ := .Values.storageClass.parameters }}
+{{- if not (or (has $name $parameters) (hasPrefix "csi.storage.k8s.io/" $name)) }}
+{{- $advice := ternary "use 'csi.storage.k8s.io/fstype'" (printf "valid parameters are: %s" (join ", " $parameters)) (eq $name "fsType") }}
+{{- fail (printf "storageClass.parameters: there is no parameter '%s'; %s" $name $advice) }}
+{{- end }}
+{{- end }}
+
 {{- range $name := list "commonLabels" "podLabels" }}
 {{- range $label, $_ := pick (get $.Values $name) "app.kubernetes.io/name" "app.kubernetes.io/part-of" }}
 {{- fail (printf "%s: Addax selects its objects by the label '%s'; use another label" $name $label) }}

@@ -220,6 +220,8 @@ fn an_error_names_the_value_and_what_is_allowed() {
         ("settings.fast-pod-failover=yes", ["settings.fast-pod-failover: 'yes'", "true or false"]),
         ("settings.engine-isolation=nod", ["settings.engine-isolation: 'nod'", "one of node, volume"]),
         ("settings.default-replica-count=21", ["settings.default-replica-count: '21'", "from 1 to 20"]),
+        ("storageClass.parameters.numberOfReplica=2", ["'numberOfReplica'", "numberOfReplicas,"]),
+        ("storageClass.parameters.fsType=xfs", ["'fsType'", "csi.storage.k8s.io/fstype"]),
         ("agent.memoryMib=64", ["memoryMib", "memoryMiB"]),
         ("agent.memoryMiB=1Ti", ["agent.memoryMiB: '1Ti'", "from 8 to 65536 MiB"]),
         ("agent.memoryMiB=65", ["agent.memoryMiB: '65'", "a multiple of 2 MiB"]),

@@ -151,6 +151,14 @@ fn setting_rules_of_the_chart() {
     holds("deploy/setting-rules.yaml", &text);
 }
 
+#[test]
+fn class_parameters_of_the_chart() {
+    let mut text =
+        "# Made by `make generated`. templates/checks.yaml validates `storageClass.parameters` with it.\n".to_owned();
+    text.extend(addax_csi::parameters::PARAMETERS.iter().map(|parameter| format!("- {}\n", parameter.name)));
+    holds("deploy/class-parameters.yaml", &text);
+}
+
 /// The help of a command and all its subcommands, without the options that its parent has already shown.
 fn verbs(words: &[&str], shown: &[String], body: &mut String) {
     let mut command = Command::new(e2e::programs::program(words[0]).unwrap());
