@@ -23,6 +23,16 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
+    /// Minimum size of a volume with this file system, in bytes.
+    pub fn min_size(self) -> i64 {
+        MIB * match self {
+            Self::Ext4 => 16,
+            Self::Xfs => 300,
+            // The kernel cannot resize a smaller Btrfs, and staging always requests a resize.
+            Self::Btrfs => 256,
+        }
+    }
+
     /// Parses the kernel's name of a file system.
     pub fn named(name: &str) -> Option<Self> {
         [Self::Ext4, Self::Xfs, Self::Btrfs].into_iter().find(|known| known.name() == name)
@@ -101,13 +111,7 @@ impl VolumeAccess {
 
     /// Minimum volume size for this capability, in bytes.
     pub fn min_size(&self) -> i64 {
-        MIB * match self.file_system.unwrap_or_default() {
-            _ if self.block => 1,
-            FileSystem::Ext4 => 16,
-            FileSystem::Xfs => 300,
-            // The kernel cannot resize a smaller Btrfs, and staging always requests a resize.
-            FileSystem::Btrfs => 256,
-        }
+        if self.block { MIB } else { self.file_system.unwrap_or_default().min_size() }
     }
 }
 

@@ -23,7 +23,11 @@ pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result
     let replicas = spec.number_of_replicas;
     let nodes = observed.nodes.len();
     if replicas as usize > nodes && !Request::new(volume, spec, &observed.settings_in_force()).may_share.node {
-        bail!("--replicas {replicas}: each replica needs its own node, but the cluster has only {nodes} nodes");
+        let noun = if nodes == 1 { "node" } else { "nodes" };
+        bail!(
+            "volume {volume} was not created: each of its {replicas} replicas needs its own node, but the cluster has only \
+             {nodes} {noun}; pass a lower --replicas, or add nodes"
+        );
     }
     addax_plan::capacity::check(&observed, volume, spec, now)
         .map_err(|why| anyhow!("volume {volume} was not created: {why}"))

@@ -9,7 +9,7 @@ use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeSource;
 use addax_api::{Snapshot, Volume, VolumeSpec, name};
 use anyhow::{Context, Result, bail};
-use kube::Client;
+use kube::{Client, ResourceExt};
 
 use super::{api, api_error, capacity, existing, names, snapshot, volume};
 use crate::output;
@@ -47,14 +47,24 @@ pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -
     Ok(size)
 }
 
-/// Returns the sector size of a new volume. A clone has that of its source.
+/// Returns the volume of the Snapshot object `from`.
 ///
 /// # Errors
-/// Fails if the source has another sector size than the requested one.
-pub async fn sector_size(client: &Client, from: Option<&str>, given: Option<u32>) -> Result<u32> {
-    let Some(from) = from else { return Ok(given.unwrap_or(addax_api::volume::DEFAULT_SECTOR_SIZE)) };
+/// Fails if the snapshot or its volume does not exist.
+pub async fn original(client: &Client, from: Option<&str>) -> Result<Option<Volume>> {
+    let Some(from) = from else { return Ok(None) };
     let source = api::<Snapshot>(client).get(from).await.map_err(api_error)?.spec.volume;
-    let original = existing::<Volume>(client, &source).await?.spec.sector_size;
+    existing::<Volume>(client, &source).await.map(Some)
+}
+
+/// Returns the sector size of a new volume. A clone has that of its `original`.
+///
+/// # Errors
+/// Fails if the original has another sector size than the requested one.
+pub fn sector_size(original: Option<&Volume>, given: Option<u32>) -> Result<u32> {
+    let Some(original) = original else { return Ok(given.unwrap_or(addax_api::volume::DEFAULT_SECTOR_SIZE)) };
+    let source = original.name_any();
+    let original = original.spec.sector_size;
     if let Some(given) = given.filter(|given| *given != original) {
         bail!("--sector-size {given}: must be {original}, the sector size of volume {source}");
     }

@@ -48,6 +48,9 @@ pub struct Host {
     /// The entries of the Secret.
     #[serde(skip)]
     entries: Vec<&'static str>,
+    /// Whether the host has declared a device, as `addax connect` does, and therefore needs no commands.
+    #[serde(skip)]
+    follows: bool,
     /// The saved file of each entry. It is empty if the keys are not saved on this machine.
     pub key_files: BTreeMap<&'static str, PathBuf>,
 }
@@ -88,6 +91,7 @@ impl KeyStore {
                 nqn: nqn.clone(),
                 secret: secret.map(Secret::name_any),
                 entries: secret.map(host_secret::entries).unwrap_or_default(),
+                follows: attachment.spec.devices.contains_key(nqn),
                 key_files: files.remove(nqn).unwrap_or_default(),
             }
         };
@@ -173,6 +177,9 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
 
 fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
     let name = quote(&host.nqn);
+    if host.follows {
+        return Ok(format!("host {name} follows the volume by itself while it runs `addax connect --follow`\n"));
+    }
     let secret = host.secret.as_deref().unwrap_or_default();
     let trtype = transport.as_str();
     let mut text =

@@ -236,6 +236,9 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
     delete_found(client, &existing::<Snapshot>(client, snapshot).await?, limit).await
 }
 
+/// Time after which a deletion says what it is waiting for.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
+
 /// Deletes this snapshot, and never a later one with its object name.
 async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration>) -> Result<()> {
     let snapshots = api::<Snapshot>(client);
@@ -251,15 +254,24 @@ async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration
     let preconditions = Some(Preconditions { uid: target.uid(), resource_version: None });
     snapshots.delete(snapshot, &DeleteParams { preconditions, ..DeleteParams::default() }).await.map_err(api_error)?;
     let Some(limit) = limit else { return Ok(()) };
-    let mut reason = String::new();
-    let waited = wait_until(&snapshots, snapshot, limit, "gone", |found| {
-        let found = found.filter(|found| found.uid() == target.uid());
-        let conditions = found.and_then(|found| found.status.clone()).unwrap_or_default().conditions;
-        let blocked = condition::get(&conditions, CONDITION_DELETION_BLOCKED);
-        reason = blocked.map(|blocked| blocked.message.clone()).unwrap_or_default();
-        found.is_none().then_some(())
-    });
-    let waited = waited.await;
+    let wait = async |limit: Duration| {
+        let mut reason = String::new();
+        let waited = wait_until(&snapshots, snapshot, limit, "gone", |found| {
+            let found = found.filter(|found| found.uid() == target.uid());
+            let conditions = found.and_then(|found| found.status.clone()).unwrap_or_default().conditions;
+            let blocked = condition::get(&conditions, CONDITION_DELETION_BLOCKED);
+            reason = blocked.map(|blocked| blocked.message.clone()).unwrap_or_default();
+            found.is_none().then_some(())
+        });
+        (waited.await, reason)
+    };
+    if limit > SILENT_WAIT {
+        let (Err(_), reason) = wait(SILENT_WAIT).await else { return Ok(()) };
+        if !reason.is_empty() {
+            eprintln!("snapshot {volume}/{} is not deleted yet: {}", target.given_name(), output::printable(&reason));
+        }
+    }
+    let (waited, reason) = wait(if limit > SILENT_WAIT { limit - SILENT_WAIT } else { limit }).await;
     waited.map_err(|error| with_reason(error, Some(&reason)))
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use addax_api::Node;
 use addax_proto::engine_v1 as pb;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use kube::{Client, ResourceExt};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{api_error, list};
+use super::list;
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -174,7 +174,10 @@ pub async fn sample(node: &Node, metrics_ca: Option<&Path>) -> Result<Sample> {
     config.default_retry = false;
     let client = Client::try_from(config)?;
     let answer = tokio::time::timeout(DEADLINE, client.request(http::Request::get("/io").body(Vec::new())?)).await;
-    Ok((Instant::now(), answer.context(url)?.map_err(api_error)?))
+    let unreachable = || format!("cannot read the statistics of its manager at {url}");
+    let answer = answer.with_context(unreachable)?;
+    let stats = answer.map_err(|error| anyhow!("{}", anyhow!(error).root_cause())).with_context(unreachable)?;
+    Ok((Instant::now(), stats))
 }
 
 async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, Result<Sample>>> {

@@ -88,7 +88,7 @@ pub enum VolumeCommand {
         /// Create a standby volume, which applies each new backup of the same volume until `addax volume activate`.
         #[arg(long, requires = "from_backup")]
         standby: bool,
-        /// Number of replicas, 1 to 20. Defaults to the setting default-replica-count.
+        /// Number of replicas, 1 to 20. Defaults to that of the snapshot's volume, or else to the setting default-replica-count.
         #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
         /// Minimum number of replicas that must have a write before it is acknowledged.
@@ -227,6 +227,9 @@ pub enum VolumeCommand {
     },
     /// Move an attached volume to another node. Hosts that use multipath pause I/O until they have connected to that
     /// node.
+    ///
+    /// A client of the frontends nbd, ublk and vhost cannot follow the volume, so the command asks for confirmation while one is
+    /// connected. Without a terminal, it fails instead.
     #[command(after_help = "Example: addax volume move data --node node-2")]
     Move {
         /// Name of the volume.
@@ -234,6 +237,9 @@ pub enum VolumeCommand {
         /// Destination node.
         #[arg(long)]
         node: String,
+        /// Skip the confirmation prompt. The I/O of a client on the current node fails.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         keys: KeyStore,
         /// Maximum time to wait, in seconds.
@@ -464,10 +470,11 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
                 }
                 None => (clone::size(client, from_snapshot.as_deref(), size).await?, None),
             };
-            let sector_size = clone::sector_size(client, from_snapshot.as_deref(), sector_size).await?;
+            let original = clone::original(client, from_snapshot.as_deref()).await?;
+            let sector_size = clone::sector_size(original.as_ref(), sector_size)?;
             let is_restored = from_backup.is_some();
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
-            let replicas = match replicas {
+            let replicas = match replicas.or(original.map(|original| original.spec.number_of_replicas)) {
                 Some(replicas) => replicas,
                 None => setting::in_force(client).await?.default_replica_count,
             };
@@ -532,8 +539,8 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             bar.finish_and_clear();
             instructions::print(cx, &name, endpoint, hosts).await
         }
-        VolumeCommand::Move { name, node, keys, timeout } => {
-            request_move(client, &name, &node).await?;
+        VolumeCommand::Move { name, node, yes, keys, timeout } => {
+            request_move(client, &name, &node, yes).await?;
             let bar = cx.progress(format!("{name}: moving to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
@@ -714,8 +721,9 @@ async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration)
 }
 
 /// Requests that another node serve the volume: the engine closes cleanly, and a new one opens the volume there.
-async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
-    require_node(client, node, &existing::<Volume>(client, volume).await?).await?;
+async fn request_move(client: &Client, volume: &str, node: &str, yes: bool) -> Result<()> {
+    let found = existing::<Volume>(client, volume).await?;
+    require_node(client, node, &found).await?;
     let attachment = tickets::get(client, volume).await?;
     let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
         bail!("volume {volume} was not attached by `addax volume attach`; move it through the client that attached it");
@@ -725,6 +733,9 @@ async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
         && let Some((holder, _)) = attachment.spec.tickets.iter().find(holds)
     {
         bail!("volume {volume}: ticket {holder} holds it on {} as well", ticket.node_id);
+    }
+    if !yes && ticket.node_id != node && found.spec.frontend.is_local() {
+        super::hosts::confirm_loss(client, volume, |_| true, "").await?;
     }
     tickets::move_to(client, volume, node).await
 }

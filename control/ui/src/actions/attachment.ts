@@ -177,7 +177,12 @@ export function move(volume: Volume): Action {
     description: "Hosts that use multipath pause I/O until they have connected to the new node.",
     command: (values) => addax("volume move", name, ...flagsOf([NODE], values)),
     async run({ node }) {
-      await requireNode(node, await get("Volume", name));
+      const current = await get("Volume", name);
+      await requireNode(node, current);
+      ensure(
+        !["nbd", "ublk", "vhost"].includes(current.spec.frontend ?? "") || !current.status?.connectedHosts?.length,
+        `A client on the node of volume ${name} is connected, and cannot follow it to another node. Stop that client first.`,
+      );
       const { metadata, spec } = await get("VolumeAttachment", name);
       const tickets = Object.entries(spec.tickets ?? {});
       const from = spec.tickets?.[TICKET]?.nodeID;

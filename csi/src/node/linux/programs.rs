@@ -75,7 +75,11 @@ impl<'a> Program<'a> {
         let line = words.join(" ");
         let output = self.runtime.block_on(async { tokio::time::timeout(self.timeout, self.command.output()).await });
         let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: timed out")))?;
-        let output = output.map_err(|error| io::Error::other(format!("{line}: cannot start the command: {error}")))?;
+        let output = output.map_err(|error| {
+            let advice =
+                if error.kind() == io::ErrorKind::NotFound { "; install the package that provides it" } else { "" };
+            io::Error::other(format!("{line}: cannot start the command: {error}{advice}"))
+        })?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         let code = output.status.code().filter(|code| *code == 0 || is_expected(*code, &said));

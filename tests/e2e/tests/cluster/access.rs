@@ -263,6 +263,24 @@ fn a_socket_keeps_its_path_and_owner_and_a_reused_name_gets_another_path() {
 }
 
 #[test]
+fn a_move_away_from_a_local_client_needs_a_confirmation() {
+    let cluster = LocalCluster::up(2).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    cli("volume create v --size 16MiB --replicas 1 --frontend nbd").unwrap();
+    let endpoints = cluster.json(&["volume", "attach", "v", "--node", "node-1"]).unwrap();
+    let socket = endpoints[0]["path"].as_str().unwrap().trim_start_matches("nbd+unix:///?socket=");
+    let mut client = std::os::unix::net::UnixStream::connect(socket).unwrap();
+    // These are the client's flags and the option that selects the default export.
+    std::io::Write::write_all(&mut client, b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\0").unwrap();
+    cluster.wait("v", "connected", |found| found["status"]["connectedHosts"][0].is_string()).unwrap();
+
+    let error = cli("volume move v --node node-2").unwrap_err().to_string();
+    assert!(error.contains("is in use, so nothing was changed"), "{error}");
+    assert_eq!(cluster.volume("v").unwrap()["spec"]["nodeID"], "node-1");
+    cli("volume move v --node node-2 --yes").unwrap();
+}
+
+#[test]
 #[ignore = "needs SPDK_DIR"]
 fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
     let cluster = LocalCluster::up_with(1, &["--data-plane", "spdk"]).unwrap();

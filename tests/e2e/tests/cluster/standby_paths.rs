@@ -89,7 +89,8 @@ fn every_controller_reports_the_identity_of_addax_and_good_health() {
     };
     let log = |admin: &mut Queue, lid: u8, offset: u64| {
         let command = AdminCommand::GetLogPage(GetLogPage { lid, offset, bytes: 512, ..GetLogPage::default() });
-        admin.execute(command.to_sqe(0, NSID_ALL, Sgl::transport(512)), &[]).map(|(_, page)| page)
+        let (completion, page) = admin.execute(command.to_sqe(0, NSID_ALL, Sgl::transport(512)), &[]).unwrap();
+        completion.status().is_success().then_some(page)
     };
     let mut serials = BTreeSet::new();
     for path in wait_states(&cluster, ["active", "standby", "standby"]) {
@@ -102,7 +103,7 @@ fn every_controller_reports_the_identity_of_addax_and_good_health() {
         assert_eq!((health.critical_warning, health.available_spare, health.percentage_used), (0, 100, 0));
         let slots = FirmwareSlotLog::parse(&log(host.admin(), lid::FIRMWARE_SLOT, 0).unwrap()).unwrap();
         assert_eq!(slots.revisions[0].as_str(), version);
-        assert!(log(host.admin(), lid::FIRMWARE_SLOT, 1024).is_err());
+        assert!(log(host.admin(), lid::FIRMWARE_SLOT, 1024).is_none());
     }
     assert_eq!(serials.len(), 1, "{serials:?}");
 }

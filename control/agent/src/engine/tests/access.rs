@@ -89,7 +89,9 @@ async fn a_new_host_is_admitted_only_after_the_sessions_of_a_removed_host_have_e
     engines.set_hosts(allow(Vec::new())).await.unwrap();
     let polls = node.plane.state.lock().unwrap().called("get_controllers").len();
     let takeover = tokio::spawn(async move { engines.set_hosts(allow(vec![successor.to_owned()])).await });
-    node.plane.wait_until("polled for the old session", |state| state.called("get_controllers").len() >= polls + 6).await;
+    node.plane
+        .wait_until("polled for the old session", |state| state.called("get_controllers").len() >= polls + 6)
+        .await;
     assert!(node.admitted().is_empty());
     node.plane.drain(&nqn);
     takeover.await.unwrap().unwrap();

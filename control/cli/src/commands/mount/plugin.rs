@@ -92,6 +92,9 @@ impl CreateOptions {
                 _ => return Err(invalid("the options are size, replicas and fs")),
             }
         }
+        let least = options.file_system.unwrap_or_default().min_size();
+        let size = crate::output::bytes(options.size);
+        ensure!(options.size >= least, "option size={size}: the file system needs {}", crate::output::bytes(least));
         Ok(options)
     }
 }
@@ -365,7 +368,7 @@ mod tests {
         let parse = |key: &str, value: &str| CreateOptions::parse(&[(key.to_owned(), value.to_owned())].into());
         assert_eq!(parse("size", "2G").unwrap().size, 2 << 30);
         assert_eq!(parse("fs", "xfs").unwrap().file_system, Some(FileSystem::Xfs));
-        for (key, value) in [("size", "1k"), ("replicas", "0"), ("fs", "vfat"), ("sise", "1G")] {
+        for (key, value) in [("size", "1k"), ("size", "8 MiB"), ("replicas", "0"), ("fs", "vfat"), ("sise", "1G")] {
             assert!(parse(key, value).unwrap_err().to_string().contains(&format!("{key}={value}")));
         }
     }
