@@ -19,7 +19,7 @@ const SET_UP_PODMAN: &str = r#"mount -t cgroup2 none /sys/fs/cgroup
     printf '%s\n' '[containers]' 'cgroups = "disabled"' 'netns = "none"' 'seccomp_profile = "unconfined"' \
         '[engine]' 'cgroup_manager = "cgroupfs"' 'events_logger = "file"' >/etc/containers/containers.conf
     mkdir -p /image/bin; cp /bin/busybox /image/bin/sh; tar -C /image -c . | podman import --quiet - shell"#;
-/// Appends and flushes random blocks until the host creates `/tmp/stop`, and then prints the digest of a copy that is not on
+/// Appends and flushes random blocks until the host creates `/tmp/stop`, and then prints the digest of the same data outside
 /// the volume.
 const WRITER: &str = "count=0
     until [ -e /host/stop ]; do

@@ -3,7 +3,7 @@
 //! The data plane creates the socket in [`SOCKET_DIR`] with mode 0600, and the agent then changes its owner. A client that
 //! connects in between gets an error and retries, as it does while the data plane is down.
 //!
-//! *Invariants.* Only the agent's user can write to the directory, so nobody else can replace a socket or plant a symbolic
+//! *Invariants.* Only the agent's user can write to the directory, so no other user can replace a socket or plant a symbolic
 //! link. Other users can enter the directory, but cannot list it. A socket is never open to anyone but the agent's user and
 //! an owner that was configured.
 
