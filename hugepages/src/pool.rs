@@ -205,6 +205,13 @@ impl BufPool {
         self.inner.class_for(len).map_or(0, free)
     }
 
+    /// Whether `len` bytes exceed a buffer of the small class.
+    #[must_use]
+    #[inline]
+    pub fn is_large(&self, len: usize) -> bool {
+        len > self.inner.small.bytes
+    }
+
     /// Total number of buffers in the class for `len`, whether free or in use.
     #[must_use]
     pub fn count(&self, len: usize) -> u32 {

@@ -347,7 +347,7 @@ impl PendingConn {
         trigger.complete(ConnectResponse { cntlid: controller.cntlid(), ..Default::default() });
         let peer = conn.peer;
         let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
-        session.set_quota(controller.quota.clone());
+        session.set_quota(controller.quota.clone(), controller.held_buffers.clone());
         self.ticket.take();
         let data_core = Placement::find(core, peer).unwrap_or_else(|| target.place_queue(subsystem));
         let queue = QueueRef { key: target.next_queue_key(), core: data_core, listen: self.listen.0, peer };

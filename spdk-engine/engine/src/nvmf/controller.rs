@@ -30,7 +30,7 @@ use super::limits::Permit;
 use super::options::TransportOptions;
 use super::poll_group;
 use super::queues::{QueueKey, QueueRef};
-use super::session::BufferQuota;
+use super::session::{BufferQuota, HeldBuffers};
 use super::subsystem::Subsystem;
 use super::target::Target;
 use crate::listener::Ticket;
@@ -72,6 +72,8 @@ pub struct Controller {
     pub errors: ErrorLog,
     /// Shared by the controllers of its host.
     pub quota: BufferQuota,
+    /// Shared by its I/O queues.
+    pub held_buffers: HeldBuffers,
     /// The connection permit of its admin queue, unless it is an unauthenticated discovery controller.
     pub permit: RefCell<Option<Permit>>,
     /// The entry of an unauthenticated discovery controller in its pool.
@@ -119,6 +121,7 @@ impl Controller {
         let sibling = subsystem.controllers().into_iter().find(|other| other.host() == &*association.host);
         let controller = Rc::new(Self {
             quota: sibling.map(|sibling| sibling.quota.clone()).unwrap_or_default(),
+            held_buffers: HeldBuffers::default(),
             errors: ErrorLog::default(),
             permit: RefCell::default(),
             ticket: RefCell::default(),

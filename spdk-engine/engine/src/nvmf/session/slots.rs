@@ -3,6 +3,10 @@
 //! *Invariants.* A slot is in use from the arrival of its command until its response is queued. Slot numbers are below
 //! the queue depth; the transfer tag of a slot is its number plus one.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
 use addax_hugepages::BufSlice;
 use nvme_wire::command::Direction;
 use nvme_wire::{Sqe, Status};
@@ -34,6 +38,8 @@ pub struct Slot {
     pub data: Option<BufSlice>,
     /// Whether its data uses a pool buffer.
     pub pooled: bool,
+    /// Whether that buffer belongs to the large class.
+    is_large: bool,
     /// The status, if it is determined before the command executes.
     pub early_status: Option<Status>,
     /// The other half of a fused pair, until the pair is dispatched or completed.
@@ -52,10 +58,21 @@ impl Slot {
             received: 0,
             data: None,
             pooled: false,
+            is_large: false,
             early_status: None,
             partner: None,
             waited_s: 0,
         }
+    }
+}
+
+/// Numbers of small and large pool buffers that the commands of one controller hold, in all its queues.
+#[derive(Debug, Clone, Default)]
+pub struct HeldBuffers(Arc<[AtomicU32; 2]>);
+
+impl HeldBuffers {
+    fn of(&self, is_large: bool) -> &AtomicU32 {
+        &self.0[usize::from(is_large)]
     }
 }
 
@@ -67,11 +84,27 @@ pub struct Slots {
     depth: usize,
     /// Number of commands whose data uses a pool buffer.
     pooled: u32,
+    held: HeldBuffers,
+}
+
+impl Drop for Slots {
+    fn drop(&mut self) {
+        self.share_count(HeldBuffers::default());
+    }
 }
 
 impl Slots {
     pub fn new(depth: u16) -> Self {
-        Self { table: Vec::new(), free: Vec::new(), depth: usize::from(depth), pooled: 0 }
+        Self { table: Vec::new(), free: Vec::new(), depth: usize::from(depth), pooled: 0, held: HeldBuffers::default() }
+    }
+
+    /// Counts the buffers of these commands in `held` from now on.
+    pub fn share_count(&mut self, held: HeldBuffers) {
+        for slot in self.table.iter().filter(|slot| slot.pooled) {
+            self.held.of(slot.is_large).fetch_sub(1, Relaxed);
+            held.of(slot.is_large).fetch_add(1, Relaxed);
+        }
+        self.held = held;
     }
 
     /// Changes how many commands may be outstanding.
@@ -110,7 +143,9 @@ impl Slots {
             slot.stage = Stage::Free;
             slot.data = None;
             if std::mem::take(&mut slot.pooled) {
+                let is_large = slot.is_large;
                 self.pooled -= 1;
+                self.held.of(is_large).fetch_sub(1, Relaxed);
             }
             self.free.push(index);
         }
@@ -125,16 +160,19 @@ impl Slots {
     }
 
     /// Gives a command the buffer for its data.
-    pub fn give(&mut self, index: u16, data: BufSlice) {
+    pub fn give(&mut self, index: u16, data: BufSlice, is_large: bool) {
         let slot = self.get_mut(index);
         slot.data = Some(data);
         slot.pooled = true;
+        slot.is_large = is_large;
         self.pooled += 1;
+        self.held.of(is_large).fetch_add(1, Relaxed);
     }
 
-    /// Number of pool buffers that the commands hold.
-    pub fn pooled(&self) -> u32 {
-        self.pooled
+    /// Whether the controller holds more buffers of a class than remain `free` for others. A queue that holds no buffer
+    /// may always take one, so that the other queues of its controller cannot starve it.
+    pub fn has_its_share(&self, is_large: bool, free: u32) -> bool {
+        self.pooled > 0 && self.held.of(is_large).load(Relaxed) > free
     }
 
     /// The slot of a transfer tag.

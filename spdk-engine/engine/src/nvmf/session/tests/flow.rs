@@ -3,7 +3,7 @@
 use nvme_wire::Status;
 use nvme_wire::command::opcode::io;
 
-use super::super::{Abort, Completion, OUTPUT_BYTES_MAX, Session, Target};
+use super::super::{Abort, BufferQuota, Completion, HeldBuffers, OUTPUT_BYTES_MAX, Session, Target};
 use super::host::{Got, Host, LIMITS, command, feed, pool};
 
 fn connect(host: &mut Host, session: &mut Session, flow_control: bool) -> Got {
@@ -57,6 +57,30 @@ fn success_without_response_only_when_flow_control_is_off() {
         let failed = read(Status::LBA_OUT_OF_RANGE.into());
         assert!(matches!(&failed[..], [Got::Response(cqe)] if cqe.status() == Status::LBA_OUT_OF_RANGE));
     }
+}
+
+#[test]
+fn the_queues_of_a_stalled_controller_leave_buffers_for_others() {
+    let pool = pool(1, 32);
+    let fill_queue = |held: &HeldBuffers| {
+        let mut host = Host::new(0, false, false);
+        let mut session = Session::new(LIMITS, pool.clone());
+        session.set_quota(BufferQuota::default(), held.clone());
+        feed(&mut session, &host.ic_req());
+        session.next_command();
+        host.collect(&mut session);
+        for cid in 1..=8 {
+            feed(&mut session, &host.capsule(&command(io::READ, cid, 65_536), &[]));
+        }
+        let started = std::iter::from_fn(|| session.next_command()).count();
+        (session, started)
+    };
+    let stalled = HeldBuffers::default();
+    let (queues, started): (Vec<Session>, Vec<usize>) = (0..6).map(|_| fill_queue(&stalled)).unzip();
+    assert_eq!(started, [8, 8, 1, 1, 1, 1]);
+    assert_eq!(fill_queue(&HeldBuffers::default()).1, 7);
+    drop(queues);
+    assert_eq!(fill_queue(&stalled).1, 8);
 }
 
 #[test]
