@@ -19,12 +19,19 @@ pub struct NbdExport {
     /// Whether the export accepts only one connection, and is removed when that connection ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub temporary: bool,
+    /// Whether the export reaches a mirror below its [gate](crate::gate). It must be temporary, and the bdev must be a
+    /// mirror whose gate is closed. A write that overlaps a writable range fails with `EPERM`; reads are never held.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fill: bool,
     /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_size_in_mib: Option<u64>,
     /// TLS configuration. It must be the same for all exports at an address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<NbdTls>,
+    /// If set, the address accepts only processes that started at or after this time, in milliseconds since the boot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_peer_start_ms: Option<u64>,
 }
 
 /// The TLS configuration of an NBD address. Files are identified by their keyring names.
@@ -121,6 +128,9 @@ pub struct VhostAttach {
     pub packed_ring: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
+    /// If set, the socket accepts only processes that started at or after this time, in milliseconds since the boot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_peer_start_ms: Option<u64>,
 }
 
 /// The result of `addax_vhost_attach_controller`.

@@ -15,6 +15,7 @@ pub mod code;
 mod config;
 mod event;
 pub mod frontend;
+pub mod gate;
 pub mod lvol;
 pub mod lvstore;
 pub mod nvme;

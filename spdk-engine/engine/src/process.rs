@@ -302,6 +302,7 @@ mod tests {
         let sources = [
             include_str!("../../engine-rpc/src/bdev.rs"),
             include_str!("../../engine-rpc/src/frontend.rs"),
+            include_str!("../../engine-rpc/src/gate.rs"),
             include_str!("../../engine-rpc/src/lvol.rs"),
             include_str!("../../engine-rpc/src/nvme.rs"),
             include_str!("../../engine-rpc/src/probe.rs"),

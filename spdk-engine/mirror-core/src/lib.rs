@@ -122,6 +122,7 @@ pub use crate::opener::{
     MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits, Opener, OpenerParams, PromoteError,
     RecordError, ReplicaFacts, Shortfall, UnservedEpoch,
 };
+pub use crate::rebuild::throttle::Gap;
 pub use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 
 /// Size of a block hash in bytes.

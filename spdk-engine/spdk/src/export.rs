@@ -13,19 +13,23 @@
 //! *Invariants.* SPDK's bdev outlives the Addax bdev and its own subsystem, so a host never sees its namespace
 //! disappear. A request to a detached export closes the host's connection.
 //!
+//! *Loading volumes.* SPDK's target cannot abort a request, and waits for it before it disconnects a host or pauses a
+//! subsystem. A request that a gate has held for [`GATED_NS`] to twice as long therefore closes the host's connection.
+//! The host resends it after reconnecting.
+//!
 //! *Bounds.* SPDK's pool of requests bounds all tables and queues. Hosts get Addax's buffers only while half of them
 //! are free, because a host decides how long its transfer takes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use addax_engine::app::App;
 use addax_engine::bdev::placeholder::is_placeholder;
 use addax_engine::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
-use addax_engine::bdev::{BdevInfo, Chan, Io, IoSink, IoStatus};
+use addax_engine::bdev::{BdevInfo, Chan, CommandId, Io, IoSink, IoStatus, Withdrawal, can_spare};
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_hugepages::{BufPool, BufSlice, Loan};
@@ -45,6 +49,10 @@ const ARRIVED: u64 = u64::MAX;
 const BATCH: usize = 16;
 /// The interval at which a finished request checks whether its buffers have been released.
 const RELEASE_POLL_NS: Nanos = 100_000;
+/// The length of a period. A gate may hold a request until the period after that of its submission ends.
+const GATED_NS: Nanos = 5_000 * NANOS_PER_MS;
+/// The bit of a tag that has the parity of the request's period. The lower bits are its key in [`Port::submitted`].
+const PERIOD_BIT: u64 = 1 << 32;
 
 /// The exports, on the control core. The lock serializes RPC calls, and is not on the I/O path.
 #[derive(Default)]
@@ -171,6 +179,9 @@ struct Port {
     arrived: RefCell<VecDeque<Request>>,
     submitted: RefCell<Slab<Request>>,
     spare_loans: RefCell<Vec<Loan>>,
+    /// [`PERIOD_BIT`] or 0. It alternates while `counts_periods` is set.
+    period: Cell<u64>,
+    counts_periods: Cell<bool>,
 }
 
 fn receive(key: usize, request: Request) {
@@ -192,9 +203,12 @@ impl Port {
         let arrived = Default::default();
         let submitted = Default::default();
         let spare_loans = Default::default();
+        let period = Default::default();
+        let counts_periods = Default::default();
         PORTS.with_borrow_mut(|ports| {
             ports.resize(ports.len().max(key + 1), None);
-            ports[key] = Some(Rc::new(Self { chan, pool, is_closed, arrived, submitted, spare_loans }));
+            ports[key] =
+                Some(Rc::new(Self { chan, pool, is_closed, arrived, submitted, spare_loans, period, counts_periods }));
         });
     }
 
@@ -216,12 +230,15 @@ impl Port {
     }
 
     fn submit_arrived(self: &Rc<Self>, core: &Core, most: usize) {
+        if self.chan.bdev().is_loading() && !self.counts_periods.replace(true) {
+            core.spawn(Self::expire_gated(Rc::downgrade(self), core.clone()));
+        }
         for _ in 0..most {
             let Some(mut request) = self.arrived.borrow_mut().pop_front() else { return };
             let (step, lba, blocks) = request.command();
             let Step::Run(op) = step else {
                 if step == Step::Allocate
-                    && self.can_spare(request.bytes())
+                    && can_spare(&self.pool, request.bytes())
                     && let Some(buffer) = self.pool.take(request.bytes())
                 {
                     request.exchange(&buffer.into_slice());
@@ -230,7 +247,7 @@ impl Port {
                 continue;
             };
             let bufs = request.lend(&mut self.spare_loans.borrow_mut());
-            let tag = self.submitted.borrow_mut().insert(request) as u64;
+            let tag = self.submitted.borrow_mut().insert(request) as u64 | self.period.get();
             self.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
         }
         if !self.arrived.borrow().is_empty() {
@@ -239,9 +256,14 @@ impl Port {
         }
     }
 
-    /// Whether a host may hold a pool buffer of this size.
-    fn can_spare(&self, bytes: usize) -> bool {
-        self.pool.free(bytes) > self.pool.count(bytes) / 2
+    /// Fails the requests that the gate has held for a whole period, until the volume is loaded or the port is gone.
+    async fn expire_gated(port: Weak<Self>, core: Core) {
+        loop {
+            core.sleep(GATED_NS).await;
+            let Some(port) = port.upgrade().filter(|port| port.chan.bdev().is_loading()) else { return };
+            port.period.set(port.period.get() ^ PERIOD_BIT);
+            port.chan.withdraw(&core, Withdrawal { queue: Some(port.period.get()), ..Withdrawal::ALL_GATED });
+        }
     }
 
     fn complete(self: Rc<Self>, core: &Core, request: Request, status: IoStatus) {
@@ -256,16 +278,21 @@ impl Port {
 }
 
 impl IoSink for Port {
+    fn command(&self, tag: u64) -> Option<CommandId> {
+        Some((tag & PERIOD_BIT, 0))
+    }
+
     fn exchange(&self, tag: u64, data: &BufSlice) -> bool {
         let mut submitted = self.submitted.borrow_mut();
-        self.can_spare(data.len()) && submitted.get_mut(tag as usize).is_some_and(|request| request.exchange(data))
+        can_spare(&self.pool, data.len())
+            && submitted.get_mut((tag & !PERIOD_BIT) as usize).is_some_and(|request| request.exchange(data))
     }
 
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         if tag == ARRIVED {
             return self.submit_arrived(core, BATCH);
         }
-        let Some(request) = self.submitted.borrow_mut().try_remove(tag as usize) else { return };
+        let Some(request) = self.submitted.borrow_mut().try_remove((tag & !PERIOD_BIT) as usize) else { return };
         // An error during the removal says nothing about the volume, so the host must retry on the next engine.
         let status = if self.is_closed.get() && !status.is_success() { Status::INTERNAL_PATH_ERROR } else { status };
         self.complete(core, request, status);

@@ -84,6 +84,9 @@ impl Bdev for Delay {
     fn has_other_paths(&self) -> bool {
         self.base.bdev.has_other_paths()
     }
+    fn is_loading(&self) -> bool {
+        self.base.bdev.is_loading()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "delay": self.params() })
     }

@@ -140,6 +140,9 @@ impl Bdev for ErrorBdev {
     fn has_other_paths(&self) -> bool {
         self.base.bdev.has_other_paths()
     }
+    fn is_loading(&self) -> bool {
+        self.base.bdev.is_loading()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "error_disk": { "base_bdev": self.base.bdev.info().name } })
     }

@@ -43,13 +43,13 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use addax_hugepages::{Buf, BufSlice};
+use addax_hugepages::{Buf, BufPool, BufSlice};
 use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
 
 pub use crate::reactor::disk::Bufs;
-use crate::reactor::driver::Nanos;
+use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{Core, CoreId};
 use stats::CoreIoStats;
 pub use stats::IoStats;
@@ -74,6 +74,12 @@ pub(crate) fn gather(core: &Core, bufs: &Bufs) -> BufSlice {
         at += buf.len();
     }
     whole.into_slice()
+}
+
+/// Whether I/O that may wait indefinitely can have a pool buffer of this size. It leaves half of the pool to other I/O.
+#[must_use]
+pub fn can_spare(pool: &BufPool, bytes: usize) -> bool {
+    pool.free(bytes) > pool.count(bytes) / 2
 }
 
 /// Completion status of an I/O, as an NVMe status.
@@ -125,18 +131,47 @@ pub type CommandId = (u64, u16);
 /// Selects the I/O to abort and the status to complete it with.
 #[derive(Debug, Clone, Copy)]
 pub struct Withdrawal {
-    pub queue: u64,
+    /// `None` selects all I/O of the channel, including I/O that belongs to no command.
+    pub queue: Option<u64>,
     /// Slot of the command to abort, even if it has started, provided that the device can abort it. `None` selects all
     /// I/O of the queue that has not started.
     pub slot: Option<u16>,
     pub status: IoStatus,
+    /// Whether only I/O that the gate of a loading volume holds is selected.
+    pub only_gated: bool,
 }
 
 impl Withdrawal {
-    /// Whether `io` is selected.
+    /// Selects all I/O of a channel that a gate holds. The status makes frontends retry it, or make their hosts do so.
+    pub const ALL_GATED: Self = Self { queue: None, slot: None, status: Status::INTERNAL_PATH_ERROR, only_gated: true };
+
+    /// Whether `io`, which waits anywhere but at a gate, is selected.
     #[must_use]
     pub fn means(&self, io: &Io) -> bool {
-        io.command().is_some_and(|(queue, slot)| queue == self.queue && self.slot.is_none_or(|meant| meant == slot))
+        !self.only_gated && self.means_gated(io)
+    }
+
+    /// Whether `io`, which a gate holds, is selected.
+    #[must_use]
+    pub fn means_gated(&self, io: &Io) -> bool {
+        let Some(meant) = self.queue else { return true };
+        io.command().is_some_and(|(queue, slot)| queue == meant && self.slot.is_none_or(|meant| meant == slot))
+    }
+}
+
+/// Interval at which [`withdrawing_gated`] repeats its withdrawal.
+const WITHDRAW_AGAIN_NS: Nanos = 50 * NANOS_PER_MS;
+
+/// Waits for `drained`, and meanwhile withdraws the I/O that a gate holds, which might otherwise never complete.
+///
+/// The withdrawal is repeated because a command of several steps can reach the gate again after the first one.
+pub async fn withdrawing_gated<T>(core: &Core, withdraw: impl Fn(), drained: impl Future<Output = T>) -> T {
+    let mut drained = std::pin::pin!(drained);
+    loop {
+        withdraw();
+        if let Some(output) = core.timeout(WITHDRAW_AGAIN_NS, drained.as_mut()).await {
+            return output;
+        }
     }
 }
 
@@ -381,6 +416,10 @@ pub trait Bdev: Send + Sync + Debug {
     fn has_other_paths(&self) -> bool {
         false
     }
+    /// Whether a gate may hold I/O indefinitely. Submitters then take pool buffers only while [`can_spare`] allows it.
+    fn is_loading(&self) -> bool {
+        false
+    }
     /// Returns the `driver_specific` field of `bdev_get_bdevs`.
     fn driver_specific(&self) -> Value {
         Value::Object(serde_json::Map::new())
@@ -604,6 +643,24 @@ impl Chan {
         self.withdraw_waiting(core, which) | self.channel.withdraw(core, which)
     }
 
+    /// Waits for `drained`, which must resolve when this channel's I/O has completed. Meanwhile it releases throttled I/O,
+    /// and fails the I/O that a gate holds.
+    pub async fn drain(&self, core: &Core, drained: impl Future<Output = ()>) {
+        self.release_all(core);
+        self.without_gated(core, drained).await;
+    }
+
+    /// Like [`Self::drain`], but throttled I/O keeps waiting.
+    pub async fn without_gated(&self, core: &Core, drained: impl Future<Output = ()>) {
+        if !self.bdev.is_loading() {
+            return drained.await;
+        }
+        let withdraw = || {
+            self.channel.withdraw(core, Withdrawal::ALL_GATED);
+        };
+        withdrawing_gated(core, withdraw, drained).await;
+    }
+
     /// Copies blocks within the device. See [`Channel::copy_now`].
     pub fn copy_now(&self, from: u64, to: u64, blocks: u64) -> Option<IoStatus> {
         let end = from.max(to).checked_add(blocks);
@@ -685,5 +742,9 @@ impl IoSink for ZeroRun {
         }
         self.done.set(self.done.get() + tag);
         self.step(core);
+    }
+
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        self.io.borrow().as_ref()?.command()
     }
 }

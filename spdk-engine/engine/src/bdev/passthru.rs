@@ -92,6 +92,9 @@ impl Bdev for Passthru {
     fn has_other_paths(&self) -> bool {
         self.base.bdev.has_other_paths()
     }
+    fn is_loading(&self) -> bool {
+        self.base.bdev.is_loading()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "passthru": { "name": self.name, "base_bdev_name": self.base.bdev.info().name } })
     }

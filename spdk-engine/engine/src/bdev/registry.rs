@@ -106,6 +106,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns an entry that has no name in the registry, with its own statistics and without rate limits.
+    pub(super) fn unregistered(bdev: Arc<dyn Bdev>, module: &'static str) -> Arc<Self> {
+        Arc::new(Self { bdev, stats: Arc::default(), qos: Arc::default(), aliases: Mutex::default(), module })
+    }
+
     /// Returns the aliases.
     #[must_use]
     pub fn aliases(&self) -> Vec<String> {

@@ -1,7 +1,8 @@
 //! Proxy channel for a bdev whose home is another core. Each I/O and its completion are passed as messages.
 //!
 //! *Invariants.* The home core opens the bdev once per remote channel. Completions arrive in any order and are matched
-//! by slot number. If the home core cannot open the bdev, every I/O fails with an internal error.
+//! by slot number. If the home core cannot open the bdev, every I/O fails with an internal error. Messages keep their
+//! order, so a withdrawal finds all earlier I/O and no later one. Its result is not awaited, and counts as "not aborted".
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use nvme_wire::Status;
 use slab::Slab;
 
-use super::{Bdev, Channel, Io, IoSink, IoStatus};
+use super::{Bdev, Channel, CommandId, Io, IoSink, IoStatus, Withdrawal};
 use crate::reactor::{Core, CoreId};
 
 /// Opens `bdev` for `core` through `home`.
@@ -64,17 +65,29 @@ impl Channel for RemoteChannel {
         let lba = io.lba;
         let blocks = io.blocks;
         let bufs = io.bufs.clone();
+        let command = io.command();
         let slot = self.pending.borrow_mut().insert(io) as u64;
         let id = self.id;
         let back = core.id();
         core.post(self.home, move |core| {
             let opened = core.local(Table::default).remote.borrow().get(&id).cloned();
-            let reply = Rc::new(Reply { id, back });
+            let reply = Rc::new(Reply { id, back, command });
             match opened {
                 Some(channel) => channel.submit(core, Io::new(op, lba, blocks, bufs, reply, slot)),
                 None => reply.io_done(core, slot, Status::INTERNAL_ERROR),
             }
         });
+    }
+
+    fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
+        let id = self.id;
+        core.post(self.home, move |core| {
+            let opened = core.local(Table::default).remote.borrow().get(&id).cloned();
+            if let Some(channel) = opened {
+                channel.withdraw(core, which);
+            }
+        });
+        false
     }
 
     fn close(&self, core: &Core) {
@@ -93,9 +106,14 @@ impl Channel for RemoteChannel {
 struct Reply {
     id: u64,
     back: CoreId,
+    command: Option<CommandId>,
 }
 
 impl IoSink for Reply {
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        self.command
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let id = self.id;
         core.post(self.back, move |core| {

@@ -12,6 +12,7 @@
 //! its I/O has completed.
 
 pub mod nbd;
+mod peer_start;
 mod port;
 #[cfg(test)]
 mod tests;

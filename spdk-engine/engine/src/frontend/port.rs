@@ -21,7 +21,7 @@ use slab::Slab;
 
 use super::{SECTOR_BYTES, Shape};
 use crate::bdev::awaited::PIECE_BYTES;
-use crate::bdev::{Chan, Io, IoOp, IoSink, IoStatus};
+use crate::bdev::{Chan, Io, IoOp, IoSink, IoStatus, can_spare};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::wait::Waiters;
@@ -244,8 +244,14 @@ impl Port {
                 state.end(key, Status::SUCCESS);
             }
         }
-        if state.jobs.iter().any(|(_, job)| job.client.is_none()) {
-            self.draining.set(true);
+        if state.jobs.iter().any(|(_, job)| job.client.is_none())
+            && !self.draining.replace(true)
+            && let Some(chan) = self.chan.borrow().clone()
+        {
+            // The requests of other clients also leave the gate, and are retried.
+            let this = Rc::clone(self);
+            let home = core.clone();
+            core.spawn(async move { chan.without_gated(&home, this.drained.until(|| !this.draining.get())).await });
         }
         drop(guard);
         self.pump(core);
@@ -261,8 +267,10 @@ impl Port {
         }
         chan.iter().for_each(|chan| chan.release_all(&core));
         async move {
-            self.drained.until(|| !self.draining.get()).await;
-            chan.iter().for_each(|chan| chan.close(&core));
+            let drained = self.drained.until(|| !self.draining.get());
+            let Some(chan) = chan else { return drained.await };
+            chan.without_gated(&core, drained).await;
+            chan.close(&core);
         }
     }
 
@@ -283,14 +291,15 @@ impl Port {
         let Some(chan) = self.chan.borrow().clone().filter(|_| !self.draining.get()) else { return };
         loop {
             let Some(key) = self.state.borrow_mut().next(self.shape.block_size) else { return };
-            match self.prepare(core, key, chan.num_blocks()) {
+            match self.prepare(core, key, &chan) {
                 Ok(io) => chan.submit(core, io),
                 Err(status) => self.end(core, key, status),
             }
         }
     }
 
-    fn prepare(self: &Rc<Self>, core: &Core, key: usize, num_blocks: u64) -> Result<Io, IoStatus> {
+    fn prepare(self: &Rc<Self>, core: &Core, key: usize, chan: &Chan) -> Result<Io, IoStatus> {
+        let num_blocks = chan.num_blocks();
         let state = &mut *self.state.borrow_mut();
         let piece = &mut state.pieces[key];
         let job = &state.jobs[piece.job];
@@ -300,7 +309,9 @@ impl Port {
         let block = u64::from(self.shape.block_size);
         let buffer = || {
             let bytes = (piece.blocks * block) as usize;
-            let pooled = (core.pool().free(bytes) > POOL_RESERVE).then(|| core.pool().take(bytes)).flatten();
+            let pool = core.pool();
+            let may_take = pool.free(bytes) > POOL_RESERVE && (can_spare(pool, bytes) || !chan.bdev().is_loading());
+            let pooled = may_take.then(|| pool.take(bytes)).flatten();
             pooled.unwrap_or_else(|| Buf::alloc_unpooled(bytes)).into_slice()
         };
         match job.op {

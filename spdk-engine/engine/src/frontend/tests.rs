@@ -7,6 +7,7 @@ use nvme_wire::Status;
 use serde_json::json;
 
 use super::*;
+use crate::bdev::mirror::gate::tests::{mirror_on_a, update};
 use crate::bdev::{IoOp, IoStatus};
 use crate::reactor::driver::NANOS_PER_S;
 use crate::testing::disk::Medium;
@@ -179,6 +180,34 @@ fn writes_of_a_client_that_has_withdrawn_do_not_land_on_those_of_the_next() {
     rig.world.rounds(5000);
     assert!(rig.medium.blocks(0..200).iter().all(|byte| *byte == 2));
     assert!(gone.ended.borrow().is_empty() && rig.port().requests() == 0);
+}
+
+#[test]
+fn a_gate_drops_the_writes_of_a_client_that_has_withdrawn_and_does_not_delay_a_close() {
+    let mut world = World::new(1, crate::bdev::mirror::register);
+    let medium = Medium::new(uuid(1), 4096, 128);
+    world.add_disk("a", &medium);
+    world.ok("addax_mirror_create", mirror_on_a(&json!({ "gated_bytes": 8 * BLOCK })));
+    let app = world.app.clone();
+    let device_handle = world.run(async move { DeviceHandle::new(&app, "test", "m", false, &[CoreId(1)]).await });
+    let mut rig = Rig { world, medium, device_handle: device_handle.unwrap(), host: Rc::default() };
+    rig.fill(1, 1);
+    rig.begin(0, WRITE, 0, 1);
+    let gone = std::mem::take(&mut rig.host);
+    rig.fill(1, 2);
+    rig.begin(1, WRITE, 1, 1);
+    rig.port().withdraw(&rig.world.core(1), &(gone as _));
+    rig.begin(2, WRITE, 8, 1);
+    assert_eq!(rig.end(), (2, Status::SUCCESS));
+    rig.world.ok("addax_mirror_gate_update", update("writable", 0..2));
+    assert_eq!(rig.end(), (1, Status::SUCCESS));
+
+    rig.begin(3, WRITE, 2, 1);
+    let device_handle = Rc::clone(&rig.device_handle);
+    rig.world.run(async move { device_handle.close().await }).unwrap();
+    rig.world.ok("addax_mirror_gate_open", json!({ "name": "m" }));
+    rig.world.rounds(1000);
+    assert_eq!(rig.medium.blocks(0..3), [[0; 4096], [2; 4096], [0; 4096]].concat());
 }
 
 #[test]

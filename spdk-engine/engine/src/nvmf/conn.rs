@@ -43,6 +43,10 @@ pub trait Owner {
     fn execute(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16);
     /// The connection has ended; the owner closes it.
     fn lost(self: Rc<Self>, core: &Core, conn: &Rc<Conn>);
+    /// Whether commands may wait indefinitely because a volume is loading.
+    fn may_hold_commands(&self) -> bool {
+        false
+    }
 }
 
 /// A connection; see the module.
@@ -234,7 +238,10 @@ impl Conn {
                 }
                 Step::Dry if received || commands > 0 => break,
                 Step::Dry => match self.receive() {
-                    Ok(Polled::Worked) => received = true,
+                    Ok(Polled::Worked) => {
+                        received = true;
+                        self.refresh_loading();
+                    }
                     Ok(other) => {
                         // Parsing can leave a command waiting for a buffer, or queue a response, without yielding a
                         // command to execute.
@@ -257,6 +264,11 @@ impl Conn {
         }
         self.after_pump(core);
         Polled::Worked
+    }
+
+    fn refresh_loading(&self) {
+        let is_loading = self.owner.borrow().as_ref().is_some_and(|owner| owner.may_hold_commands());
+        self.session.borrow_mut().set_loading(is_loading);
     }
 
     fn after_pump(self: &Rc<Self>, core: &Core) {
@@ -326,6 +338,7 @@ impl Conn {
 
     fn retry_buffers(self: &Rc<Self>, core: &Core) {
         self.retry_armed.set(false);
+        self.refresh_loading();
         self.session.borrow_mut().retry_buffers();
         // Work per iteration is bounded and the socket may not become readable again, so the remainder needs an
         // explicit poll.

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
 use futures::channel::oneshot;
+use futures::future::{FutureExt, LocalBoxFuture};
 use nvme_wire::{Sqe, Status};
 use uuid::Uuid;
 
@@ -34,7 +35,7 @@ use super::sequences::SequenceLimiter;
 use super::session::{Abort, Completion, Session};
 use super::{io, range_lock};
 use crate::bdev::registry::Entry;
-use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal};
+use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal, withdrawing_gated};
 use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -221,7 +222,7 @@ pub fn set_visibility(
     visibility: Visibility,
 ) -> impl Future<Output = ()> + use<> {
     let excluded = queues_of(core, subsystem).into_iter().filter(|queue| !visibility.includes(&queue.host_nqn));
-    let running: Vec<_> = excluded.filter_map(|queue| queue.when_ended(|sqe| sqe.nsid.get() == nsid)).collect();
+    let running: Vec<_> = excluded.map(|queue| queue.when_drained(core, |sqe| sqe.nsid.get() == nsid)).collect();
     if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
         namespace.visibility.replace(visibility);
     }
@@ -260,8 +261,7 @@ pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<O
     let core = core.clone();
     async move {
         if let Some(namespace) = namespace {
-            namespace.chan.release_all(&core);
-            namespace.idle.until(|| namespace.running.get() == 0).await;
+            namespace.chan.drain(&core, namespace.idle.until(|| namespace.running.get() == 0)).await;
             namespace.chan.close(&core);
         }
     }
@@ -296,10 +296,10 @@ pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
 /// Executes all commands received on a queue. Resolves when they have completed.
 pub fn settle(core: &Core, key: QueueKey) -> impl Future<Output = ()> + use<> {
     let queue = group(core).queues.borrow().get(&key).cloned();
-    let wait = queue.and_then(|queue| queue.settle(core));
+    let drained = queue.map(|queue| queue.settle(core));
     async move {
-        if let Some(wait) = wait {
-            let _ = wait.await;
+        if let Some(drained) = drained {
+            drained.await;
         }
     }
 }
@@ -440,13 +440,16 @@ impl IoQueue {
     }
 
     #[cold]
-    fn failed(&self, core: &Core, slot: u16, status: IoStatus) -> IoStatus {
+    fn failed(self: &Rc<Self>, core: &Core, slot: u16, status: IoStatus) -> IoStatus {
         if status.is(Status::INTERNAL_PATH_ERROR) {
             // This engine no longer owns the volume. Error responses would exhaust the host's retries. Closing the
             // connection makes the host keep the command and reconnect to the volume.
-            self.closing.set(true);
+            let was_closing = self.closing.replace(true);
             self.conn.close(core);
             self.withdraw_delayed(core);
+            if !was_closing {
+                self.keep_withdrawing(core);
+            }
         }
         self.errors.note(self.qid, self.conn.session().sqe(slot), status)
     }
@@ -482,10 +485,38 @@ impl IoQueue {
         self.group.stats.set(stats);
     }
 
-    fn settle(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
+    fn settle(self: &Rc<Self>, core: &Core) -> LocalBoxFuture<'static, ()> {
         self.conn.pump_all(core);
         self.withdraw_delayed(core);
-        self.when_ended(|_| true)
+        self.when_drained(core, |_| true)
+    }
+
+    /// Whether a namespace of the queue is loading.
+    fn is_loading(&self) -> bool {
+        self.table.namespaces.borrow().values().any(|namespace| namespace.chan.bdev().is_loading())
+    }
+
+    /// Like [`Self::when_ended`], but the commands that a gate holds fail meanwhile, as in [`Self::withdraw_delayed`].
+    fn when_drained(self: &Rc<Self>, core: &Core, which: impl Fn(&Sqe) -> bool) -> LocalBoxFuture<'static, ()> {
+        let Some(ended) = self.when_ended(which) else { return async {}.boxed_local() };
+        if !self.is_loading() {
+            return ended.map(drop).boxed_local();
+        }
+        let queue = Rc::clone(self);
+        let core = core.clone();
+        let status = Status::CONTROLLER_PATHING_ERROR;
+        let gated = Withdrawal { queue: Some(self.key.0), status, ..Withdrawal::ALL_GATED };
+        let withdraw = move |core: &Core| {
+            queue.withdraw_started(core, gated);
+        };
+        async move { withdrawing_gated(&core, || withdraw(&core), ended.map(drop)).await }.boxed_local()
+    }
+
+    /// Ensures that a closing queue does not wait for a gate.
+    fn keep_withdrawing(self: &Rc<Self>, core: &Core) {
+        if self.is_loading() {
+            core.spawn(self.when_drained(core, |_| true));
+        }
     }
 
     /// Returns a receiver that resolves when the currently executing commands that match `which` have completed, or
@@ -506,7 +537,7 @@ impl IoQueue {
         Some(wait)
     }
 
-    /// Fails the commands that a rate limit or a range lock is delaying, because the caller's timeout does not allow
+    /// Fails the commands that a rate limit, a range lock or a gate is delaying, because the caller's timeout does not allow
     /// for such delays. They fail with a path error, so the host resends them and they queue up again.
     fn withdraw_delayed(&self, core: &Core) {
         self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
@@ -517,10 +548,14 @@ impl IoQueue {
     fn withdraw(&self, core: &Core, slot: Option<u16>, status: Status) -> bool {
         let parked = range_lock::unpark(core, self.key, slot);
         parked.iter().for_each(|slot| self.refuse(core, *slot, status));
+        let which = Withdrawal { queue: Some(self.key.0), slot, status, only_gated: false };
+        self.withdraw_started(core, which) || !parked.is_empty()
+    }
+
+    fn withdraw_started(&self, core: &Core, which: Withdrawal) -> bool {
         let mut used: Vec<_> = self.started.borrow().iter().flatten().cloned().collect();
         used.dedup_by(|one, other| Rc::ptr_eq(one, other));
-        let which = Withdrawal { queue: self.key.0, slot, status };
-        used.iter().fold(!parked.is_empty(), |any, namespace| namespace.chan.withdraw(core, which) | any)
+        used.iter().fold(false, |any, namespace| namespace.chan.withdraw(core, which) | any)
     }
 
     fn settle_slot(&self, slot: u32) {
@@ -546,6 +581,7 @@ impl IoQueue {
         if self.running.get() == 0 {
             return self.gone(core);
         }
+        self.keep_withdrawing(core);
         let conn = Rc::downgrade(&self.conn);
         core.after(DRAIN_GRACE_NS, Rc::new(move |core| conn.upgrade().into_iter().for_each(|c| c.close(core))));
     }
@@ -558,8 +594,9 @@ impl IoQueue {
         self.conn.close(core);
         self.withdraw_delayed(core);
         if self.running.get() == 0 {
-            self.gone(core);
+            return self.gone(core);
         }
+        self.keep_withdrawing(core);
     }
 
     fn gone(&self, core: &Core) {
@@ -576,6 +613,10 @@ impl Owner for IoQueue {
 
     fn lost(self: Rc<Self>, core: &Core, _conn: &Rc<Conn>) {
         self.end(core);
+    }
+
+    fn may_hold_commands(&self) -> bool {
+        self.is_loading()
     }
 }
 

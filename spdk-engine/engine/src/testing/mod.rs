@@ -190,7 +190,11 @@ impl World {
 
     /// Opens a device on a core.
     pub fn open(&self, name: &str, core: u32) -> Handle {
-        let entry = self.app.registry().find(name).unwrap();
+        self.open_entry(&self.app.registry().find(name).unwrap(), core)
+    }
+
+    /// Opens a device that need not be registered.
+    pub fn open_entry(&self, entry: &Entry, core: u32) -> Handle {
         let core = self.core(core);
         Handle { chan: entry.open(&core).unwrap(), core, block_size: entry.bdev.info().block_size as usize }
     }

@@ -9,7 +9,8 @@
 //! The gap therefore settles where the 99th-percentile latency is at most doubled. While hosts are idle, there is no
 //! gap. While they are active, windows are small, and copying pauses periodically to measure the baseline. [`GAP_MAX`]
 //! bounds the gap so that a rebuild always finishes, because prolonged loss of redundancy is worse than higher latency.
-//! The node's rate limit in bytes per second applies in addition, even while hosts are idle.
+//! The node's rate limit in bytes per second applies in addition, even while hosts are idle. Backups are
+//! throttled by the agent with the same [`Gap`].
 //!
 //! *Invariants.* The throttle decides only when a window may start, not what is copied or in which order. Time that
 //! goes backwards has no effect.
@@ -38,6 +39,40 @@ const BASELINE_INTERVAL: Nanos = 500 * MS;
 const BASELINE_DURATION: Nanos = 20 * MS;
 /// Number of samples without a copy that completes a baseline measurement.
 const BASELINE_SAMPLES: u32 = 32;
+
+/// The time that background copies leave between their starts, which adapts to the latency of host commands.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Gap(Nanos);
+
+impl Gap {
+    /// Number of commands that a baseline needs before others are compared with it.
+    pub const BASELINE_SAMPLES: u32 = BASELINE_SAMPLES;
+
+    /// Returns the latency above which a command is slow, given the 99th-percentile latency without copies.
+    #[must_use]
+    pub fn threshold(baseline: Nanos) -> Nanos {
+        baseline.saturating_mul(WORSE_PERCENT) / 100
+    }
+
+    /// Widens the gap for a slow host command, and narrows it for any other.
+    #[inline]
+    pub fn note(&mut self, is_slow: bool) {
+        if is_slow {
+            self.0 = (self.0 + self.0 / 4).clamp(GAP_MIN, GAP_MAX);
+        } else {
+            self.0 -= (self.0 / 800).max(1).min(self.0);
+            if self.0 < GAP_MIN / 2 {
+                self.0 = 0;
+            }
+        }
+    }
+
+    /// Returns the gap after a copy of `bytes`. Its maximum corresponds to about 16 MiB/s.
+    #[must_use]
+    pub fn after(self, bytes: u64) -> Nanos {
+        self.0.saturating_mul(bytes) / BUSY_WINDOW_BYTES
+    }
+}
 
 /// Estimate of the 99th-percentile latency.
 #[derive(Debug, Clone, Copy, Default)]
@@ -84,7 +119,7 @@ pub(crate) struct Throttle {
     live: u32,
     reads: Baseline,
     changes: Baseline,
-    gap: Nanos,
+    gap: Gap,
     /// Start time of the last window.
     last: Nanos,
     limit_gap: Nanos,
@@ -162,14 +197,7 @@ impl Throttle {
             }
         }
         let Some(usual) = usual.known() else { return };
-        if overlapped && took > usual.saturating_mul(WORSE_PERCENT) / 100 {
-            self.gap = (self.gap + self.gap / 4).clamp(GAP_MIN, GAP_MAX);
-        } else {
-            self.gap -= (self.gap / 800).max(1).min(self.gap);
-            if self.gap < GAP_MIN / 2 {
-                self.gap = 0;
-            }
-        }
+        self.gap.note(overlapped && took > Gap::threshold(usual));
     }
 
     fn hosts_are_idle(&self, now: Nanos) -> bool {
@@ -192,7 +220,7 @@ impl Throttle {
             self.measuring_since = None;
             return Ok(());
         }
-        let by_gap = self.last.saturating_add(self.gap);
+        let by_gap = self.last.saturating_add(self.gap.0);
         if now < by_gap {
             return Err(by_gap);
         }
@@ -318,7 +346,7 @@ mod tests {
     #[test]
     fn delayed_window_gets_a_retry_time() {
         let mut pace = Throttle::new(true);
-        pace.gap = GAP_MAX;
+        pace.gap = Gap(GAP_MAX);
         pace.set_copying(MS, true);
         pace.host_began(MS, 0, false);
         pace.began(MS, WINDOW);

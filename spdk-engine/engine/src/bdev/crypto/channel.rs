@@ -4,7 +4,7 @@
 //! modified. A read fills the submitter's buffers and is decrypted in place before it completes. Other I/O passes
 //! through.
 //!
-//! *Invariants.* I/O allocates nothing but pool buffers. Writes are encrypted in arrival order.
+//! *Invariants.* I/O allocates nothing but pool buffers, unless the base is loading. Writes are encrypted in arrival order.
 //!
 //! *Failures.* If the pool is exhausted, writes wait in FIFO order and are retried when an I/O completes or after a
 //! short delay.
@@ -14,11 +14,12 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use addax_hugepages::Buf;
 use nvme_wire::Status;
 use slab::Slab;
 
 use super::keys::Key;
-use crate::bdev::{Bufs, Chan, Channel, Io, IoOp, IoSink, IoStatus};
+use crate::bdev::{Bufs, Chan, Channel, CommandId, Io, IoOp, IoSink, IoStatus, Withdrawal, can_spare};
 use crate::reactor::Core;
 use crate::reactor::driver::Nanos;
 
@@ -74,6 +75,10 @@ impl Channel for CryptoChannel {
         self.0.closing.set(true);
         self.0.close_if_drained(core);
     }
+
+    fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
+        self.0.base.withdraw(core, which)
+    }
 }
 
 impl Inner {
@@ -108,7 +113,9 @@ impl Inner {
         let mut at = 0;
         let mut out = Bufs::new();
         while left > 0 {
-            let mut buf = core.pool().take(left.min(most))?;
+            let len = left.min(most);
+            let is_unpooled = !can_spare(core.pool(), len) && self.base.bdev().is_loading();
+            let mut buf = if is_unpooled { Buf::alloc_unpooled(len) } else { core.pool().take(len)? };
             let mut filled = 0;
             while filled < buf.len() {
                 let from = source?;
@@ -207,6 +214,10 @@ fn scatter(bufs: &Bufs, (index, at): (usize, usize), block: &[u8]) {
 }
 
 impl IoSink for Inner {
+    fn command(&self, tag: u64) -> Option<CommandId> {
+        self.running.borrow().get(tag as usize)?.command()
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let io = self.running.borrow_mut().try_remove(tag as usize);
         let Some(io) = io else { return };

@@ -173,6 +173,9 @@ impl Bdev for Crypto {
     fn has_other_paths(&self) -> bool {
         self.base.bdev.has_other_paths()
     }
+    fn is_loading(&self) -> bool {
+        self.base.bdev.is_loading()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "crypto": { "base_bdev_name": self.base.bdev.info().name, "name": self.name, "key_name": self.key.name } })
     }

@@ -15,6 +15,7 @@ mod calls;
 pub mod convert;
 pub mod device;
 mod expand;
+pub(crate) mod gate;
 mod legs;
 mod revert;
 mod scrub;
@@ -27,7 +28,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -41,12 +42,16 @@ use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, Volume
 use serde_json::{Value, json};
 
 use crate::app::App;
+use crate::bdev::registry::Entry;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{CONTROL, Core, CoreId};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 use device::{Device, Table};
+use gate::Opener;
+pub use gate::rpc::fill_entry;
+use gate::rpc::{FillBdev, gate_size};
 use legs::{Claims, claim};
 use write_through::WriteThrough;
 
@@ -81,6 +86,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_get_rebuild_limit", When::Runtime, |app, _| async move { Ok(rebuild_limit(&app)) });
     m.add("addax_mirror_close", When::Runtime, |app, p| async move { close(&app, p).await });
     m.add("addax_mirror_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
+    gate::rpc::register(m);
 }
 
 /// The bdev of a mirror.
@@ -93,6 +99,8 @@ pub struct MirrorBdev {
     write_through: bool,
     /// Whether hosts see sectors that are smaller than the blocks. `info` and `num_blocks` count sectors.
     emulates_sectors: bool,
+    /// Whether the gate is closed. The home core updates it.
+    is_loading: AtomicBool,
 }
 
 impl Bdev for MirrorBdev {
@@ -103,11 +111,10 @@ impl Bdev for MirrorBdev {
         self.num_blocks.load(Ordering::Relaxed)
     }
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        let device = Table::find(core, &self.info.name).ok_or_else(|| BdevError::NotFound(self.info.name.clone()))?;
-        let channel = MirrorChannel(Rc::clone(&device));
-        let channel: Rc<dyn Channel> =
-            if self.write_through { Rc::new(WriteThrough::over(channel)) } else { Rc::new(channel) };
-        Ok(if self.emulates_sectors { sectors::open(&device.sectors, channel) } else { channel })
+        self.open_as(core, Opener::Host)
+    }
+    fn is_loading(&self) -> bool {
+        self.is_loading.load(Ordering::Relaxed)
     }
     fn home(&self) -> Option<CoreId> {
         Some(self.home)
@@ -131,6 +138,19 @@ impl Bdev for MirrorBdev {
 }
 
 impl MirrorBdev {
+    fn open_as(&self, core: &Core, opener: Opener) -> Result<Rc<dyn Channel>, BdevError> {
+        let device = Table::find(core, &self.info.name).ok_or_else(|| BdevError::NotFound(self.info.name.clone()))?;
+        let channel = MirrorChannel(Rc::clone(&device));
+        let sector_size = self.info.block_size;
+        let emulated = |below| gate::open(&device.gate, opener, sector_size, sectors::open(&device.sectors, below));
+        Ok(match (self.emulates_sectors, self.write_through) {
+            (true, true) => emulated(Rc::new(WriteThrough::over(channel)) as Rc<dyn Channel>),
+            (true, false) => emulated(Rc::new(channel) as Rc<dyn Channel>),
+            (false, true) => gate::open(&device.gate, opener, sector_size, WriteThrough::over(channel)),
+            (false, false) => gate::open(&device.gate, opener, sector_size, channel),
+        })
+    }
+
     /// Publishes the larger size after the state machine has completed an expansion.
     fn resize(&self, size_bytes: u64) {
         self.num_blocks.store(size_bytes / u64::from(self.info.block_size), Ordering::Relaxed);
@@ -151,6 +171,8 @@ impl Channel for MirrorChannel {
 
 struct Mirror {
     bdev: Arc<MirrorBdev>,
+    /// The device of its fill exports.
+    fill: Arc<Entry>,
     home: CoreId,
     volume: String,
     block_size: u32,
@@ -199,6 +221,8 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
             "sector_size is {sector_size}; it must equal block_size, or be 512 if that is 4096"
         )));
     }
+    let size_of_gate = |bytes| gate_size("gated_bytes", bytes, request.size_bytes, request.block_size);
+    let gated_bytes = request.options.gated_bytes.map(size_of_gate).transpose()?;
     let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
     mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
     let least_loaded = || app.core().data_cores().into_iter().min_by_key(load);
@@ -224,9 +248,11 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         volume: request.volume.clone(),
         write_through,
         emulates_sectors,
+        is_loading: AtomicBool::new(gated_bytes.is_some()),
     });
     let mirror = Rc::new(Mirror {
         bdev: Arc::clone(&bdev),
+        fill: Entry::unregistered(Arc::new(FillBdev(Arc::clone(&bdev))), "mirror"),
         home,
         volume: request.volume,
         block_size: request.block_size,
@@ -249,6 +275,9 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
             chans.push((leg, replica, entries.open(core).map_err(|e| e.to_string())?));
         }
         let device = Device::open(core, name, params, chans, limit, checks_invariants).map_err(|e| e.to_string())?;
+        if let Some(size) = gated_bytes {
+            device.gate.close(size);
+        }
         Table::insert(core, &device);
         Ok(())
     });

@@ -11,7 +11,7 @@
 //!
 //! *Temporary exports.* A temporary export accepts one connection, and is removed when that connection ends or if no
 //! client connects in time. It therefore never outlives the process that uses it. It does not claim its bdev, so the
-//! caller must exclude other writers.
+//! caller must exclude other writers. A *fill export* is a temporary export that bypasses the gate of a mirror.
 
 mod handshake;
 mod server;
@@ -25,14 +25,15 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use engine_rpc::frontend::{NbdAddress, NbdExport, NbdExportName, NbdExportStatus};
 use futures::FutureExt;
 use serde_json::json;
 
 use crate::app::App;
-use crate::bdev::lvol;
 use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
+use crate::bdev::{lvol, mirror};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 use server::{Export, Server};
@@ -91,6 +92,10 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
     let access = if config.read_only || config.temporary { Access::ReadOnly } else { Access::WriteOne("nbd") };
     let desc = app.registry().open(&config.bdev_name, access, listener);
     let desc = desc.map_err(|error| RpcError::new((-error.errno()).into(), error.to_string()))?;
+    if config.fill && !config.temporary {
+        return Err(RpcError::invalid_params("fill is set without temporary; a fill export must be temporary"));
+    }
+    let entry = if config.fill { mirror::fill_entry(app, &config.bdev_name)? } else { Arc::clone(desc.entry()) };
     if let Some(mib) = config.max_size_in_mib.filter(|_| config.read_only || !lvol::is_volume(app, &config.bdev_name)) {
         return Err(RpcError::invalid_params(format!(
             "max_size_in_mib {mib}: allowed only for a logical volume that is written"
@@ -113,7 +118,7 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
         return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
     }
     let named = NbdExportName { address: address.clone(), name: name.clone() };
-    let export = Export::new(config, desc);
+    let export = Export::new(config, desc, entry);
     exports.borrow_mut().insert(named.name.clone(), Rc::clone(&export));
     if export.config.temporary {
         let there = app.clone();

@@ -18,7 +18,8 @@ use super::wire::{Error, Offer};
 use super::{handshake, transmission};
 use crate::app::App;
 use crate::bdev::lvol;
-use crate::bdev::registry::Desc;
+use crate::bdev::registry::{Desc, Entry};
+use crate::frontend::peer_start;
 use crate::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -45,6 +46,8 @@ pub struct Export {
     pub connections: Cell<usize>,
     was_connected: Cell<bool>,
     desc: Desc,
+    /// The device that connections open. Only in a fill export does it differ from that of `desc`.
+    entry: Arc<Entry>,
     left: Waiters,
     /// Dropped to close all connections.
     life: RefCell<Option<oneshot::Sender<()>>>,
@@ -52,11 +55,12 @@ pub struct Export {
 }
 
 impl Export {
-    pub fn new(config: NbdExport, desc: Desc) -> Rc<Self> {
+    pub fn new(config: NbdExport, desc: Desc, entry: Arc<Entry>) -> Rc<Self> {
         let (life, end) = oneshot::channel();
         Rc::new(Self {
             config,
             desc,
+            entry,
             connections: Cell::new(0),
             was_connected: Cell::new(false),
             left: Waiters::default(),
@@ -165,12 +169,18 @@ async fn connection(
     let core = app.core();
     let pending = app.module(|| Pending(Pool::new(KIND, PENDING_MAX)));
     let source = stream.source();
-    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(OPTION_PAUSE_NS).await);
+    let is_refused = exports
+        .iter()
+        .filter_map(Weak::upgrade)
+        .any(|export| peer_start::is_refused(core, &export.config.address, source, export.config.min_peer_start_ms));
+    let refusal = is_refused.then_some(peer_start::REFUSAL);
+    let haggle =
+        handshake::run(core, stream, &offers, tls.as_deref(), refusal, async || core.sleep(OPTION_PAUSE_NS).await);
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
     let export = export.filter(|export| export.accepts_connection()).ok_or(ErrorKind::ConnectionRefused)?;
-    let entry = Arc::clone(export.desc.entry());
+    let entry = Arc::clone(&export.entry);
     let end = export.end.clone();
     let (growths, asked) = mpsc::channel(0);
     let cores = core.data_cores();

@@ -9,7 +9,7 @@
 //! only after all its I/O has completed.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::rc::Rc;
@@ -29,6 +29,8 @@ use crate::reactor::wait::Waiters;
 
 const REQUESTS_MAX: u32 = 128;
 const TRANSFER_NS: Nanos = 30 * NANOS_PER_S;
+/// Time for which a new connection waits for the writes of an older one that a gate holds, before they fail.
+const GATED_GRACE_NS: Nanos = NANOS_PER_S;
 /// Maximum bytes that one I/O zeroes or trims, equal to the largest NVMe command.
 const CLEAR_BYTES: u64 = 32 << 20;
 /// Maximum number of extent lookups for one block status request.
@@ -57,8 +59,8 @@ struct Connection {
     /// Replies to send. `None` closes the connection, so that the client reconnects and resends its outstanding
     /// requests.
     replies: RefCell<VecDeque<Option<Reply>>>,
-    /// Sequence numbers of the requests that are executing, assigned in arrival order.
-    executing: RefCell<BTreeSet<u64>>,
+    /// Whether each executing request may change data, by its number in the order of arrival.
+    executing: RefCell<BTreeMap<u64, bool>>,
     changed: Waiters,
 }
 
@@ -66,14 +68,17 @@ struct Connection {
 #[derive(Default)]
 struct Connections(RefCell<slab::Slab<Rc<Connection>>>);
 
-/// Waits for all I/O that this core's connections have started on a bdev. A reconnecting client resends that I/O, and
-/// the first attempt must not overwrite later writes.
+/// Waits for all writes that this core's connections have started on a bdev. A reconnecting client resends them, and
+/// the first attempt must not overwrite later writes. If a gate keeps holding one, its connection is closed.
 pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
     let all = core.local(Connections::default).0.borrow().clone();
     for (_, older) in all.into_iter().filter(|(_, older)| Arc::ptr_eq(older.chan.bdev(), &bdev)) {
-        let last = older.executing.borrow().last().copied();
+        let Some(last) = older.executing.borrow().keys().next_back().copied() else { continue };
+        let is_settled = || older.executing.borrow().range(..=last).all(|(_, changes_data)| !changes_data);
         older.chan.release_all(&core);
-        older.changed.until(|| older.executing.borrow().first().is_none_or(|first| Some(*first) > last)).await;
+        if core.timeout(GATED_GRACE_NS, older.changed.until(is_settled)).await.is_none() {
+            older.chan.drain(&core, older.changed.until(is_settled)).await;
+        }
     }
 }
 
@@ -101,8 +106,10 @@ pub async fn serve(
             Either::Right((Either::Left((outcome, _)) | Either::Right((outcome, _)), _)) => outcome,
         };
     drop(socket);
-    connection.chan.release_all(&connection.core);
-    connection.changed.until(|| connection.executing.borrow().is_empty()).await;
+    connection
+        .chan
+        .drain(&connection.core, connection.changed.until(|| connection.executing.borrow().is_empty()))
+        .await;
     all.0.borrow_mut().remove(key);
     connection.chan.close(&connection.core);
     outcome
@@ -127,7 +134,7 @@ impl Connection {
                 self.with_timeout(socket.receive_data(data)).await?;
             }
             self.unanswered.update(|(requests, bytes)| (requests + 1, bytes + held));
-            self.executing.borrow_mut().insert(number);
+            self.executing.borrow_mut().insert(number, !is_read);
             let this = Rc::clone(self);
             self.core.spawn(async move {
                 let outcome = async { this.execute(&request, range?, data.as_ref()).await }.await;

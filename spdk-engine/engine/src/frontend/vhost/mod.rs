@@ -34,7 +34,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::frontend::{self, DeviceHandle, refusal};
+use crate::frontend::{self, DeviceHandle, peer_start, refusal};
 use crate::listener::{self, Pool, listen_at_path};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -142,6 +142,11 @@ async fn attach(app: &App, config: VhostAttach) -> RpcResult {
     if (uuid, config.readonly, &config.serial) != (controller.device_handle.shape.uuid, has.readonly, &has.serial) {
         return Err(refusal(libc::EEXIST, format!("ctrlr {ctrlr:?} serves another device, or with other options")));
     }
+    if config.min_peer_start_ms != has.min_peer_start_ms {
+        // The current peer was accepted under the old limit.
+        delete(app, &controller).await?;
+        return Ok(json!(VhostSocket { socket: create(app, config).await?.socket.clone() }));
+    }
     controller.device_handle.resume(&config.dev_name).await?;
     Ok(json!(VhostSocket { socket: controller.socket.clone() }))
 }
@@ -186,7 +191,7 @@ async fn create(app: &App, config: VhostAttach) -> Result<Rc<Controller>, RpcErr
 }
 
 /// Accepts connections until one has sent a complete message, and closes the others.
-async fn next_peer(core: &Core, watched: &Watched, listener: &UnixListener) -> UnixStream {
+async fn next_peer(core: &Core, watched: &Watched, listener: &UnixListener, config: &VhostAttach) -> UnixStream {
     let pending = core.local(|| Pending(Pool::new(KIND, PENDING_MAX)));
     let mut handshakes = FuturesUnordered::new();
     let mut accepted =
@@ -197,7 +202,12 @@ async fn next_peer(core: &Core, watched: &Watched, listener: &UnixListener) -> U
                 return peer;
             },
             next = accepted.next().fuse() => if let Some((socket, _)) = next {
-                handshakes.push(pending.0.guard(core, socket.source(), session::first_message(core, socket)));
+                let source = socket.source();
+                if peer_start::is_refused(core, &config.ctrlr, source, config.min_peer_start_ms) {
+                    drop(socket);
+                } else {
+                    handshakes.push(pending.0.guard(core, source, session::first_message(core, socket)));
+                }
             },
         }
     }
@@ -210,7 +220,7 @@ impl Controller {
         let text = self.config.serial.clone().unwrap_or_else(|| self.device_handle.shape.uuid.simple().to_string());
         let serial = std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0));
         loop {
-            let peer = match select(pin!(end()), pin!(next_peer(&core, &watched, &listener))).await {
+            let peer = match select(pin!(end()), pin!(next_peer(&core, &watched, &listener, &self.config))).await {
                 Either::Left(_) => break,
                 Either::Right((peer, _)) => peer,
             };

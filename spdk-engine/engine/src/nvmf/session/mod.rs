@@ -10,7 +10,7 @@
 //! data.
 //!
 //! *Invariants.* The number of outstanding commands never exceeds the queue depth. Commands get buffers in order of
-//! arrival, as long as the session holds no more buffers than are free and its host is within its buffer quota
+//! arrival, as long as the controller holds no more buffers than are free and its host is within its buffer quota
 //! (`debt`). Only authorized I/O queues use the pool. Nothing is parsed while more than [`OUTPUT_BYTES_MAX`] are
 //! waiting for the socket.
 //!
@@ -36,11 +36,16 @@ use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermErr
 pub use buffer_quota::BufferQuota;
 use buffer_quota::QuotaUsage;
 pub use rx::Input;
+pub use slots::HeldBuffers;
 use slots::{Slots, Stage};
 pub use tx::{Output, Pieces};
 
+use crate::bdev::can_spare;
+
 /// Output beyond which no further command is taken from the input.
 pub const OUTPUT_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of buffers that a queue of a loading volume allocates when the pool cannot spare any.
+const LOADING_UNPOOLED_MAX: usize = 16;
 /// Minimum remaining payload that is received directly into the command's buffer.
 const DIRECT_BYTES_MIN: u32 = 4096;
 
@@ -196,6 +201,8 @@ pub struct Session {
     needs_slow_path: bool,
     /// Whether commands get buffers of the pool.
     uses_pool: bool,
+    /// See [`Self::set_loading`].
+    is_loading: bool,
     debt: QuotaUsage,
     /// Bytes received after a fault.
     ignored: usize,
@@ -228,6 +235,7 @@ impl Session {
             first_failed: false,
             needs_slow_path: false,
             uses_pool: true,
+            is_loading: false,
             debt: QuotaUsage::default(),
             ignored: 0,
             queue: Queue::None,
@@ -259,6 +267,7 @@ impl Session {
             first_failed: false,
             needs_slow_path: false,
             uses_pool: false,
+            is_loading: false,
             debt: QuotaUsage::default(),
             ignored: 0,
             queue: Queue::None,
@@ -277,9 +286,26 @@ impl Session {
         self.uses_pool = !is && self.queue != Queue::Admin;
     }
 
-    /// Charges future R2T buffers to a host's quota.
-    pub fn set_quota(&mut self, quota: BufferQuota) {
+    /// Charges future R2T buffers to a host's quota, and counts all pool buffers in its controller's `held`.
+    pub fn set_quota(&mut self, quota: BufferQuota, held: HeldBuffers) {
+        self.slots.share_count(held);
         self.debt = QuotaUsage::of(quota);
+    }
+
+    /// Sets whether commands may be held indefinitely. Such sessions together leave half of the pool to the others, and
+    /// each may then allocate a few buffers, so that loading volumes do not stop each other.
+    pub fn set_loading(&mut self, is_loading: bool) {
+        self.is_loading = is_loading;
+    }
+
+    fn must_avoid_pool(&self, len: usize) -> bool {
+        self.is_loading && !can_spare(&self.pool, len)
+    }
+
+    /// Returns the number of commands whose data was not in their capsule and is not in a pool buffer.
+    fn unpooled(&self) -> usize {
+        let allocated = self.slots.used().filter(|(_, slot)| slot.data.is_some() && !slot.pooled);
+        allocated.filter(|(_, slot)| matches!(Sgl::parse(&slot.sqe.dptr), Ok(Sgl::Transport { .. }))).count()
     }
 
     /// Whether any command is waiting for the host to send its data or its fused partner.
@@ -545,7 +571,8 @@ impl Session {
     fn take_in_capsule(&mut self, index: u16, layout: &Layout) {
         let from = layout.data_offset as usize;
         let to = (layout.data_offset + layout.data_len) as usize;
-        let data = self.input.part(from, to, &self.pool);
+        let pool = (!self.must_avoid_pool(to - from)).then_some(&self.pool);
+        let data = self.input.part(from, to, pool);
         let digest = self.input.unread().first_chunk::<DIGEST_SIZE>().copied();
         let intact = !layout.data_digest || digest.is_some_and(|received| digest_of(&data).matches(received));
         let slot = self.slots.get_mut(index);
@@ -657,17 +684,28 @@ impl Session {
         while let Some(index) = self.starved.front().copied() {
             let slot = self.slots.get(index);
             let len = slot.len as usize;
+            if self.must_avoid_pool(len) {
+                if self.unpooled() >= LOADING_UNPOOLED_MAX {
+                    break;
+                }
+                self.starved.pop_front();
+                any = true;
+                self.slots.get_mut(index).data = Some(Buf::alloc_unpooled(len).into_slice());
+                self.has_buffer(index);
+                continue;
+            }
             if slot.direction != Direction::ControllerToHost && self.debt.is_full() {
                 break;
             }
-            // A queue holds no more buffers than remain free for others, so a slow device cannot exhaust the pool.
-            if self.slots.pooled() > self.pool.free(len) {
+            // The limit applies to all queues together, so a slow device cannot exhaust the pool by having many.
+            let is_large = self.pool.is_large(len);
+            if self.slots.has_its_share(is_large, self.pool.free(len)) {
                 break;
             }
             let Some(buf) = self.pool.take(len) else { break };
             self.starved.pop_front();
             any = true;
-            self.slots.give(index, buf.into_slice());
+            self.slots.give(index, buf.into_slice(), is_large);
             self.has_buffer(index);
         }
         any

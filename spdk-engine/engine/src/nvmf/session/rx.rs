@@ -56,7 +56,7 @@ impl Input {
     /// Consumes `to` unread bytes and returns the range `from..to` of them. The result shares the input buffer, or is
     /// copied if too many buffers are already pinned. The bytes must be consumed here because [`Self::unread`] cannot
     /// borrow shared bytes.
-    pub fn part(&mut self, from: usize, to: usize, pool: &BufPool) -> BufSlice {
+    pub fn part(&mut self, from: usize, to: usize, pool: Option<&BufPool>) -> BufSlice {
         let from = self.head + from;
         let to = self.head + to;
         self.head = to;
@@ -64,7 +64,7 @@ impl Input {
             return self.buffer.share(from, to);
         }
         let bytes = self.buffer.bytes(from, to);
-        let copy = pool.take(bytes.len()).unwrap_or_else(|| Buf::alloc_unpooled(bytes.len()));
+        let copy = pool.and_then(|pool| pool.take(bytes.len())).unwrap_or_else(|| Buf::alloc_unpooled(bytes.len()));
         copy.copy_from(bytes, 0);
         copy.into_slice()
     }
@@ -140,7 +140,7 @@ mod tests {
                     input.filled(count);
                     fed += count;
                 }
-                held.push((index + hold, at, input.part(0, len, &pool)));
+                held.push((index + hold, at, input.part(0, len, Some(&pool))));
                 at += len;
                 for (_, from, part) in &held {
                     prop_assert_eq!(part.to_vec(), &stream[*from..*from + part.len()]);

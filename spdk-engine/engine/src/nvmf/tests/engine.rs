@@ -59,6 +59,8 @@ impl Engine {
             run(config, move |app| {
                 let mut methods = Methods::default();
                 crate::bdev::rpc::register(&mut methods);
+                crate::bdev::mirror::register(&mut methods);
+                crate::frontend::nbd::register(&mut methods);
                 crate::bdev::qos::register(&mut methods);
                 crate::keyring::register(&mut methods);
                 nvmf::register(&mut methods);

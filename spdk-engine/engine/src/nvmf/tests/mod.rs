@@ -10,6 +10,7 @@ mod hash;
 mod host;
 mod io;
 mod limits;
+mod loading;
 mod masking;
 mod pending;
 mod probes;

@@ -53,6 +53,7 @@ use self::fast_path::{Port, QueuedCommand, leg_op};
 use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
 use super::convert::{host_status, leg_result};
+use super::gate::Gate;
 use super::sectors::Sectors;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
@@ -209,6 +210,8 @@ pub struct Device {
     reverts: RefCell<revert::Reverts>,
     /// The sector emulation that all channels share. It exists while it has a channel or I/O in flight.
     pub(super) sectors: RefCell<Weak<Sectors>>,
+    /// The gate that all channels share.
+    pub(super) gate: Rc<Gate>,
 }
 
 impl Device {
@@ -265,6 +268,7 @@ impl Device {
             expansions: RefCell::default(),
             reverts: RefCell::default(),
             sectors: RefCell::default(),
+            gate: Rc::default(),
         });
         for (leg, replica, chans) in chans {
             let state = if in_sync.contains(&replica) { LegState::InSync } else { LegState::Rebuilding };
@@ -443,6 +447,7 @@ impl Device {
         }
         self.state.set(MirrorState::Stopped);
         self.dead.set(true);
+        self.gate.end(core);
         let hosts: Vec<Io> = self.hosts.borrow_mut().drain().chain(self.waiting.borrow_mut().drain(..)).collect();
         for io in hosts {
             core.complete(io, Status::INTERNAL_PATH_ERROR);
@@ -865,6 +870,9 @@ impl Device {
 
     fn set_state(&self, core: &Core, state: MirrorState, reason: StateReason) {
         self.state.set(state);
+        if state != MirrorState::Open {
+            self.gate.end(core);
+        }
         self.event(core, |name| RpcEvent::MirrorState { name, state, reason });
     }
 

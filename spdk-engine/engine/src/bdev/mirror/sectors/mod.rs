@@ -56,7 +56,7 @@ struct Lock {
 }
 
 /// Opens a channel that is addressed in sectors. `shared` must be the same for all channels of a mirror.
-pub(super) fn open(shared: &RefCell<Weak<Sectors>>, mirror: Rc<dyn Channel>) -> Rc<dyn Channel> {
+pub(super) fn open(shared: &RefCell<Weak<Sectors>>, mirror: Rc<dyn Channel>) -> SectorChannel {
     let sectors = shared.borrow().upgrade().unwrap_or_else(|| {
         let direct = Default::default();
         let locks = Default::default();
@@ -64,10 +64,11 @@ pub(super) fn open(shared: &RefCell<Weak<Sectors>>, mirror: Rc<dyn Channel>) -> 
         Rc::new(Sectors { mirror, direct, locks, backlog })
     });
     shared.replace(Rc::downgrade(&sectors));
-    Rc::new(SectorChannel(sectors))
+    SectorChannel(sectors)
 }
 
-struct SectorChannel(Rc<Sectors>);
+/// A channel that is addressed in sectors.
+pub(super) struct SectorChannel(Rc<Sectors>);
 
 impl Channel for SectorChannel {
     fn submit(&self, core: &Core, io: Io) {
