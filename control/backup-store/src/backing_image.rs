@@ -20,18 +20,17 @@ use jiff::Timestamp;
 use ring::digest::{Context, SHA512};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{encode_block, read_block};
+use crate::backup::read_block;
 use crate::block::{Checksum, Compression};
+use crate::candidates::{Claim, Format};
 use crate::format::{DEFAULT_BLOCK_SIZE, Entry, Labels, decimal, format_time, nullable, parse_time, to_json};
-use crate::layout::{BACKING_IMAGE_VOLUME, VolumeDir, check_name, file_name, is_name};
+use crate::layout::{BACKING_IMAGE_VOLUME, check_name, file_name, is_name};
 use crate::lock::{Kind, Lock};
 use crate::restore::data_runs;
 use crate::store::METADATA_LIMIT;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
 use crate::{Error, Image, Result, Sink, Source, Store, Transfer, ranges};
 
-const ROOT: &str = "backupstore/backing-images";
-const IMAGES: &str = "backupstore/backing-images/backing-images";
 /// The largest image in bytes. Its block map stays below [`METADATA_LIMIT`].
 const SIZE_MAX: u64 = 1 << 40;
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
@@ -94,6 +93,12 @@ struct ImageCfg {
 }
 
 impl ImageCfg {
+    fn claim(&self, _: &str) -> Option<Claim> {
+        let map = crate::format::map_checksum(self.size, DEFAULT_BLOCK_SIZE, &self.blocks);
+        let details = format!("{map} {} {}", self.addax_sector_size, self.addax_origin);
+        (!self.complete_time.is_empty()).then(|| Claim { id: self.checksum.clone(), details })
+    }
+
     fn parse(file: &[u8]) -> Result<Self, String> {
         crate::format::check_density(file)?;
         let mut cfg: Self = serde_json::from_slice(file).map_err(|error| error.to_string())?;
@@ -118,15 +123,6 @@ impl ImageCfg {
     }
 }
 
-fn cfg_key(name: &str) -> String {
-    format!("{IMAGES}/{name}/backing-image.cfg")
-}
-
-/// The pool has the same layout as the blocks of a volume.
-pub(crate) fn block_pool() -> VolumeDir {
-    VolumeDir { name: BACKING_IMAGE_VOLUME.to_owned(), root: ROOT.to_owned() }
-}
-
 /// A complete backing image that is open for reading. As a [`Source`], it provides the verified blocks of the file.
 pub struct BackingImageFile {
     store: Store,
@@ -147,8 +143,27 @@ impl BackingImageFile {
     /// # Errors
     /// The target fails.
     pub async fn known_bad_blocks(&self) -> Result<u64> {
-        let bad = self.store.bad_blocks(&block_pool()).await?.or_default();
+        let bad = self.store.bad_blocks(&self.store.block_pool()).await?.or_default();
         Ok(self.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64)
+    }
+
+    /// Returns whether two configuration files describe the same contents in the same way.
+    pub(crate) fn has_map_of(&self, other: &Self) -> bool {
+        (self.info.size, self.info.raw, &self.blocks) == (other.info.size, other.info.raw, &other.blocks)
+    }
+
+    /// Downloads the image, and returns whether it has its checksum.
+    pub(crate) async fn is_intact(&self, transfer: &Transfer) -> Result<bool> {
+        let meter = &Meter::new(transfer);
+        let read = |offset: u64| async move {
+            let (data, transferred) = self.block(offset).await?;
+            meter.charge(transferred).await;
+            Ok((offset, data))
+        };
+        match self.store.hash_blocks(self.info.size, transfer, read).await {
+            Err(error) if error.bad_offset().is_some() => Ok(false),
+            result => Ok(result? == self.info.checksum),
+        }
     }
 
     /// Returns the block at an aligned offset, and the number of bytes that were downloaded.
@@ -162,7 +177,7 @@ impl BackingImageFile {
             return Ok((vec![0; length as usize].into(), 0));
         };
         let checksum = self.blocks[index].checksum;
-        let dir = block_pool();
+        let dir = self.store.block_pool();
         let found = self.store.block(&dir, offset, checksum, length, &Pool::default()).await;
         if found.as_ref().is_err_and(|error| error.bad_offset().is_some())
             && let Err(error) = self.store.update_bad_blocks(&dir, |record| record.extend([checksum])).await
@@ -206,7 +221,7 @@ impl Source for BackingImageFile {
 impl Store {
     /// Returns the sorted names of the backing images, including unfinished ones.
     pub async fn list_backing_images(&self) -> Result<Vec<String>> {
-        let directories = self.list(IMAGES).await?.directories;
+        let directories = self.list(&self.images_dir()).await?.directories;
         let names: BTreeSet<_> = directories.iter().map(|key| file_name(key)).filter(|name| is_name(name)).collect();
         Ok(names.into_iter().map(str::to_owned).collect())
     }
@@ -217,8 +232,9 @@ impl Store {
     /// [`Error::NotFound`], [`Error::InProgress`], [`Error::BadBackupCfg`] or [`Error::Invalid`], or the target fails.
     pub async fn backing_image(&self, name: &str) -> Result<BackingImageFile> {
         check_name("backing image", name)?;
-        let key = cfg_key(name);
-        let fetched = self.fetch_parsed(&key, METADATA_LIMIT, ImageCfg::parse).await?;
+        let key = self.image_cfg_key(name);
+        let format = Format { limit: METADATA_LIMIT, parse: ImageCfg::parse, claim: ImageCfg::claim };
+        let (fetched, _) = self.fetch_named(format, |name| self.image_cfg_key(name), name, None).await?;
         let cfg = fetched.or_error(|reason| Error::BadBackupCfg { key, reason })?;
         let cfg = cfg.ok_or_else(|| Error::NotFound(format!("backing image {name}")))?;
         if cfg.complete_time.is_empty() {
@@ -236,6 +252,37 @@ impl Store {
         Ok(BackingImageFile { store: self.clone(), info, blocks: cfg.blocks, recent: Mutex::default() })
     }
 
+    /// Like [`backing_image`](Self::backing_image), but resolves [`Error::Ambiguous`] by downloading the versions that
+    /// claim `checksum`, and taking one that has it. The caller must still compare the checksum of the result.
+    ///
+    /// # Errors
+    /// As for [`backing_image`](Self::backing_image).
+    pub async fn identified_backing_image(&self, name: &str, checksum: &str) -> Result<BackingImageFile> {
+        let choices = match self.backing_image(name).await {
+            Err(Error::Ambiguous { choices, .. }) => choices,
+            result => return result,
+        };
+        let mut intact: Option<BackingImageFile> = None;
+        for (alias, claimed) in &choices {
+            if claimed != checksum {
+                continue;
+            }
+            let file = self.backing_image(alias).await?;
+            if !Box::pin(file.is_intact(&Transfer::default())).await? {
+                continue;
+            }
+            // The checksum does not tell whether such a file is a qcow2 image, or a disk that begins like one.
+            if intact.as_ref().is_some_and(|other| other.info.raw != file.info.raw)
+                && file.block(0).await?.0.starts_with(QCOW2_MAGIC)
+            {
+                intact = None;
+                break;
+            }
+            intact = intact.filter(|other| other.info.raw).or(Some(file));
+        }
+        intact.ok_or_else(|| Error::Ambiguous { name: name.to_owned(), choices })
+    }
+
     /// Opens the raw backing image that a backup depends on. Returns `None` if the backup is self-contained.
     ///
     /// # Errors
@@ -245,7 +292,7 @@ impl Store {
         let backup = image.info();
         let Some(name) = &backup.backing_image else { return Ok(None) };
         let expected = &backup.backing_image_checksum;
-        let problem = match self.backing_image(name).await {
+        let problem = match self.identified_backing_image(name, expected).await {
             Err(Error::NotFound(_)) => "is not in the backup target",
             Err(error) => return Err(error),
             Ok(file) if !expected.is_empty() && file.info.checksum != *expected => {
@@ -289,9 +336,34 @@ impl Store {
         let checksum = transfer.run(self.hash_blocks(file.info.size, transfer, copy)).await?;
         if checksum != file.info.checksum {
             let reason = format!("the restored file has the SHA-512 checksum {checksum}, which differs from Checksum");
-            return Err(Error::BadBackupCfg { key: cfg_key(&file.info.name), reason });
+            return Err(Error::BadBackupCfg { key: self.image_cfg_key(&file.info.name), reason });
         }
         sink.flush().await.map_err(Error::Sink)
+    }
+
+    /// Checks that a stored image claims the contents of `source`, and not only its identity.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if it does not, or [`Error::Source`].
+    pub async fn confirm_image_contents(
+        &self,
+        stored: &BackingImageInfo,
+        source: &dyn Source,
+        transfer: &Transfer,
+    ) -> Result<()> {
+        let size = source.size();
+        let read = |offset: u64| async move {
+            let buffer = vec![0; DEFAULT_BLOCK_SIZE.min(size - offset) as usize];
+            Ok((offset, Bytes::from(source.read(offset, buffer).await.map_err(Error::Source)?)))
+        };
+        if self.hash_blocks(size, transfer, read).await? == stored.checksum {
+            return Ok(());
+        }
+        Err(Error::Conflict(format!(
+            "the stored backing image {0} has the identity of the image in this cluster, but other contents; check \
+             who writes to the backup target, and delete the image with `addax backup image rm {0}`",
+            stored.name
+        )))
     }
 
     /// Calls `block` for each block offset of a file, and returns the SHA-512 checksum of the data that it returns.
@@ -311,7 +383,7 @@ impl Store {
             let mut blocks = concurrently(offsets, width, &block).await?;
             blocks.sort_unstable_by_key(|(offset, _)| *offset);
             hash = compute(move || {
-                blocks.iter().for_each(|(_, data)| hash.update(data));
+                blocks.iter().flat_map(|(_, data)| crate::cpu::pieces(data)).for_each(|piece| hash.update(piece));
                 hash
             })
             .await?;
@@ -339,6 +411,7 @@ impl Store {
             let rule = format!("it must have an identity and between 1 and {SIZE_MAX} bytes");
             return Err(Error::Invalid(format!("cannot back up backing image {name}: {rule}")));
         }
+        transfer.run(Box::pin(self.prepare_key())).await?;
         if let Slot::Stored(info) = self.find_slot(name, identity).await? {
             return Ok(info);
         }
@@ -352,10 +425,11 @@ impl Store {
             };
             cfg.addax_origin = identity.to_owned();
             cfg.addax_sector_size = sector_size;
-            self.put(&cfg_key(&cfg.name), to_json(&cfg)?).await?;
+            self.confirm_key(&self.image_cfg_key(&cfg.name)).await?;
+            self.put(&self.image_cfg_key(&cfg.name), to_json(&cfg)?).await?;
             match self.backing_image(&cfg.name).await?.info {
                 info if info.matches(identity) => Ok(info),
-                _ => Err(Error::Inconsistent(format!("another client replaced {}", cfg_key(&cfg.name)))),
+                _ => Err(Error::Inconsistent(format!("another client replaced {}", self.image_cfg_key(&cfg.name)))),
             }
         };
         let guarded = async {
@@ -372,16 +446,17 @@ impl Store {
     /// # Errors
     /// As for that function.
     pub async fn has_backing_image(&self, name: &str, identity: &str) -> Result<bool> {
-        Ok(matches!(self.find_slot(name, identity).await?, Slot::Stored(_)))
+        Ok(!self.is_blank().await? && matches!(self.find_slot(name, identity).await?, Slot::Stored(_)))
     }
 
     /// Requests the lock that keeps backing images and their blocks from being deleted.
     pub(crate) fn lock_backing_images(&self) -> Result<Lock> {
-        Ok(Lock::request(self, &VolumeDir::new(BACKING_IMAGE_VOLUME)?, Kind::Shared))
+        Ok(Lock::request(self, &self.volume_dir(BACKING_IMAGE_VOLUME)?, Kind::Shared))
     }
 
     async fn find_slot(&self, name: &str, identity: &str) -> Result<Slot> {
-        let hash = Checksum::of(identity.as_bytes()).to_string();
+        // The identity can be a checksum of the contents, which the names in an encrypted store must not reveal.
+        let hash = self.hasher(&self.block_pool()).await?.checksum(identity.as_bytes()).to_string();
         let alternative = format!("{name:.31}-{hash:.8}");
         let mut free = None;
         for candidate in [name, alternative.as_str()] {
@@ -402,17 +477,18 @@ impl Store {
 
     /// Uploads the blocks, and returns the configuration without its name and origin.
     async fn upload_image(&self, source: &dyn Source, transfer: &Transfer) -> Result<ImageCfg> {
-        let dir = &block_pool();
+        let dir = &self.block_pool();
         let size = source.size();
         let created_time = format_time(self.now());
         let existing = &self.list_blocks(dir, &dir.blocks()).await?;
+        let hasher = &self.hasher(dir).await?;
         let meter = &Meter::new(transfer);
         let entries = &Mutex::new(Vec::new());
         let seen = &Mutex::new(HashSet::new());
         let copy = |offset: u64| async move {
             let length = DEFAULT_BLOCK_SIZE.min(size - offset);
             let pool = Pool::default();
-            let (data, checksum) = read_block(source, offset, length, &pool).await?;
+            let (data, checksum) = read_block(source, offset, length, hasher.clone(), &pool).await?;
             let Some(checksum) = checksum else { return Ok((offset, Bytes::from(data))) };
             locked(entries).push(Entry { offset, checksum });
             let is_duplicate = !locked(seen).insert(checksum);
@@ -421,9 +497,10 @@ impl Store {
                 || existing.contains_key(&checksum) && self.block(dir, offset, checksum, length, &pool).await.is_ok();
             if !is_stored {
                 // Longhorn cannot read a mixture of raw and compressed blocks, so the pool uses its default method.
-                let file = encode_block(Compression::Lz4, data.clone(), &pool).await?;
+                let key = dir.block(checksum);
+                let file = self.encode_block(&key, Compression::Lz4, data.clone(), &pool).await?;
                 meter.charge(file.len() as u64).await;
-                self.put(&dir.block(checksum), file).await?;
+                self.put_encoded(&key, file).await?;
             }
             Ok((offset, Bytes::from(data)))
         };
@@ -452,21 +529,23 @@ impl Store {
     /// [`delete_backups`](Self::delete_backups).
     pub async fn delete_backing_image(&self, name: &str) -> Result<()> {
         check_name("backing image", name)?;
-        let lock = self.lock_exclusively(&VolumeDir::new(BACKING_IMAGE_VOLUME)?).await?;
+        let dir = self.volume_dir(BACKING_IMAGE_VOLUME)?;
+        self.require_deletable(&dir).await?;
+        let lock = self.lock_exclusively(&dir).await?;
         let result = lock.guard(Box::pin(self.collect_image(name))).await;
         lock.release().await;
         result
     }
 
     async fn require_unused(&self, name: &str) -> Result<()> {
-        let directories = self.descend(crate::layout::VOLUMES, 3).await?;
+        let directories = self.descend(&self.volumes_dir(), 3).await?;
         // The deletion's own lock is in this directory.
-        let own = VolumeDir::new(BACKING_IMAGE_VOLUME)?.root;
+        let own = self.volume_dir(BACKING_IMAGE_VOLUME)?.root;
         if !directories.contains(&own) {
             return Err(Error::Inconsistent(format!("the listing of the volumes omits {own}")));
         }
         for directory in directories {
-            let Ok(dir) = VolumeDir::new(file_name(&directory)) else { continue };
+            let Ok(dir) = self.volume_dir(file_name(&directory)) else { continue };
             let volume = self.volume_cfg(&dir).await?;
             if volume.as_ref().is_some_and(|volume| volume.backing_image_name != name) {
                 continue;
@@ -484,9 +563,9 @@ impl Store {
 
     async fn collect_image(&self, name: &str) -> Result<()> {
         self.require_unused(name).await?;
-        self.delete(&cfg_key(name)).await?;
-        let dir = block_pool();
-        let objects = self.list_all(ROOT).await?;
+        self.delete(&self.image_cfg_key(name)).await?;
+        let dir = self.block_pool();
+        let objects = self.list_all(&dir.root).await?;
         // An image that either of two listings shows keeps its blocks.
         let mut others = BTreeSet::from_iter(self.list_backing_images().await?);
         let directories = objects.iter().filter_map(|object| object.key.strip_suffix("/backing-image.cfg"));
@@ -500,7 +579,7 @@ impl Store {
                     }
                 }
                 // A file system can keep the empty directory of a deleted image.
-                Err(Error::NotFound(_)) if objects.iter().all(|object| object.key != cfg_key(&other)) => {}
+                Err(Error::NotFound(_)) if objects.iter().all(|object| object.key != self.image_cfg_key(&other)) => {}
                 Err(error @ Error::Target(_)) => return Err(error),
                 Err(error) => {
                     tracing::warn!(%error, "the blocks of backing images are not collected");

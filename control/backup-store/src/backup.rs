@@ -13,6 +13,10 @@
 //! interruption. Other files may be the truncated remains of a crash, and are overwritten. No request per block is
 //! needed to decide that.
 //!
+//! In a store with object lock, only a known backup serves as the base, a complete file of the backup's own name is
+//! replaced, and every reused object is locked before step 3 (see `object_lock`). A block that has no intact version is
+//! uploaded by another pass.
+//!
 //! A backup that is based on a backing image lists the blocks that differ from the image, including blocks of zeroes.
 //! Longhorn applies the image in `volume.cfg` to all backups of a volume, so that image is never changed. If a later
 //! volume of the same name has another image, its backups are self-contained.
@@ -24,7 +28,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use jiff::Timestamp;
 
-use crate::block::{self, Checksum, Compression};
+use crate::block::{self, Checksum, Compression, Hasher};
 use crate::format::{
     self, Ancestor, BackupCfg, Entry, Extras, Labels, SECTOR_SIZE, VolumeCfg, format_time, parse_time, to_json,
 };
@@ -32,7 +36,7 @@ use crate::layout::{self, VolumeDir, check_name};
 use crate::lock::{Kind, Lock};
 use crate::store::Fetched;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{BackingImageReference, BackupInfo, Error, Result, Source, Store, Transfer, ranges};
+use crate::{BackingImageReference, BackupInfo, Error, KnownBackup, Result, Source, Store, Transfer, ranges};
 
 /// The number of recent backups that are considered as the base.
 const BASE_CANDIDATES: usize = 32;
@@ -75,6 +79,8 @@ pub struct BackupRequest {
     pub full: bool,
     /// The stored backing image of the volume, and the base by which [`Source::extents`] knows its contents.
     pub backing_image: Option<(BackingImageReference, String)>,
+    /// In a store with object lock, the backups of the volume that can be trusted, with the newest one first.
+    pub known: Vec<KnownBackup>,
 }
 
 impl BackupRequest {
@@ -96,6 +102,7 @@ impl BackupRequest {
             block_size: format::DEFAULT_BLOCK_SIZE,
             full: false,
             backing_image: None,
+            known: Vec::new(),
         }
     }
 
@@ -131,7 +138,8 @@ impl Store {
         transfer: &Transfer,
     ) -> Result<BackupInfo> {
         request.check(source.size())?;
-        let dir = VolumeDir::new(&request.volume)?;
+        let dir = self.volume_dir(&request.volume)?;
+        transfer.run(Box::pin(self.prepare_key())).await?;
         let image_lock = request.backing_image.as_ref().map(|_| self.lock_backing_images()).transpose()?;
         let lock = Lock::request(self, &dir, Kind::Shared);
         let meter = Meter::new(transfer);
@@ -143,6 +151,34 @@ impl Store {
             lock.release().await;
         }
         result
+    }
+
+    /// Compresses and seals a block for [`put_encoded`](Self::put_encoded), and returns its buffer to the pool.
+    pub(crate) async fn encode_block(
+        &self,
+        key: &str,
+        method: Compression,
+        data: Vec<u8>,
+        pool: &Pool,
+    ) -> Result<Bytes> {
+        if method == Compression::None {
+            return self.seal(key, data.into()).await;
+        }
+        let file = pool.take(data.len());
+        let cipher = self.cipher(key).await?;
+        let key = key.to_owned();
+        // One step does both, while the file is still in the processor's cache.
+        let encode = move || {
+            let file = match (block::encode(method, &data, file), cipher) {
+                (Ok(file), Some(cipher)) => cipher.seal(&key, file),
+                (Ok(file), None) => Ok(file),
+                (Err(error), _) => Err(Error::Invalid(format!("cannot compress a block: {error}"))),
+            };
+            (file, data)
+        };
+        let (file, data) = compute(encode).await?;
+        pool.give(data);
+        file.map(Bytes::from)
     }
 
     /// Lists the block files below a directory with their modification times. An empty file counts as missing.
@@ -157,6 +193,7 @@ pub(crate) async fn read_block(
     source: &dyn Source,
     offset: u64,
     block_size: u64,
+    hasher: Hasher,
     pool: &Pool,
 ) -> Result<(Vec<u8>, Option<Checksum>)> {
     let length = block_size.min(source.size() - offset) as usize;
@@ -167,21 +204,10 @@ pub(crate) async fn read_block(
     }
     data.resize(block_size as usize, 0);
     compute(move || {
-        let checksum = (!block::is_zero(&data)).then(|| Checksum::of(&data));
+        let checksum = (!block::is_zero(&data)).then(|| hasher.checksum(&data));
         (data, checksum)
     })
     .await
-}
-
-/// Encodes a block, and returns its buffer to the pool.
-pub(crate) async fn encode_block(compression: Compression, data: Vec<u8>, pool: &Pool) -> Result<Bytes> {
-    if compression == Compression::None {
-        return Ok(data.into());
-    }
-    let file = pool.take(data.len());
-    let (file, data) = compute(move || (block::encode(compression, &data, file), data)).await?;
-    pool.give(data);
-    file.map(Bytes::from).map_err(|error| Error::Invalid(format!("cannot compress a block: {error}")))
 }
 
 struct Backup<'a> {
@@ -237,18 +263,52 @@ struct Pass {
 impl Backup<'_> {
     async fn run(&self) -> Result<BackupInfo> {
         self.lock.uncontended().await?;
-        let mut pass = self.pass().await?;
+        let mut pass = self.pass(&[]).await?;
         self.lock.acquired().await?;
         let commit = async {
             if let Some(early) = &pass
                 && !self.confirm(early).await?
             {
-                pass = self.pass().await?;
+                pass = self.pass(&[]).await?;
             }
             self.confirm_backing_image().await?;
+            if self.store.object_lock.is_some()
+                && let Some(pass) = &mut pass
+            {
+                Box::pin(self.lock_objects(pass)).await?;
+            }
+            self.store.confirm_key(&self.dir.backup(&self.request.name)).await?;
             self.commit(pass).await
         };
         self.lock.guard(commit).await
+    }
+
+    /// Locks what the backup needs and did not upload, and uploads the blocks that have no intact version.
+    async fn lock_objects(&self, pass: &mut Pass) -> Result<()> {
+        let store = self.store;
+        let evidence = store.evidence(&self.dir, &self.request.known).await?;
+        let block_size = pass.cfg.block_size();
+        let mut reused = pass.cfg.blocks.clone();
+        reused.retain(|entry| !pass.blocks.uploaded.contains(&entry.checksum));
+        let lost = store.lock_blocks(&self.dir, &reused, |_| block_size, &evidence, self.transfer).await?;
+        if !lost.is_empty() {
+            // The first map stays, because all its other blocks are locked. Another pass could choose another base.
+            let repair = self.pass(&lost).await?.filter(|repair| repair.cfg.blocks == pass.cfg.blocks);
+            let repair =
+                repair.filter(|repair| lost.iter().all(|entry| repair.blocks.uploaded.contains(&entry.checksum)));
+            let changed = || Error::Inconsistent(format!("{} changed during the backup", self.dir.root));
+            let repair = repair.ok_or_else(changed)?.blocks;
+            pass.blocks.uploaded.extend(repair.uploaded);
+            pass.blocks.replaced_bytes += repair.new_bytes + repair.replaced_bytes;
+        }
+        let image = pass.cfg.addax.as_ref().and_then(|extras| extras.backing_image.as_ref());
+        store.lock_image_below(image, &evidence, self.transfer).await?;
+        store.lock_shared_files(Some(&self.dir), &[]).await
+    }
+
+    /// Returns whether a stored block map may be believed.
+    fn trusts(&self, name: &str, cfg: &BackupCfg) -> bool {
+        self.store.object_lock.is_none() || self.request.known.iter().any(|known| known.id == cfg.id(name))
     }
 
     /// Checks that the image still exists once no deletion is running, and has no known bad blocks (rule 31).
@@ -282,8 +342,9 @@ impl Backup<'_> {
         }
     }
 
-    /// Uploads the blocks and builds the map, unless the backup is already complete.
-    async fn pass(&self) -> Result<Option<Pass>> {
+    /// Uploads the blocks and builds the map, unless the backup is already complete. `lost` are blocks whose
+    /// files must not be reused.
+    async fn pass(&self, lost: &[Entry]) -> Result<Option<Pass>> {
         let store = self.store;
         let dir = &self.dir;
         let request = self.request;
@@ -298,7 +359,7 @@ impl Backup<'_> {
         let reference = history.reference.as_ref().map(|(_, cfg)| cfg);
         let block_size = reference.map_or(request.block_size, BackupCfg::block_size);
         let resumed_at = match self.existing().await? {
-            Some(cfg) if cfg.is_complete() => return Ok(None),
+            Some(cfg) if cfg.is_complete() && store.object_lock.is_none() => return Ok(None),
             Some(_) => store.head(&dir.backup(&request.name)).await?.map(|marker| marker.modified),
             None => None,
         };
@@ -324,7 +385,8 @@ impl Backup<'_> {
         let record = store.bad_blocks(dir).await?;
         // A damaged record could name any block.
         let distrust = request.full || matches!(record, Fetched::Damaged(_));
-        let bad = record.or_default();
+        let mut bad = record.or_default();
+        bad.extend(lost.iter().map(|entry| entry.checksum));
 
         let mut blocks = Blocks::default();
         let checksums = referenced.iter().map(|entry| entry.checksum);
@@ -368,7 +430,7 @@ impl Backup<'_> {
         zeroed.retain(|offset| cfg.block_at(*offset).is_none());
         if !zeroed.is_empty() {
             let zeroes = vec![0; block_size as usize];
-            let zero = Checksum::of(&zeroes);
+            let zero = store.hasher(dir).await?.checksum(&zeroes);
             self.upload(zero, zeroes, compression, &blocks).await?;
             cfg.blocks.extend(zeroed.into_iter().map(|offset| Entry { offset, checksum: zero }));
             cfg.blocks.sort_unstable_by_key(|entry| entry.offset);
@@ -403,7 +465,12 @@ impl Backup<'_> {
                         && cfg.blocks.last().is_none_or(|last| last.offset + block_size <= size)
                 }
             };
-            if fits && cfg.block_size() == block_size && !cfg.snapshot_name.is_empty() && !self.request.full {
+            if fits
+                && self.trusts(name, &cfg)
+                && cfg.block_size() == block_size
+                && !cfg.snapshot_name.is_empty()
+                && !self.request.full
+            {
                 let extents = self.source.extents(Some(&cfg.snapshot_name)).await.map_err(Error::Source)?;
                 history.changed = extents.map(|extents| ranges::blocks(extents, block_size, size));
             }
@@ -484,7 +551,8 @@ impl Backup<'_> {
         compression: Compression,
         blocks: &Mutex<Blocks>,
     ) -> Result<Option<Entry>> {
-        let (data, checksum) = read_block(self.source, offset, block_size, &self.pool).await?;
+        let hasher = self.store.hasher(&self.dir).await?;
+        let (data, checksum) = read_block(self.source, offset, block_size, hasher, &self.pool).await?;
         match checksum {
             Some(checksum) => self.upload(checksum, data, compression, blocks).await?,
             None => self.pool.give(data),
@@ -505,11 +573,12 @@ impl Backup<'_> {
             self.pool.give(data);
             return Ok(());
         }
-        let file = encode_block(method, data, &self.pool).await?;
+        let key = self.dir.block(checksum);
+        let file = self.store.encode_block(&key, method, data, &self.pool).await?;
         let length = file.len() as u64;
         self.meter.charge(length).await;
         let had_lock = self.lock.is_held();
-        self.store.put(&self.dir.block(checksum), file.clone()).await?;
+        self.store.put_encoded(&key, file.clone()).await?;
         self.pool.reclaim(file);
 
         let mut blocks = locked(blocks);
@@ -585,7 +654,7 @@ impl Backup<'_> {
         let dir = &self.dir;
         let request = self.request;
         let (cfg, counted) = match (self.existing().await?, pass) {
-            (Some(cfg), _) if cfg.is_complete() => (cfg, None),
+            (Some(cfg), _) if cfg.is_complete() && store.object_lock.is_none() => (cfg, None),
             (Some(_), Some(Pass { mut cfg, blocks, listed_all, .. })) => {
                 let block_size = cfg.block_size();
                 self.prepare_volume(block_size, cfg.compression()).await?;

@@ -6,11 +6,14 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
+use std::sync::Arc;
 
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
+use ring::hmac;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::Error;
+use crate::cpu::pieces;
 
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const LZ4_MAGIC: &[u8] = &[0x04, 0x22, 0x4d, 0x18];
@@ -50,16 +53,40 @@ impl FromStr for Compression {
     }
 }
 
-/// The first half of a SHA-512 hash.
+/// The function that computes the checksums of blocks, which are also their names.
+#[derive(Clone)]
+pub(crate) enum Hasher {
+    /// SHA-512, as in Longhorn.
+    Plain,
+    /// HMAC-SHA512, in an encrypted store.
+    Keyed(Arc<hmac::Key>),
+}
+
+impl Hasher {
+    pub fn checksum(&self, data: &[u8]) -> Checksum {
+        match self {
+            Self::Plain => Checksum::of(data),
+            Self::Keyed(key) => {
+                let mut context = hmac::Context::with_key(key);
+                pieces(data).for_each(|piece| context.update(piece));
+                Checksum::from_digest(context.sign())
+            }
+        }
+    }
+}
+
+/// The first half of a SHA-512 hash or of an HMAC-SHA512 tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Checksum(pub [u8; 32]);
 
 impl Checksum {
     pub fn of(data: &[u8]) -> Self {
-        Self::from_digest(ring::digest::digest(&ring::digest::SHA512, data))
+        let mut context = ring::digest::Context::new(&ring::digest::SHA512);
+        pieces(data).for_each(|piece| context.update(piece));
+        Self::from_digest(context.finish())
     }
 
-    pub fn from_digest(digest: ring::digest::Digest) -> Self {
+    pub fn from_digest(digest: impl AsRef<[u8]>) -> Self {
         let mut bytes = [0; 32];
         bytes.copy_from_slice(&digest.as_ref()[..32]);
         Self(bytes)
@@ -123,12 +150,12 @@ pub(crate) fn encode(compression: Compression, block: &[u8], mut file: Vec<u8>) 
         Compression::Lz4 => {
             // Small frame blocks stay in the CPU cache. The file's name makes a content checksum redundant.
             let mut encoder = FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max256KB), file);
-            encoder.write_all(block)?;
+            pieces(block).try_for_each(|piece| encoder.write_all(piece))?;
             encoder.finish().map_err(io::Error::other)
         }
         Compression::Gzip => {
             let mut encoder = flate2::write::GzEncoder::new(file, flate2::Compression::default());
-            encoder.write_all(block)?;
+            pieces(block).try_for_each(|piece| encoder.write_all(piece))?;
             encoder.finish()
         }
     }
@@ -137,9 +164,9 @@ pub(crate) fn encode(compression: Compression, block: &[u8], mut file: Vec<u8>) 
 /// Decodes a block file into all of `block` and verifies it. The error describes the defect.
 ///
 /// The content decides the method, because a backup can inherit blocks that were written with another one.
-pub(crate) fn decode(file: &[u8], checksum: Checksum, block: &mut [u8]) -> Result<(), String> {
+pub(crate) fn decode(file: &[u8], hasher: &Hasher, checksum: Checksum, block: &mut [u8]) -> Result<(), String> {
     let raw = file.len() == block.len();
-    if raw && Checksum::of(file) == checksum {
+    if raw && hasher.checksum(file) == checksum {
         block.copy_from_slice(file);
         return Ok(());
     }
@@ -152,7 +179,7 @@ pub(crate) fn decode(file: &[u8], checksum: Checksum, block: &mut [u8]) -> Resul
     } else {
         return Err(format!("its {} bytes are neither a whole block nor LZ4 or gzip data", file.len()));
     }
-    if Checksum::of(block) == checksum { Ok(()) } else { Err("its data does not match its checksum".to_owned()) }
+    if hasher.checksum(block) == checksum { Ok(()) } else { Err("its data does not match its checksum".to_owned()) }
 }
 
 fn decompress(mut decoder: impl Read, block: &mut [u8]) -> Result<(), String> {
@@ -176,7 +203,10 @@ mod tests {
         for method in METHODS {
             for length in [0, 4095, 4097, 1 << 20] {
                 let file = encode(method, &vec![0; length], Vec::new()).expect("encode");
-                assert!(decode(&file, Checksum::of(&[0; 4096]), &mut [0; 4096]).is_err(), "{method} {length}");
+                assert!(
+                    decode(&file, &Hasher::Plain, Checksum::of(&[0; 4096]), &mut [0; 4096]).is_err(),
+                    "{method} {length}"
+                );
             }
         }
     }
@@ -200,7 +230,7 @@ mod tests {
             }
             file.truncate(cut.unwrap_or(usize::MAX));
             let mut decoded = vec![1; 4096];
-            match decode(&file, Checksum::of(&block), &mut decoded) {
+            match decode(&file, &Hasher::Plain, Checksum::of(&block), &mut decoded) {
                 Ok(()) => prop_assert_eq!(decoded, block),
                 Err(_) => prop_assert_ne!(file, original),
             }

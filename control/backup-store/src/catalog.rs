@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use jiff::Timestamp;
 
-use crate::backing_image::block_pool;
 use crate::block::{Checksum, Compression};
 use crate::format::{Ancestor, BackupCfg, Labels, VolumeCfg, parse_time};
 use crate::layout::{self, VolumeDir, check_name, file_name, is_name};
@@ -159,8 +158,12 @@ impl Store {
     /// Returns the sorted names of the volume directories. A directory can lack `volume.cfg`, for example while its
     /// first backup starts; [`volume`](Self::volume) then returns [`Error::NotFound`].
     pub async fn list_volumes(&self) -> Result<Vec<String>> {
-        let directories = self.descend(layout::VOLUMES, 3).await?;
-        let is_volume = |key: &&String| VolumeDir::new(file_name(key)).is_ok_and(|dir| dir.root == **key);
+        // A listing is where a wrong key or a missing key file is noticed first.
+        if self.is_blank().await? {
+            return Ok(Vec::new());
+        }
+        let directories = self.descend(&self.volumes_dir(), 3).await?;
+        let is_volume = |key: &&String| self.volume_dir(file_name(key)).is_ok_and(|dir| dir.root == **key);
         let mut names: BTreeSet<_> = directories.iter().filter(is_volume).map(|key| file_name(key)).collect();
         names.remove(layout::BACKING_IMAGE_VOLUME);
         Ok(names.into_iter().map(str::to_owned).collect())
@@ -186,7 +189,7 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`] or [`Error::BadVolumeCfg`], or the target fails.
     pub async fn volume(&self, volume: &str) -> Result<VolumeInfo> {
-        let cfg = self.volume_cfg(&VolumeDir::new(volume)?).await?;
+        let cfg = self.volume_cfg(&self.volume_dir(volume)?).await?;
         let cfg = cfg.ok_or_else(|| Error::NotFound(format!("volume {volume}")))?;
         Ok(VolumeInfo {
             name: volume.to_owned(),
@@ -206,7 +209,7 @@ impl Store {
     /// Lists the backups of a volume in one request, sorted by name. An unknown volume has no backups.
     pub async fn list_backups(&self, volume: &str) -> Result<Vec<BackupEntry>> {
         let mut entries = Vec::new();
-        for object in self.list(&VolumeDir::new(volume)?.backups()).await?.objects {
+        for object in self.list(&self.volume_dir(volume)?.backups()).await?.objects {
             if let Some(name) = layout::backup_name(&object.key).filter(|name| is_name(name)) {
                 entries.push(BackupEntry { name: name.to_owned(), modified: object.modified, size: object.size });
             }
@@ -218,7 +221,7 @@ impl Store {
     /// Returns the entry that [`list_backups`](Self::list_backups) would return for a backup, if the backup exists.
     pub async fn backup_entry(&self, volume: &str, backup: &str) -> Result<Option<BackupEntry>> {
         check_name("backup", backup)?;
-        let found = self.head(&VolumeDir::new(volume)?.backup(backup)).await?;
+        let found = self.head(&self.volume_dir(volume)?.backup(backup)).await?;
         Ok(found.map(|object| BackupEntry { name: backup.to_owned(), modified: object.modified, size: object.size }))
     }
 
@@ -227,9 +230,9 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target fails.
     pub async fn backup_info(&self, volume: &str, backup: &str) -> Result<BackupInfo> {
-        let (mut info, _) = self.describe(&VolumeDir::new(volume)?, backup).await?;
+        let (mut info, _) = self.describe(&self.volume_dir(volume)?, backup, None).await?;
         if let Some(name) = &info.backing_image
-            && !self.bad_blocks(&block_pool()).await?.or_default().is_empty()
+            && !self.bad_blocks(&self.block_pool()).await?.or_default().is_empty()
         {
             match self.backing_image(name).await {
                 Ok(file) => info.bad_blocks += file.known_bad_blocks().await?,
@@ -242,26 +245,33 @@ impl Store {
 
     /// Returns whether any block of the volume, or of any backing image, is recorded as missing or corrupt.
     pub async fn has_bad_blocks(&self, volume: &str) -> Result<bool> {
-        Ok(!self.bad_blocks(&VolumeDir::new(volume)?).await?.or_default().is_empty()
-            || !self.bad_blocks(&block_pool()).await?.or_default().is_empty())
+        Ok(!self.bad_blocks(&self.volume_dir(volume)?).await?.or_default().is_empty()
+            || !self.bad_blocks(&self.block_pool()).await?.or_default().is_empty())
     }
 
-    /// Like [`image`](Self::image), but opens only the backup with this [ID](BackupInfo::id).
+    /// Like [`image`](Self::image), but opens only the backup with this [ID](BackupInfo::id). A store that is read as
+    /// of a time finds it among all versions up to that time.
     ///
     /// # Errors
     /// [`Error::NotFound`] if another backup has the name now, or as for [`image`](Self::image).
     pub async fn identified_image(&self, volume: &str, backup: &str, id: &str) -> Result<crate::Image> {
-        let image = self.image(volume, backup).await?;
+        let image = self.open_image(volume, backup, Some(id)).await?;
         if image.info().id != id {
             return Err(Error::NotFound(format!("backup {backup} of volume {volume} with ID {id}")));
         }
         Ok(image)
     }
 
-    pub(crate) async fn describe(&self, dir: &VolumeDir, name: &str) -> Result<(BackupInfo, BackupCfg)> {
+    pub(crate) async fn describe(
+        &self,
+        dir: &VolumeDir,
+        name: &str,
+        id: Option<&str>,
+    ) -> Result<(BackupInfo, BackupCfg)> {
         check_name("backup", name)?;
-        let cfg = self.backup_cfg(dir, name).await?;
-        let cfg = cfg.ok_or_else(|| Error::NotFound(format!("backup {name} of volume {}", dir.name)))?;
+        let (cfg, stored_name) = self.named_backup_cfg(dir, name, id).await?;
+        let with_id = id.map(|id| format!(" with ID {id}")).unwrap_or_default();
+        let cfg = cfg.ok_or_else(|| Error::NotFound(format!("backup {name} of volume {}{with_id}", dir.name)))?;
         // A backup by Addax describes itself, and stays readable without `volume.cfg`. Longhorn enlarges that file
         // before it completes a backup, so the file is read second.
         let volume = match cfg.addax {
@@ -272,6 +282,6 @@ impl Store {
             })?,
         };
         let bad = self.bad_blocks(dir).await?.or_default();
-        Ok((BackupInfo::new(dir, name, &cfg, &volume, &bad), cfg))
+        Ok((BackupInfo { name: name.to_owned(), ..BackupInfo::new(dir, stored_name, &cfg, &volume, &bad) }, cfg))
     }
 }

@@ -60,7 +60,7 @@ impl Store {
     /// # Errors
     /// [`Error::Inconsistent`], [`Error::Locked`] or [`Error::LockLost`], or the target fails.
     pub async fn delete_backups(&self, volume: &str, names: &[String]) -> Result<DeleteReport> {
-        let dir = VolumeDir::new(volume)?;
+        let dir = self.volume_dir(volume)?;
         names.iter().try_for_each(|name| check_name("backup", name))?;
         let lock = self.lock_for_deletion(&dir, names).await?;
         let result = lock.guard(self.collect(&dir, &lock, names)).await;
@@ -79,7 +79,7 @@ impl Store {
         names: &[String],
         ids: &BTreeMap<String, String>,
     ) -> Result<DeleteReport> {
-        let dir = VolumeDir::new(volume)?;
+        let dir = self.volume_dir(volume)?;
         names.iter().try_for_each(|name| check_name("backup", name))?;
         let lock = self.lock_for_deletion(&dir, &self.without_namesakes(&dir, names, ids).await?).await?;
         // A backup may have been replaced while the deletion waited for the lock.
@@ -111,7 +111,7 @@ impl Store {
     /// # Errors
     /// As for [`delete_backups`](Self::delete_backups).
     pub async fn delete_volume(&self, volume: &str) -> Result<()> {
-        let dir = VolumeDir::new(volume)?;
+        let dir = self.volume_dir(volume)?;
         let names: Vec<String> = self.list_backups(volume).await?.into_iter().map(|entry| entry.name).collect();
         let lock = self.lock_for_deletion(&dir, &names).await?;
         let remove = async {
@@ -145,11 +145,27 @@ impl Store {
     /// Takes the exclusive lock. A full target has no room for the lock file, so the backups' own files are then
     /// removed first. That is safe without the lock, because running operations need only the blocks.
     async fn lock_for_deletion(&self, dir: &VolumeDir, names: &[String]) -> Result<Lock> {
+        self.require_deletable(dir).await?;
         match self.lock_exclusively(dir).await {
             Err(Error::Target(TargetError::Full(_))) => {
                 self.delete_all(names.iter().map(|name| dir.backup(name)).collect()).await?;
                 self.lock_exclusively(dir).await
             }
+            result => result,
+        }
+    }
+
+    /// Fails if a store with object lock has credentials that cannot delete. A deletion is repeated until it succeeds,
+    /// and must not exclude backups each time. The probe names an object that never exists.
+    pub(crate) async fn require_deletable(&self, dir: &VolumeDir) -> Result<()> {
+        if self.object_lock.is_none() {
+            return Ok(());
+        }
+        match self.delete(&format!("{}/addax-probe.json", dir.root)).await {
+            Err(Error::Target(TargetError::Denied(cause))) => Err(TargetError::Denied(format!(
+                "the deletion waits for credentials that have the permission s3:DeleteObject: {cause}"
+            ))
+            .into()),
             result => result,
         }
     }

@@ -1,7 +1,9 @@
 //! The errors of a backup store, and whether a retry can resolve them.
 
+use std::collections::BTreeMap;
 use std::io;
 
+use crate::KeyError;
 use crate::target::TargetError;
 
 /// The result of an operation on a backup store.
@@ -13,6 +15,9 @@ pub enum Error {
     /// A request to the target failed after all retries.
     #[error(transparent)]
     Target(#[from] TargetError),
+    /// The data key of an encrypted store is not available.
+    #[error(transparent)]
+    Key(#[from] KeyError),
     /// A volume, backup or system backup does not exist. The text names the object.
     #[error("{0} does not exist in the backup target; check the name and the target URL")]
     NotFound(String),
@@ -73,6 +78,19 @@ pub enum Error {
     /// The answers of the target contradict each other, for example because a listing omits an existing file.
     #[error("the backup target is inconsistent: {0}; check the target and try again")]
     Inconsistent(String),
+    /// A store that is read as of a time has versions of a backup, a backing image or a system backup that differ, or
+    /// that cannot all be downloaded.
+    #[error(
+        "{name} has versions that differ or cannot all be read, so one may be forged: {}; use the name of the authentic \
+         version instead, or give the ID of a backup with --id or spec.fromBackup.id",
+        Vec::from_iter(.choices.iter().map(|(alias, id)| format!("{alias} (ID {id})"))).join(", ")
+    )]
+    Ambiguous {
+        /// The name in the store.
+        name: String,
+        /// The name under which each complete version can be read, with its ID or checksum.
+        choices: BTreeMap<String, String>,
+    },
     /// The name is taken by an object with different content.
     #[error("{0}")]
     Conflict(String),
@@ -92,11 +110,12 @@ pub enum Error {
 
 impl Error {
     /// Returns whether the same call can succeed later, possibly after an operator has freed space or corrected the
-    /// credentials. Other errors are permanent: the arguments or the stored data must change first.
+    /// credentials or the key. Other errors are permanent: the arguments or the stored data must change first.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Target(error) => !matches!(error, TargetError::Invalid(_) | TargetError::TooManyEntries(_)),
             Self::InProgress { .. }
+            | Self::Key(_)
             | Self::Locked { .. }
             | Self::LockLost { .. }
             | Self::Inconsistent(_)
@@ -108,6 +127,7 @@ impl Error {
             | Self::CorruptBlock { .. }
             | Self::BadBackupCfg { .. }
             | Self::BadVolumeCfg { .. }
+            | Self::Ambiguous { .. }
             | Self::Conflict(_)
             | Self::Invalid(_) => false,
         }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{OnceCell, Semaphore};
@@ -13,6 +14,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::block::Checksum;
 use crate::format::BackupCfg;
 use crate::layout::VolumeDir;
+use crate::lock::Lock;
 use crate::transfer::{Pool, locked};
 use crate::{BackupInfo, Error, Result, Store, ranges};
 
@@ -37,11 +39,15 @@ impl Store {
     /// Opens a backup and validates its block map. No block is read.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::InProgress`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target
-    /// fails.
+    /// [`Error::NotFound`], [`Error::InProgress`], [`Error::Ambiguous`], [`Error::BadBackupCfg`] or
+    /// [`Error::BadVolumeCfg`], or the target fails.
     pub async fn image(&self, volume: &str, backup: &str) -> Result<Image> {
-        let dir = VolumeDir::new(volume)?;
-        let (info, cfg) = self.describe(&dir, backup).await?;
+        self.open_image(volume, backup, None).await
+    }
+
+    pub(crate) async fn open_image(&self, volume: &str, backup: &str, id: Option<&str>) -> Result<Image> {
+        let dir = self.volume_dir(volume)?;
+        let (info, cfg) = self.describe(&dir, backup, id).await?;
         if !cfg.is_complete() {
             return Err(Error::InProgress { backup: backup.to_owned() });
         }
@@ -85,7 +91,29 @@ impl Image {
     /// # Errors
     /// [`Error::MissingBlock`], [`Error::CorruptBlock`], [`Error::Invalid`] for a range beyond the size, or the target
     /// fails.
-    pub async fn read_at(&self, mut offset: u64, mut buffer: &mut [u8]) -> Result<()> {
+    pub async fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
+        self.read(offset, buffer, true).await.map(drop)
+    }
+
+    /// Like [`read_at`](Self::read_at) for data that is not read again, so whole blocks are not cached. Returns the
+    /// number of compressed bytes that the call has downloaded.
+    ///
+    /// # Errors
+    /// As for [`read_at`](Self::read_at).
+    pub async fn read_once(&self, offset: u64, buffer: &mut [u8]) -> Result<u64> {
+        self.read(offset, buffer, false).await
+    }
+
+    /// Makes deletions from the backup's volume fail until the future is dropped, if the credentials allow a lock file.
+    pub async fn protect(&self) -> std::convert::Infallible {
+        loop {
+            Lock::request_lasting(&self.0.store, &self.0.dir).ended().await;
+            tokio::time::sleep(self.0.store.options.lock_refresh).await;
+        }
+    }
+
+    async fn read(&self, mut offset: u64, mut buffer: &mut [u8], caches_whole_blocks: bool) -> Result<u64> {
+        let downloaded = AtomicU64::new(0);
         let Content { store, dir, info, cfg, readers, .. } = &*self.0;
         if offset.checked_add(buffer.len() as u64).is_none_or(|end| end > info.size) {
             let length = buffer.len();
@@ -96,9 +124,11 @@ impl Image {
             let (piece, rest) = buffer.split_at_mut(buffer.len().min((info.block_size - within) as usize));
             if let Some(checksum) = cfg.block_at(offset - within) {
                 let _permit = readers.acquire().await.map_err(|_| Error::Cancelled)?;
-                let slot = self.cache_slot(checksum);
+                let is_cached = caches_whole_blocks || (piece.len() as u64) < info.block_size;
+                let slot = if is_cached { self.cache_slot(checksum) } else { Arc::default() };
                 let download = || async {
                     let block = store.block(dir, offset - within, checksum, info.block_size, &Pool::default()).await?;
+                    downloaded.fetch_add(block.1, Ordering::Relaxed);
                     Ok::<_, Error>(block.0)
                 };
                 piece.copy_from_slice(&slot.get_or_try_init(download).await?[within as usize..][..piece.len()]);
@@ -108,7 +138,7 @@ impl Image {
             offset += piece.len() as u64;
             buffer = rest;
         }
-        Ok(())
+        Ok(downloaded.into_inner())
     }
 
     fn cache_slot(&self, checksum: Checksum) -> Arc<OnceCell<Vec<u8>>> {

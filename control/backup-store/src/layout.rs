@@ -1,10 +1,14 @@
 //! The keys of the objects in a backup store, and the rules for names.
 
 use crate::block::Checksum;
-use crate::{Error, Result};
+use crate::{Error, Result, Store};
 
-pub(crate) const VOLUMES: &str = "backupstore/volumes";
-pub(crate) const SYSTEM_BACKUPS: &str = "backupstore/addax-system-backups";
+/// The root of an unencrypted store, which Longhorn defines.
+const PLAIN_ROOT: &str = "backupstore";
+/// The root of an encrypted store. Longhorn never looks there, so its garbage collection cannot remove anything.
+pub(crate) const ENCRYPTED_ROOT: &str = "addax-encrypted";
+/// The file with the wrapped data key of an encrypted store.
+pub(crate) const KEY_FILE: &str = "addax-encrypted/key.bin";
 /// The pseudo-volume that holds the locks of Longhorn's backing images.
 pub(crate) const BACKING_IMAGE_VOLUME: &str = "BACKINGIMAGE";
 
@@ -42,13 +46,42 @@ pub(crate) struct VolumeDir {
     pub root: String,
 }
 
-impl VolumeDir {
-    pub fn new(name: &str) -> Result<Self> {
-        check_name("volume", name)?;
-        let hash = Checksum::of(name.as_bytes()).to_string();
-        Ok(Self { name: name.to_owned(), root: format!("{VOLUMES}/{}/{}/{name}", &hash[..2], &hash[2..4]) })
+impl Store {
+    /// Returns the directory that contains all objects of the store.
+    pub(crate) fn root(&self) -> &'static str {
+        if self.keys.is_some() { ENCRYPTED_ROOT } else { PLAIN_ROOT }
     }
 
+    pub(crate) fn volumes_dir(&self) -> String {
+        format!("{}/volumes", self.root())
+    }
+
+    pub(crate) fn system_backups_dir(&self) -> String {
+        format!("{}/addax-system-backups", self.root())
+    }
+
+    pub(crate) fn volume_dir(&self, name: &str) -> Result<VolumeDir> {
+        check_name("volume", name)?;
+        let hash = Checksum::of(name.as_bytes()).to_string();
+        let root = format!("{}/{}/{}/{name}", self.volumes_dir(), &hash[..2], &hash[2..4]);
+        Ok(VolumeDir { name: name.to_owned(), root })
+    }
+
+    /// Returns the pool of the backing images' blocks, which has the same layout as the blocks of a volume.
+    pub(crate) fn block_pool(&self) -> VolumeDir {
+        VolumeDir { name: BACKING_IMAGE_VOLUME.to_owned(), root: format!("{}/backing-images", self.root()) }
+    }
+
+    pub(crate) fn images_dir(&self) -> String {
+        format!("{}/backing-images/backing-images", self.root())
+    }
+
+    pub(crate) fn image_cfg_key(&self, name: &str) -> String {
+        format!("{}/{name}/backing-image.cfg", self.images_dir())
+    }
+}
+
+impl VolumeDir {
     pub fn cfg(&self) -> String {
         format!("{}/volume.cfg", self.root)
     }

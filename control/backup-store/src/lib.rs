@@ -10,7 +10,9 @@
 //! | Read | [`image`](Store::image), [`restore`](Store::restore), [`export`](Store::export) |
 //! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_volume`](Store::delete_volume) |
 //! | Backing images | [`backup_backing_image`](Store::backup_backing_image), [`restore_backing_image`](Store::restore_backing_image), [`restore_over`](Store::restore_over), [`delete_backing_image`](Store::delete_backing_image) |
+//! | Immutability | [`with_object_lock`](Store::with_object_lock), [`lock_backup`](Store::lock_backup), [`as_of`](Store::as_of) |
 //! | System backups | [`put_system_backup`](Store::put_system_backup), [`get_system_backup`](Store::get_system_backup) |
+//! | Encryption | [`with_key`](Store::with_key), [`add_key`](Store::add_key), [`remove_other_keys`](Store::remove_other_keys) |
 //!
 //! # Guarantees
 //! - A backup is marked complete only after all its blocks are stored, and a block is deleted only if no backup refers
@@ -23,15 +25,19 @@
 mod backing_image;
 mod backup;
 mod block;
+mod candidates;
 mod catalog;
+mod cpu;
 mod delete;
 mod device;
+mod encryption;
 mod error;
 mod format;
 mod image;
 mod layout;
 mod lock;
 pub mod nbd;
+mod object_lock;
 pub mod ranges;
 mod restore;
 mod store;
@@ -45,15 +51,18 @@ pub use backing_image::{BackingImageFile, BackingImageInfo, BackingImageReferenc
 pub use backup::BackupRequest;
 pub use block::Compression;
 pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};
+pub use cpu::yield_cpu_often;
 pub use delete::DeleteReport;
 pub use device::{FileSink, FileSource, Sink, Source};
+pub use encryption::{EncryptionKey, KeyError, KeyId};
 pub use error::{Error, Result};
 pub use format::{Ancestor, DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
 pub use image::Image;
 pub use layout::check_name;
+pub use object_lock::KnownBackup;
 pub use restore::{Mode, RestoreReport};
 pub use store::{Options, Store};
 pub use system::SystemBackupInfo;
-pub use target::{Credentials, Target, TargetError};
+pub use target::{Credentials, LockMode, ObjectLock, Target, TargetError};
 pub use transfer::{Progress, Transfer};
 pub use verify::VerifyReport;

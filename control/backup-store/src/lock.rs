@@ -12,6 +12,10 @@
 //! Ages are measured by the server's clock, from the modification time of the task's own file. A listing without that
 //! file proves nothing, and an unreadable lock counts as an acquired deletion. A lock that was not refreshed in time
 //! is lost permanently, and [`Lock::guard`] stops the work that depends on it.
+//!
+//! A file that the credentials cannot delete is marked as released. In a store with object lock, a deletion only hides
+//! versions, which readers still find. A shared lock there waits no longer than the expiry time, so that forged lock
+//! files cannot stop backups.
 
 use std::time::Duration;
 
@@ -33,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of consecutive listings that may omit the task's own file before the task gives up.
 const BLIND_LISTINGS: u32 = 10;
+/// The start of the file name of a lock that an instant restore holds.
+const LASTING_PREFIX: &str = "lock-load-";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -46,6 +52,9 @@ struct LockFile {
     name: String,
     r#type: i64,
     acquired: bool,
+    /// Longhorn ignores this field, and takes the file for a shared lock that was not acquired.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    released: bool,
 }
 
 /// A lock file as a listing shows it.
@@ -87,7 +96,22 @@ pub(crate) struct Lock {
 impl Lock {
     /// Starts to acquire a lock in the background.
     pub fn request(store: &Store, dir: &VolumeDir, kind: Kind) -> Self {
-        let key = format!("{}/lock-{:016x}.lck", dir.locks(), fastrand::u64(..));
+        Self::start(store, dir, kind, "lock-")
+    }
+
+    /// Starts to acquire a shared lock that can last for hours. A deletion that meets it fails instead of waiting,
+    /// because backups would queue behind that deletion.
+    pub fn request_lasting(store: &Store, dir: &VolumeDir) -> Self {
+        Self::start(store, dir, Kind::Shared, LASTING_PREFIX)
+    }
+
+    /// Keeps the lock until it is lost or has failed.
+    pub async fn ended(mut self) {
+        let _ = (&mut self.task).await;
+    }
+
+    fn start(store: &Store, dir: &VolumeDir, kind: Kind, prefix: &str) -> Self {
+        let key = format!("{}/{prefix}{:016x}.lck", dir.locks(), fastrand::u64(..));
         let (sender, state) = watch::channel(State::Starting);
         let stop = CancellationToken::new();
         let owner = Owner {
@@ -193,13 +217,47 @@ impl Owner {
             Error::Target(error) => State::Failed(error),
             error => State::TimedOut(error.to_string()),
         }));
-        if !matches!(timeout(RELEASE_TIMEOUT, self.store.delete(&self.key)).await, Ok(Ok(()))) {
+        if !matches!(timeout(RELEASE_TIMEOUT, self.remove()).await, Ok(Ok(()))) {
             tracing::debug!(key = self.key, "the lock file was not removed");
         }
     }
 
+    async fn remove(&self) -> Result<()> {
+        match self.store.delete(&self.key).await {
+            // A shared lock that remains delays only deletions, which these credentials cannot make.
+            Err(Error::Target(TargetError::Denied(_))) if self.kind == Kind::Deletion => {
+                let file = LockFile { name: self.name(), r#type: Kind::Shared as i64, acquired: false, released: true };
+                self.store.put(&self.key, to_json(&file)?).await
+            }
+            result => result,
+        }
+    }
+
+    fn name(&self) -> String {
+        file_name(&self.key).trim_end_matches(".lck").to_owned()
+    }
+
     /// Returns the state in which the lock ends.
     async fn acquire_and_hold(&self) -> Result<State> {
+        let acquired = if self.kind == Kind::Shared && self.store.object_lock.is_some() {
+            match timeout(self.store.options.lock_expiry, self.acquire()).await {
+                Ok(Ok(Err(_)) | Err(Error::Target(TargetError::TooManyEntries(_)))) | Err(_) => {
+                    tracing::warn!(key = self.key, "continuing although the lock was not granted");
+                    Ok(self.write(true).await?)
+                }
+                Ok(result) => result?,
+            }
+        } else {
+            self.acquire().await?
+        };
+        Ok(match acquired {
+            Ok(written) => self.hold(written).await,
+            Err(reason) => State::TimedOut(reason),
+        })
+    }
+
+    /// Takes steps 1 to 3. The inner error says what prevented the lock.
+    async fn acquire(&self) -> Result<Result<Written, String>> {
         let mut written = self.write(false).await?;
         let options = &self.store.options;
         let give_up = Instant::now() + options.lock_wait;
@@ -217,14 +275,20 @@ impl Owner {
                 written = self.write(true).await?;
                 survey = self.survey(written, true).await?;
                 if matches!(survey, Survey::Free) {
-                    return Ok(self.hold(written).await);
+                    return Ok(Ok(written));
                 }
                 written = self.write(false).await?;
+            }
+            if let Survey::BlockedBy(key) = &survey
+                && self.kind == Kind::Deletion
+                && file_name(key).starts_with(LASTING_PREFIX)
+            {
+                return Ok(Err(format!("a volume is still loading one of its backups, and holds {key}")));
             }
             self.state.send_replace(State::Queued);
             blind = if matches!(survey, Survey::Blind) { blind + 1 } else { 0 };
             if blind >= BLIND_LISTINGS || Instant::now() >= give_up {
-                return Ok(State::TimedOut(match survey {
+                return Ok(Err(match survey {
                     Survey::BlockedBy(key) => format!("another operation still holds {key}"),
                     _ => format!("listings of the backup target omit the new lock file {}", self.key),
                 }));
@@ -258,9 +322,8 @@ impl Owner {
     }
 
     async fn write(&self, acquired: bool) -> Result<Written> {
-        let name = file_name(&self.key).trim_end_matches(".lck").to_owned();
         let started = Instant::now();
-        let file = to_json(&LockFile { name, r#type: self.kind as i64, acquired })?;
+        let file = to_json(&LockFile { name: self.name(), r#type: self.kind as i64, acquired, released: false })?;
         self.is_writing.send_replace(true);
         let result = self.store.put(&self.key, file).await;
         self.is_writing.send_replace(false);
@@ -282,6 +345,7 @@ impl Owner {
             }
             let parse = |file: &[u8]| serde_json::from_slice::<LockFile>(file).map_err(|error| error.to_string());
             let (shared, acquired) = match self.store.fetch_parsed(&object.key, 4096, parse).await? {
+                Fetched::Intact(file) if file.released => continue,
                 Fetched::Intact(file) => (file.r#type == Kind::Shared as i64, file.acquired),
                 Fetched::Damaged(_) => (false, true),
                 Fetched::Missing => continue,

@@ -280,7 +280,8 @@ impl Restore<'_> {
         let range = self.image.block_range(offset);
         let Some(mut data) = self.read_sink(&range).await else { return Ok(false) };
         data.resize(self.image.info().block_size as usize, 0);
-        let (found, data) = compute(move || (Checksum::of(&data), Bytes::from(data))).await?;
+        let hasher = self.store.hasher(&self.image.0.dir).await?;
+        let (found, data) = compute(move || (hasher.checksum(&data), Bytes::from(data))).await?;
         if found == checksum && matches!(self.mode, Mode::Overwrite) {
             let used = data.slice(..(range.end - offset) as usize);
             self.write(range, used, occupied).await.map_err(Error::Sink)?;

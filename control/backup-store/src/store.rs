@@ -11,11 +11,13 @@ use bytes::Bytes;
 use jiff::Timestamp;
 
 use crate::block::{self, Checksum};
-use crate::format::{BackupCfg, VolumeCfg, to_json};
+use crate::candidates::{Claim, Format};
+use crate::encryption::{self, Keys};
+use crate::format::{BackupCfg, Entry, VolumeCfg, to_json};
 use crate::layout::VolumeDir;
-use crate::target::{self, Credentials, Listing, Object, Target, TargetError};
+use crate::target::{self, Credentials, Listing, Object, ObjectLock, Scope, Target, TargetError, Version};
 use crate::transfer::compute;
-use crate::{Error, Result};
+use crate::{EncryptionKey, Error, KeyError, Result};
 
 /// The limit in bytes on a backup's configuration file, which is enough for 10 million blocks.
 const BACKUP_CFG_LIMIT: u64 = 1 << 30;
@@ -81,6 +83,12 @@ impl Default for Options {
 pub struct Store {
     pub(crate) target: Arc<dyn Target>,
     pub(crate) options: Arc<Options>,
+    /// The keys, if the store is encrypted.
+    pub(crate) keys: Option<Arc<Keys>>,
+    /// The lock that everything written, and everything that a new backup needs, receives.
+    pub(crate) object_lock: Option<ObjectLock>,
+    /// The time as of which `target` shows the bucket.
+    pub(crate) as_of: Option<Timestamp>,
 }
 
 impl Store {
@@ -94,12 +102,12 @@ impl Store {
 
     /// Creates a store on a target.
     pub fn new(target: Arc<dyn Target>, options: Options) -> Self {
-        Self { target, options: Arc::new(options) }
+        Self { target, options: Arc::new(options), keys: None, object_lock: None, as_of: None }
     }
 
     /// Returns a store on the same target with other options.
     pub fn with_options(&self, options: Options) -> Self {
-        Self::new(self.target.clone(), options)
+        Self { options: Arc::new(options), ..self.clone() }
     }
 
     /// Returns the target.
@@ -117,7 +125,7 @@ impl Store {
     }
 
     /// Repeats `attempt` while it fails with [`TargetError::Unavailable`].
-    async fn retry<T, F: Future<Output = Result<T>>>(&self, mut attempt: impl FnMut() -> F) -> Result<T> {
+    pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(&self, mut attempt: impl FnMut() -> F) -> Result<T> {
         let mut delay = self.options.retry_delay;
         for _ in 1..self.options.attempts {
             match attempt().await {
@@ -137,16 +145,39 @@ impl Store {
             .or_else(absent)
     }
 
-    fn check_writable(&self, key: &str) -> Result<()> {
+    pub(crate) fn check_writable(&self, key: &str) -> Result<()> {
         match self.options.read_only {
             true => Err(TargetError::Denied(format!("cannot change {key}: the store was opened read-only")).into()),
             false => Ok(()),
         }
     }
 
+    /// Writes an object, which is sealed first if the store is encrypted.
     pub(crate) async fn put(&self, key: &str, data: Bytes) -> Result<()> {
+        self.put_encoded(key, self.seal(key, data).await?).await
+    }
+
+    /// Returns the bytes that the target stores for an object.
+    pub(crate) async fn seal(&self, key: &str, data: Bytes) -> Result<Bytes> {
+        let Some(cipher) = self.cipher(key).await? else { return Ok(data) };
+        let key = key.to_owned();
+        compute(move || cipher.seal(&key, data.into()).map(Bytes::from)).await?
+    }
+
+    /// Writes an unsealed object, and leaves an existing one in place if the target has conditional writes.
+    pub(crate) async fn create(&self, key: &str, data: Bytes) -> Result<()> {
         self.check_writable(key)?;
-        self.retry(|| deadline(self.options.request_timeout, key, self.target.put(key, data.clone()))).await
+        self.retry(|| deadline(self.options.request_timeout, key, self.target.create(key, data.clone()))).await
+    }
+
+    /// Writes an object that has already passed through [`seal`](Self::seal).
+    pub(crate) async fn put_encoded(&self, key: &str, data: Bytes) -> Result<()> {
+        self.check_writable(key)?;
+        let put = || match self.object_lock.filter(|_| !key.ends_with(".lck")) {
+            Some(lock) => self.target.put_locked(key, data.clone(), lock),
+            None => self.target.put(key, data.clone()),
+        };
+        self.retry(|| deadline(self.options.request_timeout, key, put())).await
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
@@ -163,13 +194,36 @@ impl Store {
         self.retry(|| deadline(timeout, directory, self.target.list_all(directory))).await
     }
 
-    /// Downloads a file and decodes it.
+    /// Lists all versions and delete markers, whatever time the store is read as of.
+    pub(crate) async fn versions(&self, key: &str, scope: Scope) -> Result<Vec<Version>> {
+        let timeout = self.options.request_timeout.saturating_mul(LISTING_DEADLINE_FACTOR);
+        Ok(self.retry(|| deadline(timeout, key, self.target.versions(key, scope, Timestamp::MAX))).await?.versions)
+    }
+
+    /// Downloads a file, opens it if the store is encrypted, and decodes it.
     pub(crate) async fn fetch<T, F: Future<Output = Result<Result<T, String>>>>(
         &self,
         key: &str,
         limit: u64,
         decode: impl Fn(Bytes) -> F,
     ) -> Result<Fetched<T>> {
+        let cipher = self.cipher(key).await;
+        // A store has no key file until its first backup.
+        if matches!(cipher, Err(Error::Key(KeyError::MissingKeyFile))) && self.head(key).await?.is_none() {
+            return Ok(Fetched::Missing);
+        }
+        self.fetch_with(cipher?, key, limit, decode).await
+    }
+
+    /// Downloads a file, opens it with `cipher` if there is one, and decodes it.
+    pub(crate) async fn fetch_with<T, F: Future<Output = Result<Result<T, String>>>>(
+        &self,
+        cipher: Option<EncryptionKey>,
+        key: &str,
+        limit: u64,
+        decode: impl Fn(Bytes) -> F,
+    ) -> Result<Fetched<T>> {
+        let limit = limit + if cipher.is_some() { encryption::OVERHEAD as u64 } else { 0 };
         let timeout = self.options.request_timeout;
         let attempt = || async {
             let file = match deadline(timeout, key, self.target.get(key, limit)).await {
@@ -182,7 +236,18 @@ impl Store {
                 result => result?,
             };
             let length = file.len() as u64;
-            match decode(file).await? {
+            let opened = match cipher.clone() {
+                Some(cipher) => {
+                    let key = key.to_owned();
+                    compute(move || cipher.open(&key, file.into()).map(Bytes::from)).await?
+                }
+                None => Ok(file),
+            };
+            let decoded = match opened {
+                Ok(content) => decode(content).await?,
+                Err(defect) => Err(defect.to_string()),
+            };
+            match decoded {
                 Ok(value) => Ok(Fetched::Intact(value)),
                 Err(defect) => match deadline(timeout, key, self.target.head(key)).await?.size {
                     size if size == length => Ok(Fetched::Damaged(defect)),
@@ -203,22 +268,44 @@ impl Store {
         limit: u64,
         parse: fn(&[u8]) -> Result<T, String>,
     ) -> Result<Fetched<T>> {
-        self.fetch(key, limit, |file| compute(move || parse(&file))).await
+        let fetch = |store: Self| async move { store.fetch(key, limit, |file| compute(move || parse(&file))).await };
+        self.with_any_data_key(fetch).await
     }
 
     pub(crate) async fn volume_cfg(&self, dir: &VolumeDir) -> Result<Option<VolumeCfg>> {
         let key = dir.cfg();
-        let fetched = self.fetch_parsed(&key, VOLUME_CFG_LIMIT, VolumeCfg::parse).await?;
+        let fetched = match self.as_of {
+            Some(_) => Box::pin(self.fetch_newest(&key, VOLUME_CFG_LIMIT, VolumeCfg::parse)).await?,
+            None => self.fetch_parsed(&key, VOLUME_CFG_LIMIT, VolumeCfg::parse).await?,
+        };
         fetched.or_error(|reason| Error::BadVolumeCfg { key, reason })
     }
 
     pub(crate) async fn backup_cfg(&self, dir: &VolumeDir, name: &str) -> Result<Option<BackupCfg>> {
-        let key = dir.backup(name);
-        let fetched = self.fetch_parsed(&key, BACKUP_CFG_LIMIT, BackupCfg::parse).await?;
-        fetched.or_error(|reason| Error::BadBackupCfg { key, reason })
+        Ok(self.named_backup_cfg(dir, name, None).await?.0)
     }
 
-    /// Downloads and verifies the block at `offset`, and returns it with the length of its file.
+    /// Reads a block map with [`fetch_named`](Self::fetch_named).
+    pub(crate) async fn named_backup_cfg<'a>(
+        &self,
+        dir: &VolumeDir,
+        name: &'a str,
+        id: Option<&str>,
+    ) -> Result<(Option<BackupCfg>, &'a str)> {
+        fn claim(cfg: &BackupCfg, name: &str) -> Option<Claim> {
+            // The ID covers the checksum of the backing image, but not the name under which the image is read.
+            let details = cfg.addax.as_ref().map(|extras| {
+                format!("{} {}", extras.sector_size, extras.backing_image.as_ref().map_or("", |image| &image.name))
+            });
+            cfg.is_complete().then(|| Claim { id: cfg.id(name), details: details.unwrap_or_default() })
+        }
+        let format = Format { limit: BACKUP_CFG_LIMIT, parse: BackupCfg::parse, claim };
+        let (fetched, name) = self.fetch_named(format, |name| dir.backup(name), name, id).await?;
+        Ok((fetched.or_error(|reason| Error::BadBackupCfg { key: dir.backup(name), reason })?, name))
+    }
+
+    /// Downloads and verifies the block at `offset`, and returns it with the length of its file. A store with object
+    /// lock, or one that is read as of a time, takes any intact version: the name of a block determines its content.
     pub(crate) async fn block(
         &self,
         dir: &VolumeDir,
@@ -227,12 +314,36 @@ impl Store {
         block_size: u64,
         pool: &crate::transfer::Pool,
     ) -> Result<(Vec<u8>, u64)> {
+        match self.visible_block(dir, offset, checksum, block_size, pool).await {
+            Err(error) if self.as_of.is_some() || (error.bad_offset().is_some() && self.object_lock.is_some()) => {
+                let versions = self.versions(&dir.block(checksum), Scope::Object).await?;
+                let search = self.intact_version(dir, Entry { offset, checksum }, block_size, &versions, pool);
+                Box::pin(search).await?.map(|(_, block)| block).ok_or(error)
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`block`](Self::block), but reads only the version that the target shows.
+    pub(crate) async fn visible_block(
+        &self,
+        dir: &VolumeDir,
+        offset: u64,
+        checksum: Checksum,
+        block_size: u64,
+        pool: &crate::transfer::Pool,
+    ) -> Result<(Vec<u8>, u64)> {
         let key = dir.block(checksum);
-        let decode = |file: Bytes| {
-            let mut data = pool.take(block_size as usize);
-            compute(move || block::decode(&file, checksum, &mut data).map(|()| (data, file.len() as u64)))
+        let fetch = |store: Self| async move {
+            let hasher = store.hasher(dir).await?;
+            let decode = |file: Bytes| {
+                let mut data = pool.take(block_size as usize);
+                let hasher = hasher.clone();
+                compute(move || block::decode(&file, &hasher, checksum, &mut data).map(|()| (data, file.len() as u64)))
+            };
+            store.fetch(&dir.block(checksum), block::file_limit(block_size), decode).await
         };
-        match self.fetch(&key, block::file_limit(block_size), decode).await? {
+        match self.with_any_data_key(fetch).await? {
             Fetched::Intact(block) => Ok(block),
             Fetched::Missing => Err(Error::MissingBlock { offset, key }),
             Fetched::Damaged(reason) => Err(Error::CorruptBlock { offset, key, reason }),
@@ -241,6 +352,10 @@ impl Store {
 
     /// Reads the record of the blocks that are known to be missing or corrupt.
     pub(crate) async fn bad_blocks(&self, dir: &VolumeDir) -> Result<Fetched<BTreeSet<Checksum>>> {
+        // The record does not describe a view, which can take a block from a later repair.
+        if self.as_of.is_some() {
+            return Ok(Fetched::Missing);
+        }
         let parse = |file: &[u8]| serde_json::from_slice(file).map_err(|error| error.to_string());
         self.fetch_parsed(&dir.bad_blocks(), METADATA_LIMIT, parse).await
     }
@@ -259,7 +374,10 @@ impl Store {
         if new == old && !damaged {
             Ok(())
         } else if new.is_empty() {
-            self.delete(&dir.bad_blocks()).await
+            match self.delete(&dir.bad_blocks()).await {
+                Err(Error::Target(TargetError::Denied(_))) => self.put(&dir.bad_blocks(), to_json(&new)?).await,
+                result => result,
+            }
         } else {
             self.put(&dir.bad_blocks(), to_json(&new)?).await
         }
@@ -294,7 +412,11 @@ fn absent<T>(error: Error) -> Result<Option<T>> {
     if matches!(error, Error::Target(TargetError::NotFound(_))) { Ok(None) } else { Err(error) }
 }
 
-async fn deadline<T>(timeout: Duration, key: &str, request: impl Future<Output = Result<T, TargetError>>) -> Result<T> {
+pub(crate) async fn deadline<T>(
+    timeout: Duration,
+    key: &str,
+    request: impl Future<Output = Result<T, TargetError>>,
+) -> Result<T> {
     let late = |_| TargetError::Unavailable(format!("the backup target did not answer within {timeout:?} for {key}"));
     Ok(tokio::time::timeout(timeout, request).await.map_err(late)??)
 }

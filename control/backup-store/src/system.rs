@@ -11,8 +11,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::block::{self, Checksum, Compression};
+use crate::candidates::{Claim, Format};
 use crate::format::{Labels, format_time, parse_time, to_json};
-use crate::layout::{SYSTEM_BACKUPS, check_name, file_name, is_name};
+use crate::layout::{check_name, file_name, is_name};
 use crate::transfer::compute;
 use crate::{Error, Result, Store};
 
@@ -44,11 +45,6 @@ struct Header {
     checksum: Checksum,
 }
 
-fn key(name: &str) -> Result<String> {
-    check_name("system backup", name)?;
-    Ok(format!("{SYSTEM_BACKUPS}/{name}.gz"))
-}
-
 fn parse(file: &[u8]) -> Result<(SystemBackupInfo, Vec<u8>), String> {
     let mut content = Vec::new();
     let mut decoder = flate2::bufread::GzDecoder::new(file).take(CONTENT_LIMIT + 1);
@@ -63,15 +59,29 @@ fn parse(file: &[u8]) -> Result<(SystemBackupInfo, Vec<u8>), String> {
     Ok((SystemBackupInfo { name: header.name, created_at, version: header.version, labels: header.labels }, content))
 }
 
+fn claim((_, document): &(SystemBackupInfo, Vec<u8>), _: &str) -> Option<Claim> {
+    Some(Claim { id: Checksum::of(document).to_string(), details: String::new() })
+}
+
 impl Store {
+    fn document_key(&self, name: &str) -> String {
+        format!("{}/{name}.gz", self.system_backups_dir())
+    }
+
+    pub(crate) fn system_backup_key(&self, name: &str) -> Result<String> {
+        check_name("system backup", name)?;
+        Ok(self.document_key(name))
+    }
+
     /// Stores a system backup of up to 128 MiB. Repeating the call with the same document succeeds.
     ///
     /// # Errors
     /// [`Error::Conflict`] if the name holds another document, [`Error::Invalid`], or the target fails.
     pub async fn put_system_backup(&self, info: &SystemBackupInfo, document: &[u8]) -> Result<()> {
-        let SystemBackupInfo { name, created_at, version, labels } = info.clone();
-        let key = key(&name)?;
-        match self.get_system_backup(&name).await {
+        let name = &info.name;
+        check_name("system backup", name)?;
+        Box::pin(self.prepare_key()).await?;
+        match self.get_system_backup(name).await {
             Err(Error::NotFound(_)) => {}
             Ok((_, existing)) if existing == document => return Ok(()),
             Ok(_) | Err(Error::BadBackupCfg { .. }) => {
@@ -79,6 +89,16 @@ impl Store {
             }
             Err(error) => return Err(error),
         }
+        self.replace_system_backup(info, document).await
+    }
+
+    /// Like [`put_system_backup`](Self::put_system_backup), but replaces an existing document, which may be forged.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`], or the target fails.
+    pub async fn replace_system_backup(&self, info: &SystemBackupInfo, document: &[u8]) -> Result<()> {
+        let SystemBackupInfo { name, created_at, version, labels } = info.clone();
+        let key = self.system_backup_key(&name)?;
         let header =
             Header { name, created_at: format_time(created_at), version, labels, checksum: Checksum::of(document) };
         let content = [&to_json(&header)?[..], b"\n", document].concat();
@@ -87,6 +107,7 @@ impl Store {
             return Err(invalid(format!("it has {} bytes, and the limit is {CONTENT_LIMIT}", content.len())));
         }
         let file = compute(move || block::encode(Compression::Gzip, &content, Vec::new())).await?;
+        self.confirm_key(&key).await?;
         self.put(&key, file.map_err(|error| invalid(error.to_string()))?.into()).await
     }
 
@@ -95,8 +116,9 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`] or [`Error::BadBackupCfg`], or the target fails.
     pub async fn get_system_backup(&self, name: &str) -> Result<(SystemBackupInfo, Vec<u8>)> {
-        let key = key(name)?;
-        let fetched = self.fetch_parsed(&key, block::file_limit(CONTENT_LIMIT), parse).await?;
+        let key = self.system_backup_key(name)?;
+        let format = Format { limit: block::file_limit(CONTENT_LIMIT), parse, claim };
+        let (fetched, _) = self.fetch_named(format, |name| self.document_key(name), name, None).await?;
         let found = fetched.or_error(|reason| Error::BadBackupCfg { key, reason })?;
         let (info, document) = found.ok_or_else(|| Error::NotFound(format!("system backup {name}")))?;
         Ok((SystemBackupInfo { name: name.to_owned(), ..info }, document))
@@ -112,7 +134,7 @@ impl Store {
 
     /// Returns the sorted names of the system backups.
     pub async fn list_system_backups(&self) -> Result<Vec<String>> {
-        let objects = self.list(SYSTEM_BACKUPS).await?.objects;
+        let objects = self.list(&self.system_backups_dir()).await?.objects;
         let names = objects.iter().filter_map(|object| file_name(&object.key).strip_suffix(".gz"));
         let mut names: Vec<String> = names.filter(|name| is_name(name)).map(str::to_owned).collect();
         names.sort();
@@ -121,6 +143,6 @@ impl Store {
 
     /// Deletes a system backup, but not the volume backups that it names. Deleting a missing one succeeds.
     pub async fn delete_system_backup(&self, name: &str) -> Result<()> {
-        self.delete(&key(name)?).await
+        self.delete(&self.system_backup_key(name)?).await
     }
 }

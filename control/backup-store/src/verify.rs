@@ -10,8 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::backing_image::block_pool;
-use crate::backup::{encode_block, read_block};
+use crate::backup::read_block;
 use crate::block::{Checksum, Compression};
 use crate::format::{DEFAULT_BLOCK_SIZE, Entry};
 use crate::layout::VolumeDir;
@@ -75,7 +74,7 @@ impl Store {
         source: Option<&dyn Source>,
         transfer: &Transfer,
     ) -> Result<VerifyReport> {
-        let dir = VolumeDir::new(volume)?;
+        let dir = self.volume_dir(volume)?;
         let names: BTreeSet<String> = match backups {
             Some(names) => names.iter().cloned().collect(),
             None => {
@@ -116,7 +115,7 @@ impl Store {
         quick: bool,
         transfer: &Transfer,
     ) -> Result<VerifyReport> {
-        let dir = block_pool();
+        let dir = self.block_pool();
         let record = self.bad_blocks(&dir).await?;
         let mut trusted = HashMap::new();
         // A damaged record could name any block.
@@ -168,6 +167,10 @@ impl Verification<'_> {
                 Err(Error::NotFound(_) | Error::InProgress { .. }) if all => continue,
                 Err(Error::BadBackupCfg { reason, .. }) => {
                     report.unreadable.insert(name, reason);
+                    continue;
+                }
+                Err(error @ Error::Ambiguous { .. }) => {
+                    report.unreadable.insert(name, error.to_string());
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -282,18 +285,20 @@ impl Verification<'_> {
             Err(error) => return Err(error),
         }
         let Some(source) = self.source else { return Ok(Verdict::Bad) };
+        let hasher = self.store.hasher(&self.dir).await?;
         for &offset in &usage.offsets {
             if offset >= source.size() {
                 continue;
             }
-            let (data, found) = read_block(source, offset, usage.block_size, &self.pool).await?;
-            if found.unwrap_or_else(|| Checksum::of(&data)) != checksum {
+            let (data, found) = read_block(source, offset, usage.block_size, hasher.clone(), &self.pool).await?;
+            if found.unwrap_or_else(|| hasher.checksum(&data)) != checksum {
                 self.pool.give(data);
                 continue;
             }
-            let file = encode_block(usage.compression, data, &self.pool).await?;
+            let key = self.dir.block(checksum);
+            let file = self.store.encode_block(&key, usage.compression, data, &self.pool).await?;
             self.meter.charge(file.len() as u64).await;
-            return match self.store.put(&self.dir.block(checksum), file).await {
+            return match self.store.put_encoded(&key, file).await {
                 Ok(()) => Ok(Verdict::Repaired),
                 Err(error) if is_unwritable(&error) => Ok(Verdict::Bad),
                 Err(error) => Err(error),

@@ -16,7 +16,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use addax_backup_store::target::{Credentials, join_backup_url, split_backup_url};
-use addax_backup_store::{BackupRequest, FileSource, Options, Source, Store, Transfer};
+use addax_backup_store::{BackupRequest, EncryptionKey, FileSource, Options, Source, Store, Transfer};
 use async_trait::async_trait;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
@@ -31,18 +31,20 @@ const SPARSE_BLOCKS: u64 = 64;
 /// The time for which Longhorn sleeps when it takes a lock, in seconds.
 const LONGHORN_LOCK_WAIT: f64 = 2.0;
 
-/// Longhorn's wait cannot be disabled, so it is subtracted. Addax runs with and without it.
-const CONTENDERS: [&str; 3] = ["longhorn", "addax", "addax-no-wait"];
+/// Longhorn's wait cannot be disabled, so it is subtracted. Addax runs with and without it, and encrypts without it.
+const CONTENDERS: [&str; 4] = ["longhorn", "addax", "addax-no-wait", "addax-encrypted"];
 
 /// The elapsed seconds, the CPU seconds, the peak resident MiB, and the seconds of the following sync.
 type Sample = [f64; 4];
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
+    let no_wait = Options { lock_settle: Duration::ZERO, ..Options::default() };
     let result = match &args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["measure", program, args @ ..] => measure(program, args),
-        ["addax", args @ ..] => addax(Options::default(), args),
-        ["addax-no-wait", args @ ..] => addax(Options { lock_settle: Duration::ZERO, ..Options::default() }, args),
+        ["addax", args @ ..] => addax(Options::default(), false, args),
+        ["addax-no-wait", args @ ..] => addax(no_wait, false, args),
+        ["addax-encrypted", args @ ..] => addax(no_wait, true, args),
         [longhorn, directory, runs] => compare(longhorn, Path::new(directory), runs),
         _ => Err("usage: bench-backup LONGHORN_PROGRAM DIRECTORY RUNS".into()),
     };
@@ -88,8 +90,10 @@ impl Source for Changed {
 
 /// Runs one operation with the arguments of `tests/longhorn`.
 #[tokio::main]
-async fn addax(options: Options, args: &[&str]) -> Result {
-    let open = |url| Store::open(url, &Credentials::new()).map(|store| store.with_options(options));
+async fn addax(options: Options, is_encrypted: bool, args: &[&str]) -> Result {
+    let key: EncryptionKey = "5a".repeat(32).parse()?;
+    let configure = |store: Store| if is_encrypted { store.with_key(key) } else { store };
+    let open = |url| Store::open(url, &Credentials::new()).map(|store| configure(store.with_options(options)));
     match args {
         ["backup", url, volume, name, image, increment @ ..] => {
             let mut changed = Vec::new();
@@ -217,6 +221,7 @@ impl Bench {
             let (name, net) = match *contender {
                 "longhorn" => ("Longhorn", time - LONGHORN_LOCK_WAIT),
                 "addax" => ("Addax", median(operation, "addax-no-wait", 0)),
+                "addax-encrypted" => ("Addax, encrypted, no lock wait", time),
                 _ => continue,
             };
             println!("| {operation} | {name} | {time:.2} | {net:.2} | {cpu:.2} | {memory:.0} | {sync:.2} |");

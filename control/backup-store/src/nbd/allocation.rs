@@ -16,6 +16,8 @@ use super::{
 
 /// The length of the range that one request covers, in bytes.
 const REQUEST_BYTES: u64 = 2 << 30;
+/// The maximum number of extents, which bounds the memory that an untrusted server can consume.
+const EXTENTS_MAX: usize = 1 << 24;
 
 /// Connects to the export `name` on a Unix socket, and returns the byte ranges that may differ from zeroes, in
 /// ascending order.
@@ -27,6 +29,19 @@ pub async fn allocated_extents(socket: &Path, name: &str) -> io::Result<Vec<Rang
 }
 
 pub(super) async fn list(stream: impl AsyncRead + AsyncWrite + Unpin, name: &str) -> io::Result<Vec<Range<u64>>> {
+    allocated_blocks(stream, name, 1).await
+}
+
+/// Like [`allocated_extents`], but over an open stream. The ranges are widened to multiples of `block_bytes`, so the last
+/// one can end beyond the export.
+///
+/// # Errors
+/// As for [`allocated_extents`], or the export has too many ranges.
+pub async fn allocated_blocks(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    name: &str,
+    block_bytes: u64,
+) -> io::Result<Vec<Range<u64>>> {
     let mut stream = BufReader::new(stream);
     let handshake = async {
         greet(&mut stream).await?;
@@ -39,7 +54,7 @@ pub(super) async fn list(stream: impl AsyncRead + AsyncWrite + Unpin, name: &str
     let mut extents = Vec::new();
     let mut offset = 0;
     while offset < size {
-        offset = timeout(DEADLINE, block_status(&mut stream, offset..size, &mut extents)).await??;
+        offset = timeout(DEADLINE, block_status(&mut stream, offset..size, block_bytes, &mut extents)).await??;
     }
     Ok(extents)
 }
@@ -63,6 +78,7 @@ async fn negotiate(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), option: u
 async fn block_status(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     range: Range<u64>,
+    block_bytes: u64,
     extents: &mut Vec<Range<u64>>,
 ) -> io::Result<u64> {
     const ZERO: u32 = 2;
@@ -80,9 +96,13 @@ async fn block_status(
     for _ in 0..payload / 8 {
         let end = range.end.min(offset + u64::from(stream.read_u32().await?));
         if stream.read_u32().await? & ZERO == 0 {
+            let blocks = offset - offset % block_bytes..end.div_ceil(block_bytes).saturating_mul(block_bytes);
             match extents.last_mut() {
-                Some(last) if last.end == offset => last.end = end,
-                _ => extents.push(offset..end),
+                Some(last) if last.end >= blocks.start => last.end = blocks.end,
+                _ => extents.push(blocks),
+            }
+            if extents.len() > EXTENTS_MAX {
+                return Err(violation(format!("the NBD export has more than {EXTENTS_MAX} extents")));
             }
         }
         offset = end;

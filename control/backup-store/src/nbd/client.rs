@@ -61,10 +61,11 @@ impl Client {
         Self::start(timeout(DEADLINE, UnixStream::connect(socket)).await??, name).await
     }
 
-    pub(super) async fn start(
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        name: &str,
-    ) -> io::Result<Self> {
+    /// Connects to the export `name` over an open stream.
+    ///
+    /// # Errors
+    /// Fails if the export does not exist, or if the handshake times out.
+    pub async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, name: &str) -> io::Result<Self> {
         let mut stream = BufReader::new(stream);
         timeout(DEADLINE, greet(&mut stream)).await??;
         let size = timeout(DEADLINE, select_export(&mut stream, name)).await??;

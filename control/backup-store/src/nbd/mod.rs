@@ -9,7 +9,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use allocation::allocated_extents;
+pub use allocation::{allocated_blocks, allocated_extents};
 pub use client::Client;
 pub use server::{Export, serve};
 

@@ -14,14 +14,18 @@ use futures::TryStreamExt;
 use jiff::Timestamp;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::HttpClient;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
 use url::Url;
 
 use super::http::Client;
 use super::location::{Bucket, check_key, child, is_name};
-use super::{Credentials, Listing, Object, Target, TargetError, check_count, credential, too_large};
+use super::s3::S3;
+use super::{
+    Credentials, Listing, Object, ObjectLock, Scope, Target, TargetError, Versions, check_count, credential, too_large,
+};
 
 /// How long a listing serves as evidence that the bucket exists.
 const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,7 +37,9 @@ impl<T: ObjectStore + PaginatedListStore> PagedStore for T {}
 
 pub(super) struct BucketTarget {
     store: Box<dyn PagedStore>,
-    bucket: Bucket,
+    pub(super) bucket: Bucket,
+    /// Set unless the bucket is an Azure container.
+    pub(super) s3: Option<S3>,
     /// The values that are removed from errors.
     secrets: Vec<String>,
     bucket_seen: Mutex<Option<Instant>>,
@@ -71,6 +77,7 @@ pub(super) fn s3(bucket: Bucket, credentials: &Credentials) -> Result<BucketTarg
         // A bucket with object lock rejects uploads without a checksum. The signature needs this digest in any case.
         .with_checksum_algorithm(Checksum::SHA256)
         .with_retry(no_retries());
+    builder = server_side_encryption(builder, credentials, url.scheme() == "https")?;
     let role = credential(credentials, "AWS_IAM_ROLE_ARN");
     let mut uses_tls = url.scheme() == "https";
     match (token(credentials, "AWS_ACCESS_KEY_ID")?, credential(credentials, "AWS_SECRET_ACCESS_KEY"), role) {
@@ -96,8 +103,55 @@ pub(super) fn s3(bucket: Bucket, credentials: &Credentials) -> Result<BucketTarg
         }
         _ => return Err("set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or only AWS_IAM_ROLE_ARN".into()),
     }
-    let store = builder.with_http_connector(Client::new(credentials, "AWS_CERT", uses_tls)?).build();
-    Ok(BucketTarget::new(store.map_err(|error| error.to_string())?, bucket, credentials))
+    let client = Client::new(credentials, "AWS_CERT", uses_tls)?;
+    let builder = builder.with_http_connector(client.clone());
+    let store = builder.clone().build().map_err(|error| error.to_string())?;
+    let server = url.as_str().trim_end_matches('/');
+    let s3 = S3 {
+        builder,
+        credentials: store.credentials().clone(),
+        client: HttpClient::new(client),
+        url: if virtual_hosted { server.to_owned() } else { format!("{server}/{}", bucket.name) },
+        region: region.to_owned(),
+    };
+    Ok(BucketTarget { s3: Some(s3), ..BucketTarget::new(store, bucket, credentials) })
+}
+
+/// Applies the options for S3's server-side encryption. An option that the chosen method would ignore is an error.
+fn server_side_encryption(
+    mut builder: AmazonS3Builder,
+    credentials: &Credentials,
+    is_https: bool,
+) -> Result<AmazonS3Builder, String> {
+    const METHOD: &str = "AWS_SERVER_SIDE_ENCRYPTION";
+    const KMS_KEY: &str = "AWS_SSE_KMS_KEY_ID";
+    const BUCKET_KEY: &str = "AWS_SSE_BUCKET_KEY_ENABLED";
+    const CUSTOMER_KEY: &str = "AWS_SSE_CUSTOMER_KEY_BASE64";
+    let allowed: &[&str] = match credential(credentials, METHOD) {
+        None | Some("AES256") => &[METHOD],
+        Some("aws:kms" | "aws:kms:dsse") => &[METHOD, KMS_KEY, BUCKET_KEY],
+        Some("sse-c") => {
+            let digits =
+                credential(credentials, CUSTOMER_KEY).and_then(|key| key.strip_suffix('=')).unwrap_or_default();
+            let is_digit = |c: char| c.is_ascii_alphanumeric() || "+/".contains(c);
+            if digits.len() != 43 || !digits.chars().all(is_digit) || !is_https {
+                return Err(format!("{METHOD} is sse-c, which needs HTTPS and 32 bytes in base64 in {CUSTOMER_KEY}"));
+            }
+            &[METHOD, CUSTOMER_KEY]
+        }
+        Some(other) => {
+            return Err(format!("{METHOD} is {other:?}, but must be AES256, aws:kms, aws:kms:dsse or sse-c"));
+        }
+    };
+    for name in [METHOD, KMS_KEY, BUCKET_KEY, CUSTOMER_KEY] {
+        let Some(value) = token(credentials, name)? else { continue };
+        if !allowed.contains(&name) {
+            return Err(format!("{name} has no effect with this value of {METHOD}; change or remove one of them"));
+        }
+        let option = name.to_ascii_lowercase().parse::<AmazonS3ConfigKey>().map_err(|error| error.to_string())?;
+        builder = builder.with_config(option, value);
+    }
+    Ok(builder)
 }
 
 /// Creates the client of an Azure container. The error describes a problem with the credentials.
@@ -150,7 +204,7 @@ fn endpoint(credentials: &Credentials, key: &str) -> Result<Option<Url>, String>
 }
 
 /// The text of the first XML element `name`.
-fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn element<'a>(body: &'a str, name: &str) -> Option<&'a str> {
     Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
@@ -176,12 +230,12 @@ fn classify(status: u16, code: &str) -> fn(String) -> TargetError {
 
 impl BucketTarget {
     fn new(store: impl PagedStore, bucket: Bucket, credentials: &Credentials) -> Self {
-        let keys = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AZBLOB_ACCOUNT_KEY"];
+        let keys = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_SSE_CUSTOMER_KEY_BASE64", "AZBLOB_ACCOUNT_KEY"];
         let secrets = keys.iter().filter_map(|key| credential(credentials, key)).map(Into::into).collect();
-        Self { store: Box::new(store), bucket, secrets, bucket_seen: Mutex::new(None) }
+        Self { store: Box::new(store), bucket, s3: None, secrets, bucket_seen: Mutex::new(None) }
     }
 
-    fn path(&self, key: &str, is_directory: bool) -> Result<Path, TargetError> {
+    pub(super) fn path(&self, key: &str, is_directory: bool) -> Result<Path, TargetError> {
         check_key(key, is_directory)?;
         Path::parse(child(self.bucket.prefix.as_ref(), key))
             .map_err(|error| TargetError::Invalid(format!("invalid key {key:?}: {error}")))
@@ -198,13 +252,13 @@ impl BucketTarget {
         listed.filter_map(|meta| Some(object(self.key(&meta.location)?, meta))).collect()
     }
 
-    fn describe(&self, verb: &str, key: &str, cause: &str) -> String {
+    pub(super) fn describe(&self, verb: &str, key: &str, cause: &str) -> String {
         let cause = self.secrets.iter().fold(cause.to_owned(), |cause, secret| cause.replace(secret, "***"));
         let cause: String = cause.chars().map(|c| if c.is_control() { ' ' } else { c }).take(500).collect();
         format!("cannot {verb} {:?} in bucket {}: {cause}", child(self.bucket.prefix.as_ref(), key), self.bucket.name)
     }
 
-    fn failed(&self, verb: &str, key: &str, error: &object_store::Error) -> TargetError {
+    pub(super) fn failed(&self, verb: &str, key: &str, error: &object_store::Error) -> TargetError {
         let Some((status, body)) = response(error) else {
             let mut cause = error.to_string();
             for source in chain(error).map(ToString::to_string) {
@@ -214,6 +268,11 @@ impl BucketTarget {
             }
             return TargetError::Unavailable(self.describe(verb, key, &cause));
         };
+        self.refused(verb, key, status, body)
+    }
+
+    /// Converts an error response.
+    pub(super) fn refused(&self, verb: &str, key: &str, status: u16, body: &str) -> TargetError {
         let code = element(body, "Code");
         let message = element(body, "Message");
         let advice = match status {
@@ -226,6 +285,25 @@ impl BucketTarget {
         classify(status, code.unwrap_or_default())(self.describe(verb, key, &parts.join("; ")))
     }
 
+    async fn read(&self, key: &str, version: Option<&str>, limit: u64) -> Result<Bytes, TargetError> {
+        let path = self.path(key, false)?;
+        let options = GetOptions { version: version.map(str::to_owned), ..GetOptions::default() };
+        let found = match self.store.get_opts(&path, options).await {
+            Ok(found) => found,
+            Err(error) => return Err(self.absent_or_failed("read", key, &path, error).await),
+        };
+        let size = found.meta.size;
+        if size > limit {
+            return Err(too_large(key, limit));
+        }
+        let data = found.bytes().await.map_err(|error| self.failed("read", key, &error))?;
+        if data.len() as u64 != size {
+            let cause = format!("the server sent {} of {size} bytes", data.len());
+            return Err(TargetError::Unavailable(self.describe("read", key, &cause)));
+        }
+        Ok(data)
+    }
+
     /// Converts the error of a request for one object, which may be missing.
     async fn absent_or_failed(&self, verb: &str, key: &str, path: &Path, error: object_store::Error) -> TargetError {
         if !matches!(error, object_store::Error::NotFound { .. }) {
@@ -233,7 +311,7 @@ impl BucketTarget {
         }
         let absent = || TargetError::NotFound(self.describe(verb, key, "the object does not exist"));
         match response(&error).and_then(|(_, body)| element(body, "Code")) {
-            Some("NoSuchKey" | "BlobNotFound") => return absent(),
+            Some("NoSuchKey" | "NoSuchVersion" | "BlobNotFound") => return absent(),
             Some("NoSuchBucket" | "ContainerNotFound") => return self.failed(verb, key, &error),
             _ => {}
         }
@@ -257,21 +335,7 @@ fn object(key: String, meta: &ObjectMeta) -> Object {
 #[async_trait]
 impl Target for BucketTarget {
     async fn get(&self, key: &str, limit: u64) -> Result<Bytes, TargetError> {
-        let path = self.path(key, false)?;
-        let found = match self.store.get(&path).await {
-            Ok(found) => found,
-            Err(error) => return Err(self.absent_or_failed("read", key, &path, error).await),
-        };
-        let size = found.meta.size;
-        if size > limit {
-            return Err(too_large(key, limit));
-        }
-        let data = found.bytes().await.map_err(|error| self.failed("read", key, &error))?;
-        if data.len() as u64 != size {
-            let cause = format!("the server sent {} of {size} bytes", data.len());
-            return Err(TargetError::Unavailable(self.describe("read", key, &cause)));
-        }
-        Ok(data)
+        self.read(key, None, limit).await
     }
 
     async fn head(&self, key: &str) -> Result<Object, TargetError> {
@@ -285,6 +349,16 @@ impl Target for BucketTarget {
     async fn put(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
         let written = self.store.put(&self.path(key, false)?, data.into()).await;
         written.map(drop).map_err(|error| self.failed("write", key, &error))
+    }
+
+    async fn create(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
+        let mode = object_store::PutMode::Create;
+        match self.store.put_opts(&self.path(key, false)?, data.clone().into(), mode.into()).await {
+            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+            // Not every S3-compatible server implements `If-None-Match`.
+            Err(error) if matches!(response(&error), Some((400 | 501, _))) => self.put(key, data).await,
+            Err(error) => Err(self.failed("write", key, &error)),
+        }
     }
 
     async fn delete(&self, key: &str) -> Result<(), TargetError> {
@@ -327,6 +401,31 @@ impl Target for BucketTarget {
         }
         Ok(self.objects(&path, listed))
     }
+
+    async fn check_object_lock(&self) -> Result<(), TargetError> {
+        self.require_object_lock().await
+    }
+
+    async fn versions(&self, key: &str, scope: Scope, until: Timestamp) -> Result<Versions, TargetError> {
+        self.list_versions(key, scope, until).await
+    }
+
+    async fn get_version(&self, key: &str, version: &str, limit: u64) -> Result<Bytes, TargetError> {
+        self.s3()?;
+        self.read(key, Some(version), limit).await
+    }
+
+    async fn put_locked(&self, key: &str, data: Bytes, lock: ObjectLock) -> Result<(), TargetError> {
+        self.write_locked(key, data, lock).await
+    }
+
+    async fn version_lock(&self, key: &str, version: &str) -> Result<Option<ObjectLock>, TargetError> {
+        self.get_retention(key, version).await
+    }
+
+    async fn lock_version(&self, key: &str, version: &str, lock: ObjectLock) -> Result<(), TargetError> {
+        self.put_retention(key, version, lock).await
+    }
 }
 
 #[cfg(test)]
@@ -343,6 +442,10 @@ mod tests {
             ("AWS_ENDPOINTS", "https://id:hunter2@host"),
             ("AWS_ENDPOINTS", "http://a,http://b"),
             ("AWS_CERT", "hunter2"),
+            ("AWS_SERVER_SIDE_ENCRYPTION", "yes"),
+            ("AWS_SERVER_SIDE_ENCRYPTION", "sse-c"),
+            ("AWS_SSE_KMS_KEY_ID", "hunter2"),
+            ("AWS_SSE_CUSTOMER_KEY_BASE64", "hunter2"),
             ("VIRTUAL_HOSTED_STYLE", "yes"),
             ("VIRTUAL_HOSTED_STYLE", "true"),
             ("HTTPS_PROXY", "http://id:hunter2@"),

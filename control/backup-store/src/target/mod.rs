@@ -12,6 +12,8 @@ mod directory;
 mod http;
 mod location;
 mod nfs;
+mod s3;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +25,9 @@ use jiff::Timestamp;
 
 use self::location::Location;
 pub use self::location::{BackupUrl, join_backup_url, split_backup_url};
+pub(crate) use self::versions::View;
+use self::versions::no_versions;
+pub use self::versions::{LockMode, ObjectLock, Scope, Version, Versions};
 
 /// The keys and values of a target's credential Secret, such as `AWS_ACCESS_KEY_ID`.
 pub type Credentials = BTreeMap<String, String>;
@@ -83,6 +88,12 @@ pub trait Target: Send + Sync + 'static {
     /// Creates or replaces an object atomically. The object is durable when the call returns.
     async fn put(&self, key: &str, data: Bytes) -> Result<(), TargetError>;
 
+    /// Like [`put`](Self::put), but succeeds without a change if the object exists and the target has conditional
+    /// writes. A wrapper must forward it.
+    async fn create(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
+        self.put(key, data).await
+    }
+
     /// Deletes an object. Deleting a missing object succeeds.
     async fn delete(&self, key: &str) -> Result<(), TargetError>;
 
@@ -91,6 +102,38 @@ pub trait Target: Send + Sync + 'static {
 
     /// Lists all objects below a directory, in no particular order. A missing directory is empty.
     async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError>;
+
+    /// Checks that the target keeps versions and can lock them. This method and the following ones fail with
+    /// [`TargetError::Invalid`] on a target without versions. A wrapper must forward all of them.
+    async fn check_object_lock(&self) -> Result<(), TargetError> {
+        Err(no_versions())
+    }
+
+    /// Lists the versions and delete markers of an object, or of the objects in a directory, that were written
+    /// until a time. Later ones do not count toward the limit of a listing.
+    async fn versions(&self, _key: &str, _scope: Scope, _until: Timestamp) -> Result<Versions, TargetError> {
+        Err(no_versions())
+    }
+
+    /// Like [`get`](Self::get), but reads one version.
+    async fn get_version(&self, _key: &str, _version: &str, _limit: u64) -> Result<Bytes, TargetError> {
+        Err(no_versions())
+    }
+
+    /// Like [`put`](Self::put), but the new version is locked from the start.
+    async fn put_locked(&self, _key: &str, _data: Bytes, _lock: ObjectLock) -> Result<(), TargetError> {
+        Err(no_versions())
+    }
+
+    /// Returns the lock of a version, which may have expired.
+    async fn version_lock(&self, _key: &str, _version: &str) -> Result<Option<ObjectLock>, TargetError> {
+        Err(no_versions())
+    }
+
+    /// Locks a version. The server refuses to shorten a lock, and may refuse to change its mode.
+    async fn lock_version(&self, _key: &str, _version: &str, _lock: ObjectLock) -> Result<(), TargetError> {
+        Err(no_versions())
+    }
 }
 
 /// Checks the syntax of a target URL without contacting the target.

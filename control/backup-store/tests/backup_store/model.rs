@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_backup_store::testing::{MemoryTarget, MemoryVolume};
-use addax_backup_store::{BackupRequest, Compression, Image, Mode, Transfer};
+use addax_backup_store::{BackupRequest, Compression, EncryptionKey, Image, Mode, Transfer};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -23,6 +23,8 @@ enum Step {
     DeleteSnapshot(Index),
     /// Brings the standby volume to a backup, by comparison or as an increment.
     Follow(Index, bool),
+    /// Replaces the key of an encrypted store.
+    Rotate,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -32,6 +34,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => prop::bool::weighted(0.2).prop_map(|full| Step::Backup { full }),
         2 => any::<Index>().prop_map(Step::Delete),
         1 => any::<Index>().prop_map(Step::DeleteSnapshot),
+        1 => Just(Step::Rotate),
         3 => any::<(Index, bool)>().prop_map(|(index, compare)| Step::Follow(index, compare)),
     ]
 }
@@ -42,10 +45,13 @@ fn padded(data: &[u8], length: usize) -> Vec<u8> {
     data
 }
 
-async fn run(steps: Vec<Step>, compression: Compression) {
+async fn run(steps: Vec<Step>, compression: Compression, is_encrypted: bool) {
     let target = MemoryTarget::new();
     let transfer = Transfer::default();
-    let store = store(&target);
+    let mut store = store(&target);
+    if is_encrypted {
+        store = store.with_key(EncryptionKey::generate().expect("key"));
+    }
     let volume = MemoryVolume::new(vec![0; 9 * SECTOR]);
     let standby = MemoryVolume::new(vec![0; 9 * SECTOR]);
     let mut backups: BTreeMap<String, Vec<u8>> = BTreeMap::new();
@@ -76,6 +82,13 @@ async fn run(steps: Vec<Step>, compression: Compression) {
                 assert_eq!(store.delete_backups(VOLUME, &names(&[name])).await.expect("delete").skipped, None);
                 backups.remove(name);
             }
+            Step::Rotate if is_encrypted => {
+                let key = EncryptionKey::generate().expect("key");
+                store.add_key(&key).await.expect("add the key");
+                store = store.with_key(key);
+                store.remove_other_keys().await.expect("remove the old key");
+            }
+            Step::Rotate => {}
             Step::DeleteSnapshot(index) => volume.delete_snapshot(index.get::<String>(&existing)),
             Step::Follow(index, compare) => {
                 let name = index.get(&existing);
@@ -111,8 +124,9 @@ proptest! {
     fn a_store_holds_exactly_its_backups(
         steps in prop::collection::vec(step(), 1..30),
         compression in prop::sample::select(&[Compression::None, Compression::Lz4, Compression::Gzip][..]),
+        is_encrypted in any::<bool>(),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-        runtime.expect("runtime").block_on(run(steps, compression));
+        runtime.expect("runtime").block_on(run(steps, compression, is_encrypted));
     }
 }

@@ -105,6 +105,23 @@ async fn overwriting_repairs_every_replica_and_blocks_that_cannot_be_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_protected_image_fails_deletions_at_once_so_that_no_backup_queues_behind_them() {
+    let (target, volume) = chain(&["ab"]).await;
+    let store = store(&target);
+    let image = store.image(VOLUME, "b1").await.expect("open");
+    let protection = tokio::spawn(async move { image.protect().await });
+    sleep(600 * SECOND).await;
+    let refused = timeout(10 * SECOND, store.delete_backups(VOLUME, &names(&["b1"]))).await.expect("no wait");
+    assert!(matches!(refused, Err(Error::Locked { .. })));
+    advance(&volume, "b2", "ac");
+    timeout(60 * SECOND, backup(&store, "b2", &volume)).await.expect("no wait").expect("backup");
+
+    protection.abort();
+    sleep(SECOND).await;
+    store.delete_backups(VOLUME, &names(&["b1"])).await.expect("delete");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_increment_can_change_the_block_size() {
     let (target, volume) = chain(&["ab.c"]).await;
     let store = store(&target);

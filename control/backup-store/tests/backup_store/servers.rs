@@ -296,6 +296,36 @@ async fn s3_meets_the_contract_over_tls() -> Outcome {
 
 #[tokio::test]
 #[ignore = "needs MinIO"]
+async fn s3_receives_the_encryption_options_and_creates_conditionally() -> Outcome {
+    let minio = Minio::start_with_tls();
+    let customer = |key: &str| {
+        let credentials = with(minio.credentials(), "AWS_SERVER_SIDE_ENCRYPTION", "sse-c");
+        target(&minio.url(), &with(credentials, "AWS_SSE_CUSTOMER_KEY_BASE64", &format!("{}A=", key.repeat(42))))
+    };
+    customer("B").create("a/b", noise(1)).await?;
+    customer("B").create("a/b", noise(2)).await?;
+    assert_eq!(customer("B").get("a/b", 9).await?, noise(1));
+    assert_eq!(customer("B").head("a/b").await?.size, 1);
+    assert!(customer("C").get("a/b", 9).await.is_err());
+
+    // MinIO needs a key server for the other methods, so a proxy answers in its place.
+    let proxy = Proxy::start(minio.server.port()).await?;
+    proxy.inject(Fault::Answer(500, ""), &minio);
+    let credentials = with(minio.credentials(), "AWS_ENDPOINTS", &proxy.url);
+    let kms = with(with(credentials.clone(), "AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), "AWS_SSE_KMS_KEY_ID", "alias/a");
+    for (credentials, header) in [
+        (with(credentials, "AWS_SERVER_SIDE_ENCRYPTION", "AES256"), "x-amz-server-side-encryption: aes256"),
+        (kms, "x-amz-server-side-encryption-aws-kms-key-id: alias/a"),
+    ] {
+        assert_fails(target(&minio.url(), &credentials).put("a/c", Bytes::new()).await, "Unavailable", "500");
+        let requests = proxy.take_requests().concat().to_lowercase();
+        assert!(requests.contains(header), "{requests}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO"]
 async fn s3_failures_are_never_reported_as_absence() -> Outcome {
     let mut minio = Minio::start();
     let direct = target(&minio.url(), &minio.credentials());
@@ -390,5 +420,49 @@ async fn azure_meets_the_contract() -> Outcome {
     let wrong = with(azurite.credentials(), "AZBLOB_ACCOUNT_KEY", "AAAA");
     assert_fails(target(&azurite.url(), &wrong).list("a").await, "Denied", "403");
     assert_all_fail(&*target("azblob://missing@core.windows.net/", &azurite.credentials()), "Unavailable", "").await;
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO"]
+async fn s3_lists_reads_and_locks_versions() -> Outcome {
+    use addax_backup_store::target::{LockMode, ObjectLock, Scope};
+    use jiff::Timestamp;
+
+    let minio = Minio::start();
+    assert_fails(target(&minio.url(), &minio.credentials()).check_object_lock().await, "Invalid", "object lock");
+    let bucket = target(&format!("{}some/path", minio.create_locked_bucket("locked")), &minio.credentials());
+    bucket.check_object_lock().await?;
+    let lock = |mode, hours: i64| {
+        let until = Timestamp::from_second(Timestamp::now().as_second() + hours * 3600).expect("a valid time");
+        ObjectLock { mode, until }
+    };
+    let first = lock(LockMode::Compliance, 2);
+    let key = "top/a b+%41&=.cfg";
+    bucket.put_locked(key, noise(1), first).await?;
+    bucket.delete(key).await?;
+    bucket.put(key, noise(2)).await?;
+    bucket.put(&format!("{key}.other"), noise(3)).await?;
+    bucket.put("top/sub/deep", noise(4)).await?;
+
+    let versions = bucket.versions(key, Scope::Object, Timestamp::MAX).await?.versions;
+    let found: Vec<_> = versions.iter().map(|found| (&*found.object.key, found.object.size, found.is_marker)).collect();
+    assert_eq!(found, [(key, 2, false), (key, 0, true), (key, 1, false)]);
+    let children = bucket.versions("top", Scope::Children, Timestamp::MAX).await?;
+    assert_eq!((children.versions.len(), children.directories), (4, vec!["top/sub".to_owned()]));
+    assert_eq!(bucket.versions("top", Scope::Descendants, Timestamp::MAX).await?.versions.len(), 5);
+    assert_eq!(bucket.versions("top", Scope::Descendants, Timestamp::UNIX_EPOCH).await?.versions, []);
+
+    let newest = &versions[0].id;
+    let oldest = &versions[2].id;
+    assert_eq!(bucket.get_version(key, oldest, 9).await?, noise(1));
+    assert_eq!([bucket.version_lock(key, newest).await?, bucket.version_lock(key, oldest).await?], [None, Some(first)]);
+    assert_fails(bucket.lock_version(key, oldest, lock(LockMode::Compliance, 1)).await, "Denied", "lock");
+    let longer = lock(LockMode::Compliance, 3);
+    bucket.lock_version(key, oldest, longer).await?;
+    assert_eq!(bucket.version_lock(key, oldest).await?, Some(longer));
+    let unknown = "0ab084dd-9949-44b2-b0d3-51baeb218455";
+    assert_fails(bucket.get_version(key, unknown, 9).await, "NotFound", "top/");
+    assert_fails(bucket.lock_version(key, unknown, longer).await, "NotFound", "top/");
     Ok(())
 }
