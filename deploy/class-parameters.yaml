@@ -33,5 +33,6 @@
 - backingImageNodeSelector
 - backingImageDiskSelector
 - cloneMode
+- instantRestore
 - encrypted
 - mkfsOptions

@@ -63,6 +63,8 @@ backupTarget:
   url: ""
   # Name of the Secret in `addax-system` that holds the credentials.
   credentialSecret: ""
+  # Name of the Secret in `addax-system` that holds the encryption key. It cannot be added to an existing target.
+  encryptionSecret: ""
 
 # Labels of all objects of the chart, except pods and CustomResourceDefinitions.
 commonLabels: {}

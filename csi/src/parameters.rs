@@ -20,6 +20,7 @@ pub(crate) const SECTOR_SIZE: &str = "sectorSize";
 const ENCRYPTED: &str = "encrypted";
 pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 const CLONE_MODE: &str = "cloneMode";
+const INSTANT_RESTORE: &str = "instantRestore";
 
 /// Size of the LUKS header at the start of an encrypted volume, in bytes.
 pub(crate) const LUKS_HEADER: i64 = 16 * addax_api::MIB;
@@ -122,6 +123,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("backingImageNodeSelector", Names, Driver, "none", "tags that a node must have to hold one of these copies"),
         row("backingImageDiskSelector", Names, Driver, "none", "tags that a disk must have to hold one of these copies"),
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
+        row(INSTANT_RESTORE, Switch, Driver, "false", "bind a claim that is restored from a backup [while its data is copied](instant-restore.md)"),
         row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
     ]
@@ -219,6 +221,10 @@ pub(crate) fn own(given: &Map) -> Map {
 
 pub(crate) fn is_linked(parameters: &Map) -> bool {
     parameters.get(CLONE_MODE).is_some_and(|mode| mode == "linked")
+}
+
+pub(crate) fn is_instant(parameters: &Map) -> bool {
+    parameters.get(INSTANT_RESTORE).is_some_and(|text| text == "true")
 }
 
 /// Volume parameters that the node plugin needs.

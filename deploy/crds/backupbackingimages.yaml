@@ -136,6 +136,26 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              objectLock:
+                description: >-
+                  Lock that this cluster has given to every object that a restore needs, if the
+                  target has `objectLock`.
+                nullable: true
+                properties:
+                  mode:
+                    description: Mode of the lock.
+                    enum:
+                    - governance
+                    - compliance
+                    type: string
+                  retainUntil:
+                    description: Time until which the objects cannot be deleted.
+                    format: date-time
+                    type: string
+                required:
+                - mode
+                - retainUntil
+                type: object
               origin:
                 description: "Identifies the BackingImage that Addax backed up: the checksum of its source file, or else its UUID."
                 type: string

@@ -222,6 +222,26 @@ spec:
                   type: string
                 description: Labels that are stored with the backup.
                 type: object
+              objectLock:
+                description: >-
+                  Lock that this cluster has given to every object that a restore needs, if the
+                  target has `objectLock`.
+                nullable: true
+                properties:
+                  mode:
+                    description: Mode of the lock.
+                    enum:
+                    - governance
+                    - compliance
+                    type: string
+                  retainUntil:
+                    description: Time until which the objects cannot be deleted.
+                    format: date-time
+                    type: string
+                required:
+                - mode
+                - retainUntil
+                type: object
               ownerID:
                 description: Node whose agent uploads or uploaded the backup.
                 type: string

@@ -38,6 +38,13 @@ spec:
           spec:
             description: Location of the backup store, and settings for new backups.
             properties:
+              asOf:
+                description: |-
+                  Shows the store as it was at this time, by the clock of the server. The URL must name an S3 bucket that keeps
+                  versions, and `readOnly` must be set.
+                format: date-time
+                nullable: true
+                type: string
               compression:
                 default: lz4
                 description: >-
@@ -52,6 +59,14 @@ spec:
                 description: |-
                   Name of the Secret with the credentials. The Secret has the same keys as in Longhorn, such as
                   `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_ENDPOINTS`.
+                maxLength: 253
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
+              encryptionSecret:
+                description: |-
+                  Name of the Secret whose entry `ADDAX_ENCRYPTION_KEY` holds a key of 64 hexadecimal digits. If it is set, agents
+                  encrypt everything that they store, and Longhorn cannot read it. The name can change, but the field cannot be
+                  added or removed. Without the key, no backup can be restored.
                 maxLength: 253
                 pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                 type: string
@@ -73,6 +88,30 @@ spec:
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
+              objectLock:
+                description: |-
+                  Makes the backups of this cluster immutable. The URL must name an S3 bucket with object lock. Removing the field
+                  lets existing locks expire.
+                nullable: true
+                properties:
+                  mode:
+                    description: Mode of the locks of new backups.
+                    enum:
+                    - governance
+                    - compliance
+                    type: string
+                  periodSeconds:
+                    description: |-
+                      Time for which a new backup is locked, in seconds, from one hour to 3650 days. Rounding adds up to half of it.
+                      The lock of a backup that still exists is extended when half of the period remains.
+                    format: int32
+                    maximum: 315360000.0
+                    minimum: 3600.0
+                    type: integer
+                required:
+                - mode
+                - periodSeconds
+                type: object
               pollIntervalSeconds:
                 default: 300
                 description: >-
@@ -111,6 +150,17 @@ spec:
             required:
             - url
             type: object
+            x-kubernetes-validations:
+            - message: >-
+                encryptionSecret cannot be added or removed, because encrypted and unencrypted
+                backups are separate stores; create another target
+              rule: has(self.encryptionSecret) == has(oldSelf.encryptionSecret)
+            - message: objectLock needs an s3:// URL
+              rule: "!has(self.objectLock) || self.url.matches('^s3://')"
+            - message: asOf needs an s3:// URL
+              rule: "!has(self.asOf) || self.url.matches('^s3://')"
+            - message: asOf needs readOnly, because the past cannot be changed
+              rule: "!has(self.asOf) || (has(self.readOnly) && self.readOnly)"
           status:
             description: Observed state of the target.
             nullable: true

@@ -46,6 +46,16 @@ spec:
               accessPolicy:
                 description: Access policy for the allowed hosts.
                 properties:
+                  handovers:
+                    additionalProperties:
+                      format: int64
+                      minimum: 0.0
+                      type: integer
+                    description: >-
+                      Maps a host NQN to the handover that the host has declared in the
+                      VolumeAttachment's `devices`.
+                    maxProperties: 128
+                    type: object
                   hostSecrets:
                     additionalProperties:
                       type: string
@@ -346,6 +356,63 @@ spec:
                   backupId:
                     description: ID of that backup.
                     type: string
+                  caches:
+                    description: >-
+                      The hosts and sockets that may have cached the volume's data, and whether those
+                      caches are outdated.
+                    properties:
+                      devices:
+                        additionalProperties:
+                          format: int64
+                          minimum: 0.0
+                          type: integer
+                        description: |-
+                          Maps the NQN of each host that has used `addax connect` or `addax mount` to the handover that outdated its device,
+                          or to 0 if its device is current.
+                        type: object
+                      handover:
+                        description: >-
+                          Number of the latest handover. It rises whenever a host in `devices` loses the
+                          volume to another host.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sockets:
+                        description: The sockets with an owner on which the volume was served, oldest first.
+                        items:
+                          description: An NBD or vhost-user socket during one boot of a machine.
+                          properties:
+                            boot:
+                              default: ""
+                              description: Boot ID of the machine.
+                              type: string
+                            frontend:
+                              default: nvmf
+                              description: Protocol of the socket.
+                              enum:
+                              - nvmf
+                              - rdma
+                              - nbd
+                              - ublk
+                              - vhost
+                              - none
+                              type: string
+                            minPeerStartMs:
+                              description: >-
+                                Processes that started before this time, in milliseconds since the boot, are
+                                refused.
+                              format: int64
+                              minimum: 0.0
+                              nullable: true
+                              type: integer
+                            outdated:
+                              description: >-
+                                Whether the volume may have changed by other means since it was served on this
+                                socket.
+                              type: boolean
+                          type: object
+                        type: array
+                    type: object
                   deniedHosts:
                     description: |-
                       NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
@@ -379,6 +446,48 @@ spec:
                   lineage:
                     description: Lineage of the engine that recorded the facts.
                     type: string
+                  loaded:
+                    description: The instant restore or live import that has completed.
+                    nullable: true
+                    properties:
+                      backup:
+                        description: Name of the backup in the store. Empty for an import.
+                        type: string
+                      missingBytes:
+                        description: Number of bytes that were filled with zeroes because the source was given up.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sourceId:
+                        description: ID of the backup, or fingerprint of the imported data.
+                        type: string
+                    type: object
+                  loading:
+                    description: |-
+                      The instant restore or live import that has begun and has not completed. Hosts are admitted, but snapshots,
+                      reverts and restores in place are refused.
+                    nullable: true
+                    properties:
+                      abandoned:
+                        description: >-
+                          Whether the source was given up. The rest of the volume is then filled with
+                          zeroes.
+                        type: boolean
+                      backup:
+                        description: Name of the backup in the store. Empty for an import.
+                        type: string
+                      sizeBytes:
+                        default: 0
+                        description: Number of bytes at the start of the volume that the source defines.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sourceId:
+                        description: >-
+                          ID of the backup, or fingerprint of the imported data. The load never continues
+                          from another source.
+                        type: string
+                    type: object
                   partial:
                     description: >-
                       The restore that has begun to write and has not completed. No host is admitted
@@ -417,8 +526,8 @@ spec:
                     type: string
                   sealed:
                     description: |-
-                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
-                      has begun.
+                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted, or a load or a
+                      restore in place has begun. A load that has begun continues while `loading` is set.
                     type: boolean
                   sequence:
                     description: Number of changes within that epoch.

@@ -119,6 +119,26 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              objectLock:
+                description: >-
+                  Lock that this cluster has given to every object that a restore needs, if the
+                  target has `objectLock`.
+                nullable: true
+                properties:
+                  mode:
+                    description: Mode of the lock.
+                    enum:
+                    - governance
+                    - compliance
+                    type: string
+                  retainUntil:
+                    description: Time until which the objects cannot be deleted.
+                    format: date-time
+                    type: string
+                required:
+                - mode
+                - retainUntil
+                type: object
               ownerID:
                 description: Node whose agent uploaded the system backup.
                 type: string

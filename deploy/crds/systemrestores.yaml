@@ -41,6 +41,11 @@ spec:
           spec:
             description: The system backup to restore.
             properties:
+              instantRestore:
+                description: |-
+                  Whether hosts can use the volumes while their backups are copied in, as with `instantRestore` of a Volume. The
+                  system restore is then complete when all volumes admit hosts.
+                type: boolean
               systemBackup:
                 description: Name of the SystemBackup. Immutable.
                 maxLength: 63
@@ -97,7 +102,7 @@ spec:
                 description: Node whose agent downloaded the system backup.
                 type: string
               restoredVolumes:
-                description: Number of those volumes whose data is restored.
+                description: Number of those volumes whose data is restored or loading.
                 format: int32
                 minimum: 0.0
                 type: integer

@@ -44,6 +44,15 @@ spec:
                       maximum: 9007199254740991.0
                       minimum: 0.0
                       type: integer
+                    handover:
+                      description: |-
+                        The volume's latest handover between hosts when the device was connected. Only `addax connect` and `addax mount` set it.
+                        After another host has had the volume, this host is not admitted until it has removed the device and raised this number.
+                      format: int64
+                      maximum: 9007199254740991.0
+                      minimum: 0.0
+                      nullable: true
+                      type: integer
                     recoveryEpoch:
                       description: >-
                         Epoch of the last forced open, or of the last recovery that quarantined

@@ -54,6 +54,13 @@ spec:
           spec:
             description: Desired state of the volume.
             properties:
+              abandonSource:
+                description: |-
+                  Set this to the volume's UUID (`adoption.uuid`, `status.uuid` or else `metadata.uid`) to give up the source of a loading
+                  volume. Data that has not been copied is lost and reads as zeroes. Any other value is ignored, so that a copied manifest
+                  cannot affect another volume.
+                maxLength: 64
+                type: string
               adoption:
                 description: >-
                   If set, the volume is created from data that already exists on disks, and never
@@ -149,9 +156,9 @@ spec:
                   volume can stay in use, and the `Flattened` condition shows the progress. Clearing the field stops the copying.
                 type: boolean
               fromBackup:
-                description: >-
-                  Backup from which the volume is restored. Hosts cannot connect until the
-                  restore is complete. Immutable.
+                description: |-
+                  Backup from which the volume is restored. Unless `instantRestore` is set, hosts cannot connect until the restore
+                  is complete. Immutable.
                 nullable: true
                 properties:
                   backup:
@@ -208,6 +215,43 @@ spec:
                   connections; existing connections are not affected.
                 maxProperties: 64
                 type: object
+              importFrom:
+                description: |-
+                  NBD export or raw file that is copied in while hosts use the volume. `size` is raised to the size of the source.
+                  Nothing may write to the source until `status.restore.phase` is `restored`. Immutable.
+                nullable: true
+                properties:
+                  nodeID:
+                    description: >-
+                      Node that has the file or the socket. The volume's engine runs on this node
+                      while the volume is loading.
+                    maxLength: 253
+                    minLength: 1
+                    type: string
+                  url:
+                    description: |-
+                      Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, or `file:///PATH` for
+                      a file or a block device. The directory `import-sources` in the state directory of the node's agent must contain a
+                      symbolic link to the file, device or socket, or to a directory above it. For a loopback address, it must contain the
+                      file `allow-local-addresses`.
+                    maxLength: 1024
+                    minLength: 1
+                    type: string
+                required:
+                - url
+                type: object
+                x-kubernetes-validations:
+                - message: >-
+                    url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or
+                    file:///PATH
+                  rule: self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.)')
+                - message: nodeID must be set for a file or a Unix socket, and only for those
+                  rule: self.url.matches('^nbd://') != has(self.nodeID)
+              instantRestore:
+                description: |-
+                  Whether hosts can use the volume while `fromBackup` is copied in. The volume depends on the backup while
+                  `status.restore.phase` is `loading`. Immutable.
+                type: boolean
               isolation:
                 description: Process in which a volume's engine runs.
                 enum:
@@ -466,7 +510,8 @@ spec:
               sectorSize:
                 description: |-
                   Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. If it is omitted,
-                  Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, or else to 4096.
+                  Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, to 512 for an
+                  import, or else to 4096.
                   Immutable once it is set.
                 enum:
                 - 512
@@ -648,6 +693,20 @@ spec:
               rule: "!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''"
             - message: sectorSize cannot be removed once it is set
               rule: "!has(oldSelf.sectorSize) || has(self.sectorSize)"
+            - message: instantRestore cannot change after the volume is created
+              rule: >-
+                (has(self.instantRestore) && self.instantRestore) ==
+                (has(oldSelf.instantRestore) && oldSelf.instantRestore)
+            - message: instantRestore requires fromBackup
+              rule: "!has(self.instantRestore) || !self.instantRestore || has(self.fromBackup)"
+            - message: instantRestore and standby cannot both be set; a standby volume admits no hosts
+              rule: "!has(self.instantRestore) || !self.instantRestore || !has(self.standby)"
+            - message: importFrom cannot be added, changed or removed
+              rule: >-
+                has(self.importFrom) == has(oldSelf.importFrom) && (!has(self.importFrom) ||
+                self.importFrom == oldSelf.importFrom)
+            - message: importFrom cannot be combined with fromBackup, source or backingImage
+              rule: "!has(self.importFrom) || !(has(self.fromBackup) || has(self.source) || has(self.backingImage))"
             - message: standby requires fromBackup
               rule: "!has(self.standby) || has(self.fromBackup)"
             - message: standby cannot be added or removed; set it to activate to use the volume
@@ -972,6 +1031,63 @@ spec:
                   backupId:
                     description: ID of that backup.
                     type: string
+                  caches:
+                    description: >-
+                      The hosts and sockets that may have cached the volume's data, and whether those
+                      caches are outdated.
+                    properties:
+                      devices:
+                        additionalProperties:
+                          format: int64
+                          minimum: 0.0
+                          type: integer
+                        description: |-
+                          Maps the NQN of each host that has used `addax connect` or `addax mount` to the handover that outdated its device,
+                          or to 0 if its device is current.
+                        type: object
+                      handover:
+                        description: >-
+                          Number of the latest handover. It rises whenever a host in `devices` loses the
+                          volume to another host.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sockets:
+                        description: The sockets with an owner on which the volume was served, oldest first.
+                        items:
+                          description: An NBD or vhost-user socket during one boot of a machine.
+                          properties:
+                            boot:
+                              default: ""
+                              description: Boot ID of the machine.
+                              type: string
+                            frontend:
+                              default: nvmf
+                              description: Protocol of the socket.
+                              enum:
+                              - nvmf
+                              - rdma
+                              - nbd
+                              - ublk
+                              - vhost
+                              - none
+                              type: string
+                            minPeerStartMs:
+                              description: >-
+                                Processes that started before this time, in milliseconds since the boot, are
+                                refused.
+                              format: int64
+                              minimum: 0.0
+                              nullable: true
+                              type: integer
+                            outdated:
+                              description: >-
+                                Whether the volume may have changed by other means since it was served on this
+                                socket.
+                              type: boolean
+                          type: object
+                        type: array
+                    type: object
                   deniedHosts:
                     description: |-
                       NQNs of the hosts that were attached when all replicas lost power with unflushed writes. Each is denied until it
@@ -1005,6 +1121,48 @@ spec:
                   lineage:
                     description: Lineage of the engine that recorded the facts.
                     type: string
+                  loaded:
+                    description: The instant restore or live import that has completed.
+                    nullable: true
+                    properties:
+                      backup:
+                        description: Name of the backup in the store. Empty for an import.
+                        type: string
+                      missingBytes:
+                        description: Number of bytes that were filled with zeroes because the source was given up.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sourceId:
+                        description: ID of the backup, or fingerprint of the imported data.
+                        type: string
+                    type: object
+                  loading:
+                    description: |-
+                      The instant restore or live import that has begun and has not completed. Hosts are admitted, but snapshots,
+                      reverts and restores in place are refused.
+                    nullable: true
+                    properties:
+                      abandoned:
+                        description: >-
+                          Whether the source was given up. The rest of the volume is then filled with
+                          zeroes.
+                        type: boolean
+                      backup:
+                        description: Name of the backup in the store. Empty for an import.
+                        type: string
+                      sizeBytes:
+                        default: 0
+                        description: Number of bytes at the start of the volume that the source defines.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      sourceId:
+                        description: >-
+                          ID of the backup, or fingerprint of the imported data. The load never continues
+                          from another source.
+                        type: string
+                    type: object
                   partial:
                     description: >-
                       The restore that has begun to write and has not completed. No host is admitted
@@ -1043,8 +1201,8 @@ spec:
                     type: string
                   sealed:
                     description: |-
-                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
-                      has begun.
+                      Whether `spec.fromBackup` may never write to the volume again, because a host was admitted, or a load or a
+                      restore in place has begun. A load that has begun continues while `loading` is set.
                     type: boolean
                   sequence:
                     description: Number of changes within that epoch.
@@ -1651,6 +1809,12 @@ spec:
                 description: Status of the current or most recent restore from a backup.
                 nullable: true
                 properties:
+                  abandonedBytes:
+                    description: >-
+                      Bytes that were replaced with zeroes, because `spec.abandonSource` gave up the
+                      source before they were copied.
+                    format: int64
+                    type: integer
                   accepted:
                     description: |-
                       Point in the volume's history at which the request in `spec.restore` was accepted. The request is void once a
@@ -1684,6 +1848,27 @@ spec:
                   error:
                     description: Reason why the restore is delayed or failed.
                     type: string
+                  failedRanges:
+                    description: >-
+                      Up to 16 ranges that are missing or corrupt in the source of a loading volume.
+                      Reads of them fail.
+                    items:
+                      description: A range of a volume.
+                      properties:
+                        length:
+                          description: Length in bytes.
+                          format: int64
+                          type: integer
+                        offset:
+                          description: Offset of the first byte.
+                          format: int64
+                          type: integer
+                      required:
+                      - length
+                      - offset
+                      type: object
+                    maxItems: 16
+                    type: array
                   id:
                     description: >-
                       ID of the request in `spec.restore`. Empty for the restore that
@@ -1694,14 +1879,15 @@ spec:
                     type: boolean
                   initialized:
                     description: >-
-                      Whether the restore that `spec.fromBackup` requests has ended successfully, or
-                      may no longer write.
+                      Whether the restore or import with which the volume was created has ended
+                      successfully, or may no longer write.
                     type: boolean
                   phase:
                     default: restoring
                     description: Phase of the restore.
                     enum:
                     - restoring
+                    - loading
                     - standby
                     - restored
                     - failed
@@ -1711,6 +1897,10 @@ spec:
                     description: Progress of that backup in percent.
                     format: int32
                     minimum: 0.0
+                    type: integer
+                  remainingBytes:
+                    description: Bytes of the source that a loading volume has not copied yet.
+                    format: int64
                     type: integer
                   restored:
                     description: >-

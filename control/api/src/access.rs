@@ -144,6 +144,10 @@ pub struct AccessPolicy {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 65), regex(pattern = SOCKET_OWNER))]
     pub socket_owner: String,
+    /// Maps a host NQN to the handover that the host has declared in the VolumeAttachment's `devices`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 128))]
+    pub handovers: BTreeMap<String, u64>,
 }
 
 /// The NVMe reservations of a volume.

@@ -14,6 +14,7 @@ use crate::Time;
 use crate::backup_target::default_name;
 use crate::condition::Condition;
 use crate::history::{BackupIdentity, Entry, UNKNOWN_VOLUME};
+use crate::object_lock::ObjectLockStatus;
 use crate::restore::BackupReference;
 use crate::types::is_default;
 
@@ -288,6 +289,10 @@ pub struct BackupStatus {
     /// Labels that are stored with the backup.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+
+    /// Lock that this cluster has given to every object that a restore needs, if the target has `objectLock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object_lock: Option<ObjectLockStatus>,
 
     /// Conditions of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -12,6 +12,7 @@ use crate::backup::{BackupState, DeletionPolicy};
 use crate::backup_target::default_name;
 use crate::backup_volume::BackupVerifyStatus;
 use crate::condition::Condition;
+use crate::object_lock::ObjectLockStatus;
 use crate::types::is_default;
 
 /// Returns a valid BackingImage name for an image in a backup store, where more names are allowed. The result is empty
@@ -130,6 +131,10 @@ pub struct BackupBackingImageStatus {
     /// Status of the current or most recent verification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<BackupVerifyStatus>,
+
+    /// Lock that this cluster has given to every object that a restore needs, if the target has `objectLock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object_lock: Option<ObjectLockStatus>,
 
     /// Conditions of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

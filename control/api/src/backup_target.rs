@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::Time;
 use crate::access::SECRET_NAME;
 use crate::condition::Condition;
+use crate::object_lock::ObjectLockSpec;
 use crate::types::is_default;
 
 /// Name of the target that is used if no other is named.
@@ -21,11 +22,13 @@ pub const LABEL_TARGET: &str = "addax.io/backup-target";
 pub const CONDITION_AVAILABLE: &str = "Available";
 /// Condition: whether the latest listing omitted something because of a limit. It is absent otherwise.
 pub const CONDITION_LIMITED: &str = "Limited";
+/// Entry of `spec.encryptionSecret` that holds the key. Commands without a cluster read the variable of the same name.
+pub const ENCRYPTION_KEY: &str = "ADDAX_ENCRYPTION_KEY";
 /// Default of `spec.importLimit`.
 pub const DEFAULT_IMPORT_LIMIT: u32 = 5000;
 
 /// Returns the keys of the credential Secret that a target with this URL needs. Agents receive no other key. All except
-/// `AWS_SESSION_TOKEN` and `AWS_REGION` are Longhorn's.
+/// `AWS_SESSION_TOKEN`, `AWS_REGION` and those for server-side encryption are Longhorn's.
 pub fn credential_keys(url: &str) -> &'static [&'static str] {
     match url.split_once("://") {
         Some(("s3", _)) => &[
@@ -36,6 +39,10 @@ pub fn credential_keys(url: &str) -> &'static [&'static str] {
             "AWS_REGION",
             "AWS_ENDPOINTS",
             "AWS_CERT",
+            "AWS_SERVER_SIDE_ENCRYPTION",
+            "AWS_SSE_KMS_KEY_ID",
+            "AWS_SSE_BUCKET_KEY_ENABLED",
+            "AWS_SSE_CUSTOMER_KEY_BASE64",
             "VIRTUAL_HOSTED_STYLE",
             "HTTP_PROXY",
             "HTTPS_PROXY",
@@ -101,7 +108,11 @@ impl ImportLimits {
     printcolumn(name = "Last Sync", type_ = "date", json_path = ".status.lastSyncedAt"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
+#[x_kube(validation = Rule::new("has(self.encryptionSecret) == has(oldSelf.encryptionSecret)").message("encryptionSecret cannot be added or removed, because encrypted and unencrypted backups are separate stores; create another target"))]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.objectLock) || self.url.matches('^s3://')").message("objectLock needs an s3:// URL"))]
+#[x_kube(validation = Rule::new("!has(self.asOf) || self.url.matches('^s3://')").message("asOf needs an s3:// URL"))]
+#[x_kube(validation = Rule::new("!has(self.asOf) || (has(self.readOnly) && self.readOnly)").message("asOf needs readOnly, because the past cannot be changed"))]
 pub struct BackupTargetSpec {
     /// URL of the store: `s3://bucket@region/path`, `azblob://container@core.windows.net/path`, `nfs://host:/export`, or
     /// `vfs:///directory` for a directory that every agent shares.
@@ -115,6 +126,13 @@ pub struct BackupTargetSpec {
     #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
     pub credential_secret: String,
 
+    /// Name of the Secret whose entry `ADDAX_ENCRYPTION_KEY` holds a key of 64 hexadecimal digits. If it is set, agents
+    /// encrypt everything that they store, and Longhorn cannot read it. The name can change, but the field cannot be
+    /// added or removed. Without the key, no backup can be restored.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
+    pub encryption_secret: String,
+
     /// Interval between listings of the store, in seconds. With 0, the store is listed only on request. Defaults to 300.
     #[serde(default = "default_poll_interval")]
     #[schemars(range(min = 0, max = 604800))]
@@ -123,6 +141,16 @@ pub struct BackupTargetSpec {
     /// Whether this cluster only lists and restores backups, and never creates, repairs or deletes them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_only: bool,
+
+    /// Makes the backups of this cluster immutable. The URL must name an S3 bucket with object lock. Removing the field
+    /// lets existing locks expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object_lock: Option<ObjectLockSpec>,
+
+    /// Shows the store as it was at this time, by the clock of the server. The URL must name an S3 bucket that keeps
+    /// versions, and `readOnly` must be set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub as_of: Option<Time>,
 
     /// Whether the target is suspended. The cluster then neither accesses the store nor reads the Secret, and operations
     /// that need the target wait. A system restore creates targets in this state.
@@ -166,13 +194,21 @@ pub(crate) fn default_name() -> String {
 }
 
 impl BackupTargetSpec {
+    /// Returns whether the store is encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        !self.encryption_secret.is_empty()
+    }
+
     /// Returns a spec with default values for all other fields.
     pub fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
             credential_secret: String::new(),
+            encryption_secret: String::new(),
             poll_interval_seconds: default_poll_interval(),
             read_only: false,
+            object_lock: None,
+            as_of: None,
             suspend: false,
             import_limit: DEFAULT_IMPORT_LIMIT,
             compression: Compression::default(),

@@ -28,6 +28,11 @@ pub struct ContentsVersion {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub recovery_epoch: u64,
+    /// The volume's latest handover between hosts when the device was connected. Only `addax connect` and `addax mount` set it.
+    /// After another host has had the volume, this host is not admitted until it has removed the device and raised this number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub handover: Option<u64>,
 }
 
 impl ContentsVersion {
@@ -44,13 +49,23 @@ impl ContentsVersion {
             uuid: volume.uuid().to_owned(),
             generation: volume.facts().map_or(0, |facts| facts.generation),
             recovery_epoch: losses.filter_map(|entry| Some(entry.to.as_ref()?.epoch)).max().unwrap_or(0),
+            handover: None,
         }
     }
 
-    /// Returns the merge patch that replaces another version with this one. It has every field, because a merge keeps
-    /// omitted ones.
+    /// Returns the version that the volume's status reports, for a host that also removes its device after a handover.
+    pub fn with_handover(volume: &Volume) -> Self {
+        Self { handover: Some(volume.facts().map_or(0, |facts| facts.caches.handover)), ..Self::of(volume) }
+    }
+
+    /// Returns the merge patch that replaces another version with this one. It includes fields that are 0, because a merge
+    /// keeps omitted ones.
     pub fn to_patch(&self) -> Value {
-        json!({"uuid": self.uuid, "generation": self.generation, "recoveryEpoch": self.recovery_epoch})
+        let mut patch = json!({"uuid": self.uuid, "generation": self.generation, "recoveryEpoch": self.recovery_epoch});
+        if let Some(handover) = self.handover {
+            patch["handover"] = json!(handover);
+        }
+        patch
     }
 
     /// Whether a device that was connected to the version `device` must not be used with this one.

@@ -5,11 +5,17 @@
 //! on the replicas before it acts on it. Controllers read them in `status.facts`, which may be behind.
 //!
 //! *Invariants.* A sealed volume stays sealed. No host is admitted while a restore is partly applied. A request that
-//! a host or another request has followed is never carried out again.
+//! a host or another request has followed is never carried out again. A load begins only on an unwritten volume, and
+//! a unit that is loaded stays loaded (ADR 73).
 
+use std::ops::Range;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::caches::HostCaches;
 use crate::types::is_default;
 use crate::{Volume, VolumeConfig};
 
@@ -17,6 +23,10 @@ use crate::{Volume, VolumeConfig};
 const PAST_REQUESTS_MAX: usize = 100;
 /// The prefix of a forced open in `pastRequests`.
 const FORCED_OPEN: &str = "forceOpen/";
+/// The smallest unit of a load, in bytes.
+pub const UNIT_BYTES_MIN: u64 = 2 << 20;
+/// Maximum number of units of a load. Their bitmap takes 22 KB of the replica label.
+const UNITS_MAX: u64 = 1 << 17;
 
 /// Facts about a volume that every in-sync replica stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -43,8 +53,8 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "is_default")]
     pub generation: u64,
 
-    /// Whether `spec.fromBackup` may never write to the volume again, because a host was admitted or a restore in place
-    /// has begun.
+    /// Whether `spec.fromBackup` may never write to the volume again, because a host was admitted, or a load or a
+    /// restore in place has begun. A load that has begun continues while `loading` is set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sealed: bool,
 
@@ -61,6 +71,10 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub denied_hosts: Vec<String>,
 
+    /// The hosts and sockets that may have cached the volume's data, and whether those caches are outdated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub caches: HostCaches,
+
     /// Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
     /// it unless `partial` is set.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -73,6 +87,15 @@ pub struct VolumeFacts {
     /// The restore that has begun to write and has not completed. No host is admitted while this is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<PartialRestore>,
+
+    /// The instant restore or live import that has begun and has not completed. Hosts are admitted, but snapshots,
+    /// reverts and restores in place are refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loading: Option<Loading>,
+
+    /// The instant restore or live import that has completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loaded: Option<Loaded>,
 
     /// The latest revert or restore in place, unless a host has followed. Repeating it loses nothing.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -102,6 +125,121 @@ pub struct PartialRestore {
     /// Name of the snapshot that holds the volume's last complete contents, if there is one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub snapshot: String,
+}
+
+/// A source that is being copied into a volume that serves hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Loading {
+    /// Name of the backup in the store. Empty for an import.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub backup: String,
+
+    /// ID of the backup, or fingerprint of the imported data. The load never continues from another source.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub source_id: String,
+
+    /// Number of bytes at the start of the volume that the source defines.
+    #[serde(default)]
+    pub size_bytes: u64,
+
+    /// Whether the source was given up. The rest of the volume is then filled with zeroes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub abandoned: bool,
+
+    /// The progress. Only the replicas store it, so it is absent from every status.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(skip)]
+    pub progress: LoadProgress,
+}
+
+/// The units of a load that are durable on the replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LoadProgress {
+    /// Number of loaded units, which orders copies of the facts that differ only in their progress.
+    pub count: u64,
+
+    /// One bit for each unit, starting with the least significant bit of the first byte.
+    #[serde(with = "as_base64")]
+    pub bitmap: Vec<u8>,
+
+    /// Number of bytes that were filled with zeroes because the source was given up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub missing_bytes: u64,
+}
+
+/// A source that was copied into a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Loaded {
+    /// Name of the backup in the store. Empty for an import.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub backup: String,
+
+    /// ID of the backup, or fingerprint of the imported data.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub source_id: String,
+
+    /// Number of bytes that were filled with zeroes because the source was given up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub missing_bytes: u64,
+}
+
+mod as_base64 {
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::{BASE64, Engine};
+
+    pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64.encode(bytes))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        BASE64.decode(String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+impl Loading {
+    /// Returns the size of a unit in bytes, which is a power of two. Stored bitmaps depend on this formula.
+    pub fn unit_bytes(&self) -> u64 {
+        self.size_bytes.div_ceil(UNITS_MAX).next_power_of_two().max(UNIT_BYTES_MIN)
+    }
+
+    /// Returns the number of units. The last one may be shorter than the others.
+    pub fn units(&self) -> u64 {
+        self.size_bytes.div_ceil(self.unit_bytes())
+    }
+
+    /// Returns the ascending byte ranges of the loaded units, with adjacent units merged.
+    pub fn loaded_ranges(&self) -> Vec<Range<u64>> {
+        let unit_bytes = self.unit_bytes();
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for (index, byte) in (0u64..).zip(&self.progress.bitmap).filter(|(_, byte)| **byte != 0) {
+            for start in (0..8).filter(|bit| byte >> bit & 1 == 1).map(|bit| (index * 8 + bit) * unit_bytes) {
+                let end = self.size_bytes.min(start + unit_bytes);
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = end,
+                    _ => ranges.push(start..end),
+                }
+            }
+        }
+        ranges
+    }
+
+    /// Marks the units that lie entirely within a byte range as loaded.
+    fn mark(&mut self, range: &Range<u64>) {
+        let unit_bytes = self.unit_bytes();
+        let end = if range.end >= self.size_bytes { self.units() } else { range.end / unit_bytes };
+        let LoadProgress { count, bitmap, .. } = &mut self.progress;
+        bitmap.resize(bitmap.len().max(end.div_ceil(8) as usize), 0);
+        for unit in range.start.div_ceil(unit_bytes)..end {
+            let byte = &mut bitmap[(unit / 8) as usize];
+            *count += u64::from(*byte >> (unit % 8) & 1 == 0);
+            *byte |= 1 << (unit % 8);
+        }
+    }
 }
 
 /// Binds a request that overwrites a volume to the point in the volume's history at which it was accepted.
@@ -154,6 +292,12 @@ pub enum Refusal {
     /// The volume holds a mixture of old and new data.
     #[error("the volume holds a partial restore of backup {0}; complete the restore or cancel it")]
     Partial(String),
+    /// The volume still depends on its source.
+    #[error("the volume is still loading its data from its source; try again when the load is complete")]
+    Loading,
+    /// The source differs from the one with which the load began.
+    #[error("the source is not the one that the volume began to load; provide the original or set spec.abandonSource")]
+    OtherSource,
 }
 
 impl VolumeFacts {
@@ -169,8 +313,19 @@ impl VolumeFacts {
     }
 
     /// Returns the version, by which the newest of several copies is chosen.
-    pub fn version(&self) -> (u64, u64) {
-        (self.epoch, self.sequence)
+    ///
+    /// The progress of a load is counted separately from `sequence`, so that it causes no writes to the API server.
+    pub fn version(&self) -> (u64, u64, u64) {
+        (self.epoch, self.sequence, self.loading.as_ref().map_or(0, |loading| loading.progress.count))
+    }
+
+    /// Returns the facts without the progress of a load, as a status shows them.
+    #[must_use]
+    pub fn summary(mut self) -> Self {
+        if let Some(loading) = &mut self.loading {
+            loading.progress = LoadProgress::default();
+        }
+        self
     }
 
     /// Takes the facts over for an engine that has opened the volume.
@@ -178,9 +333,12 @@ impl VolumeFacts {
     /// The membership record commits a revert, so a revert shows here as another head. A crash therefore cannot
     /// separate the revert from its facts.
     pub fn opened(&mut self, lineage: &str, epoch: u64, head: &str) {
+        // An agent that adopts a running mirror continues its epoch, and replicas ignore an older version of that epoch.
+        if self.epoch != epoch {
+            self.sequence = 0;
+        }
         lineage.clone_into(&mut self.lineage);
         self.epoch = epoch;
-        self.sequence = 0;
         if self.head != head {
             head.clone_into(&mut self.head);
             self.partial = None;
@@ -192,12 +350,17 @@ impl VolumeFacts {
     /// Adds the history that `known` has and that a replica missed before it was forced open. What describes the
     /// replica's own data stays as it is.
     pub fn inherit(&mut self, known: &Self) {
+        // A replica that missed the start of a load begins it again. One without facts may hold a host's data.
+        if self.epoch > 0 && self.is_unwritten() {
+            self.loading = known.clone().summary().loading;
+        }
         // A partial restore from `spec.fromBackup` must be able to complete, and holds nothing that a host wrote.
         self.sealed |= known.sealed && self.partial.as_ref().is_none_or(|partial| !partial.request.is_empty());
         self.generation = self.generation.max(known.generation);
         if known.version() > self.version() {
             self.attached_hosts.clone_from(&known.attached_hosts);
             self.denied_hosts.clone_from(&known.denied_hosts);
+            self.caches.clone_from(&known.caches);
             self.retire_request();
             known.past_requests.iter().chain([&known.request]).for_each(|request| self.remember(request));
         }
@@ -222,6 +385,7 @@ impl VolumeFacts {
     fn raise_generation(&mut self) {
         // A plain counter could repeat a value that only lost replicas have seen.
         self.generation = self.generation.saturating_add(1).max(self.epoch);
+        self.caches.outdate_sockets();
     }
 
     /// Records that hosts are admitted in the current epoch.
@@ -237,10 +401,15 @@ impl VolumeFacts {
         Ok(())
     }
 
+    /// Whether an allowed host is admitted, because it is not denied and its device is not outdated.
+    pub fn admits(&self, host: &str) -> bool {
+        !self.denied_hosts.iter().any(|denied| denied == host) && self.caches.outdated_by(host) == 0
+    }
+
     /// Records which of the `allowed` hosts are admitted. The removal of only some hosts changes nothing, so that it
     /// never waits for a replica.
     pub fn attach_hosts(&mut self, allowed: &[String]) {
-        let admitted: Vec<String> = allowed.iter().filter(|host| !self.denied_hosts.contains(host)).cloned().collect();
+        let admitted: Vec<String> = allowed.iter().filter(|host| self.admits(host)).cloned().collect();
         if allowed.is_empty() || admitted.iter().any(|host| !self.attached_hosts.contains(host)) {
             self.attached_hosts = admitted;
         }
@@ -249,6 +418,7 @@ impl VolumeFacts {
     /// Denies the attached hosts, because all replicas may have lost writes that they have seen (rule 1). If the facts
     /// know of no host, they may have been lost too, and the `allowed` hosts are denied.
     pub fn deny_attached_hosts(&mut self, allowed: &[String]) {
+        self.caches.outdate_sockets();
         self.denied_hosts.append(&mut self.attached_hosts);
         if self.host_epoch == 0 {
             self.denied_hosts.extend_from_slice(allowed);
@@ -265,6 +435,58 @@ impl VolumeFacts {
         self.partial.as_ref().map_or(Ok(()), |partial| Err(Refusal::Partial(partial.backup.clone())))
     }
 
+    /// Checks that the replicas hold all of the volume's contents.
+    ///
+    /// # Errors
+    /// [`Refusal::Loading`] while the volume is loading.
+    pub fn check_loaded(&self) -> Result<(), Refusal> {
+        if self.loading.is_some() { Err(Refusal::Loading) } else { Ok(()) }
+    }
+
+    /// Records that a load begins, unless it has begun or completed before. This seals the volume.
+    ///
+    /// # Errors
+    /// [`Refusal::OtherSource`] if the volume is loading another source, and [`Refusal::Sealed`] if it holds other data.
+    pub fn begin_load(&mut self, backup: &str, source_id: &str, size_bytes: u64) -> Result<(), Refusal> {
+        let is_same = |name: &str, id: &str| name == backup && id == source_id;
+        match (&self.loading, &self.loaded) {
+            (Some(loading), _) if is_same(&loading.backup, &loading.source_id) => Ok(()),
+            (Some(_), _) => Err(Refusal::OtherSource),
+            (_, Some(loaded)) if is_same(&loaded.backup, &loaded.source_id) => Ok(()),
+            _ if self.is_unwritten() => {
+                let backup = backup.to_owned();
+                self.loading =
+                    Some(Loading { backup, source_id: source_id.to_owned(), size_bytes, ..Loading::default() });
+                self.sealed = true;
+                Ok(())
+            }
+            _ => Err(Refusal::Sealed),
+        }
+    }
+
+    /// Records that the source of the load is given up.
+    pub fn abandon_load(&mut self) {
+        if let Some(loading) = &mut self.loading {
+            loading.abandoned = true;
+        }
+    }
+
+    /// Records that the units in these byte ranges are durable, and how many of their bytes the source did not provide.
+    /// The last unit completes the load. Repeating a call changes nothing.
+    pub fn commit_load(&mut self, ranges: &[Range<u64>], missing_bytes: u64) {
+        let Some(loading) = &mut self.loading else { return };
+        let before = loading.progress.count;
+        ranges.iter().for_each(|range| loading.mark(range));
+        if loading.progress.count > before {
+            loading.progress.missing_bytes += missing_bytes;
+        }
+        if let Some(Loading { backup, source_id, progress, .. }) =
+            self.loading.take_if(|loading| loading.progress.count >= loading.units())
+        {
+            self.loaded = Some(Loaded { backup, source_id, missing_bytes: progress.missing_bytes });
+        }
+    }
+
     /// Checks that a request may overwrite the volume, whose membership record has this lineage.
     ///
     /// # Errors
@@ -274,6 +496,7 @@ impl VolumeFacts {
         if request.is_empty() {
             return if self.sealed { Err(Refusal::Sealed) } else { Ok(()) };
         }
+        self.check_loaded()?;
         if *request == self.request || self.partial.as_ref().is_some_and(|partial| partial.request == *request) {
             return Ok(());
         }
@@ -454,6 +677,61 @@ mod tests {
         stale.attach_hosts(&hosts);
         assert_eq!(stale.denied_hosts, ["a"]);
         assert_eq!(stale.attached_hosts, ["b"]);
+    }
+
+    #[test]
+    fn the_version_does_not_fall_when_an_epoch_is_adopted() {
+        let mut facts = VolumeFacts { sequence: 3, ..open(2) };
+        let before = facts.clone();
+        facts.opened(&before.lineage, 2, "");
+        assert_eq!(facts, before);
+    }
+
+    #[test]
+    fn rule_30_a_load_begins_once_and_continues_only_from_its_source() {
+        const UNIT: u64 = UNIT_BYTES_MIN;
+        let mut facts = open(1);
+        facts.begin_load("b1", "id", 3 * UNIT + 4096).unwrap();
+        facts.admit_hosts().unwrap();
+        let begun = facts.clone();
+        facts.commit_load(&[0..UNIT + 1, 3 * UNIT..3 * UNIT + 4096], 0);
+        assert!(facts.version() > begun.version() && facts.clone().summary() == begun);
+        facts.opened("recovered", 2, "");
+        facts.begin_load("b1", "id", 9 * UNIT).unwrap();
+        assert_eq!(facts.loading.as_ref().unwrap().loaded_ranges(), [0..UNIT, 3 * UNIT..3 * UNIT + 4096]);
+        assert_eq!(facts.begin_load("b1", "namesake", UNIT), Err(Refusal::OtherSource));
+        assert_eq!(facts.begin_restore(&Binding::default(), of_backup("b1")), Err(Refusal::Sealed));
+        assert_eq!(facts.begin_revert(&accepted("revert/1", 2)), Err(Refusal::Loading));
+
+        facts.commit_load(&[UNIT..2 * UNIT, 2 * UNIT..3 * UNIT], 7);
+        facts.begin_load("b1", "id", UNIT).unwrap();
+        assert!(facts.check_loaded().is_ok() && facts.loaded.as_ref().unwrap().missing_bytes == 7);
+        assert_eq!(facts.begin_load("b2", "other", UNIT), Err(Refusal::Sealed));
+    }
+
+    #[test]
+    fn rule_30_a_replica_that_is_forced_open_keeps_its_own_progress() {
+        let mut missed = open(1);
+        let mut latest = open(1);
+        latest.begin_load("", "id", 8 * UNIT_BYTES_MIN).unwrap();
+        latest.commit_load(std::slice::from_ref(&(0..UNIT_BYTES_MIN)), 0);
+        let mut stale = latest.clone();
+        latest.commit_load(std::slice::from_ref(&(0..4 * UNIT_BYTES_MIN)), 0);
+        let mut unlabeled = VolumeFacts::default();
+        [&mut missed, &mut stale, &mut unlabeled].into_iter().for_each(|facts| facts.inherit(&latest));
+        assert_eq!([missed, stale].map(|facts| facts.loading.unwrap().progress.count), [0, 1]);
+        assert!(unlabeled.sealed && unlabeled.loading.is_none());
+    }
+
+    #[test]
+    fn the_progress_of_any_load_fits_the_label() {
+        for size in [256 << 30, (256 << 30) + 4096, 1 << 50] {
+            let mut facts = open(1);
+            facts.begin_load("b1", "id", size).unwrap();
+            facts.commit_load(std::slice::from_ref(&(1..size)), 0);
+            assert!(facts.loading.is_some() && facts.to_json().len() < 23_000);
+            assert_eq!(VolumeFacts::parse(&facts.to_json()), Some(facts));
+        }
     }
 
     #[test]

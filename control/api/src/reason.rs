@@ -148,7 +148,7 @@ reasons! {
         LimitReached,
         /// A disk has too little unreserved space for the snapshot.
         NoSpace,
-        /// The volume is a standby volume, or is being restored from a backup.
+        /// The volume is a standby volume, is being restored from a backup, or is loading its source.
         Restoring,
         /// The last attempt failed and will be retried.
         Failed,

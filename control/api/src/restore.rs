@@ -1,9 +1,12 @@
-//! Restoring a backup to a volume: `spec.fromBackup`, `spec.restore` and `status.restore` of a Volume.
+//! Restoring a backup to a volume, and importing a disk: `spec.fromBackup`, `spec.importFrom`, `spec.restore` and
+//! `status.restore` of a Volume.
 //!
 //! *Invariant.* No host is admitted while [`Volume::is_restoring`] is true, so a partly restored volume is never served.
+//! While [`Volume::is_loading`] is true, hosts are admitted, and the engine holds I/O to the ranges that are missing.
 //! The backup controller sets `status.restore.incomplete` before it writes, and clears it only after the data is durable
 //! or the volume has been reverted to `status.restore.snapshot`.
 
+use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +51,39 @@ pub struct BackupReference {
     pub volume_uid: String,
 }
 
+/// A disk outside Addax that is copied into a new volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[x_kube(
+    validation = Rule::new("self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.)')").message("url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or file:///PATH"),
+    validation = Rule::new("self.url.matches('^nbd://') != has(self.nodeID)").message("nodeID must be set for a file or a Unix socket, and only for those")
+)]
+#[serde(rename_all = "camelCase")]
+pub struct ImportSource {
+    /// Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, or `file:///PATH` for
+    /// a file or a block device. The directory `import-sources` in the state directory of the node's agent must contain a
+    /// symbolic link to the file, device or socket, or to a directory above it. For a loopback address, it must contain the
+    /// file `allow-local-addresses`.
+    #[schemars(length(min = 1, max = 1024))]
+    pub url: String,
+
+    /// Node that has the file or the socket. The volume's engine runs on this node while the volume is loading.
+    #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(min = 1, max = 253))]
+    pub node_id: String,
+}
+
+/// Maximum length of `status.restore.failedRanges`.
+pub const FAILED_RANGES_MAX: usize = 16;
+
+/// A range of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ByteRange {
+    /// Offset of the first byte.
+    pub offset: i64,
+    /// Length in bytes.
+    pub length: i64,
+}
+
 spelled! {
     /// Mode of a standby volume.
     enum Standby {
@@ -83,9 +119,11 @@ spelled! {
         /// The restore is waiting or in progress. Failures are retried. Hosts cannot connect.
         #[default]
         Restoring = "restoring",
+        /// Hosts can connect while the source is copied in. The volume depends on its source, and snapshots wait.
+        Loading = "loading",
         /// The standby volume waits for the next backup. Hosts cannot connect.
         Standby = "standby",
-        /// The volume has the contents of `restoredBackup`, and hosts can connect.
+        /// The volume has the contents of `restoredBackup` or of the imported disk, and hosts can connect.
         Restored = "restored",
         /// The restore failed, was rejected or was cancelled. A volume that was to be restored in place has its
         /// earlier contents. A new volume stays unusable.
@@ -114,7 +152,7 @@ pub struct RestoreStatus {
     #[serde(default)]
     pub phase: RestorePhase,
 
-    /// Whether the restore that `spec.fromBackup` requests has ended successfully, or may no longer write.
+    /// Whether the restore or import with which the volume was created has ended successfully, or may no longer write.
     #[serde(default, skip_serializing_if = "is_default")]
     pub initialized: bool,
 
@@ -137,6 +175,19 @@ pub struct RestoreStatus {
     /// Compressed bytes that were downloaded for that backup.
     #[serde(default, skip_serializing_if = "is_default")]
     pub downloaded_bytes: i64,
+
+    /// Bytes of the source that a loading volume has not copied yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub remaining_bytes: i64,
+
+    /// Up to 16 ranges that are missing or corrupt in the source of a loading volume. Reads of them fail.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    pub failed_ranges: Vec<ByteRange>,
+
+    /// Bytes that were replaced with zeroes, because `spec.abandonSource` gave up the source before they were copied.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub abandoned_bytes: i64,
 
     /// Name in the store of the last backup that was applied completely.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -197,10 +248,41 @@ impl Volume {
         self.spec.standby.is_some() && !status.is_some_and(|status| status.initialized)
     }
 
+    /// Whether the volume's first contents come from a backup or an import.
+    pub fn has_restore_source(&self) -> bool {
+        self.spec.from_backup.is_some() || self.spec.import_from.is_some()
+    }
+
+    /// Whether the spec asks to admit hosts while the source is copied in.
+    pub fn loads_source(&self) -> bool {
+        self.spec.instant_restore || self.spec.import_from.is_some()
+    }
+
+    /// Whether hosts can use the volume while it still depends on its source.
+    pub fn is_loading(&self) -> bool {
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        status.is_some_and(|status| status.phase == RestorePhase::Loading)
+    }
+
+    /// Whether an operator has given up the source of this volume.
+    pub fn abandons_source(&self) -> bool {
+        !self.spec.abandon_source.is_empty() && self.spec.abandon_source == self.uuid()
+    }
+
+    /// The node on which the engine must run, because the volume is still importing a file or a socket of that node.
+    pub fn source_node(&self) -> Option<&str> {
+        let source = self.spec.import_from.as_ref().filter(|source| !source.node_id.is_empty())?;
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        let has_ended =
+            status.is_some_and(|status| status.initialized) || (self.is_loading() && self.abandons_source());
+        (!has_ended).then_some(source.node_id.as_str())
+    }
+
     /// Whether hosts must be denied, because the volume is a standby volume or a restore has not completed.
     pub fn is_restoring(&self) -> bool {
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
-        let awaits_data = self.spec.from_backup.is_some() && !status.is_some_and(|status| status.initialized);
+        let awaits_data =
+            self.has_restore_source() && !self.is_loading() && !status.is_some_and(|status| status.initialized);
         let is_partial = self.facts_after_restore().is_some_and(|facts| facts.partial.is_some());
         awaits_data
             || is_partial

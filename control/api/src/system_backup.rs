@@ -9,8 +9,11 @@ use crate::Time;
 use crate::backup::{BackupState, DeletionPolicy};
 use crate::backup_target::default_name;
 use crate::condition::Condition;
+use crate::object_lock::ObjectLockStatus;
 use crate::types::is_default;
 
+/// Label of a stored document: the UID of the SystemBackup that wrote it.
+pub const STORED_UID: &str = "addax.io/uid";
 /// Condition: whether the system backup can be restored. If it cannot, the message explains why.
 pub const CONDITION_READY: &str = "Ready";
 /// Reason of [`CONDITION_READY`]: the system backup is complete, but some volumes have no backup.
@@ -99,6 +102,10 @@ pub struct SystemBackupStatus {
     /// Number of volumes in the system backup.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: u32,
+
+    /// Lock that this cluster has given to every object that a restore needs, if the target has `objectLock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object_lock: Option<ObjectLockStatus>,
 
     /// Conditions of the system backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -41,6 +41,11 @@ pub struct SystemRestoreSpec {
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("systemBackup cannot change"))]
     pub system_backup: String,
+
+    /// Whether hosts can use the volumes while their backups are copied in, as with `instantRestore` of a Volume. The
+    /// system restore is then complete when all volumes admit hosts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub instant_restore: bool,
 }
 
 spelled! {
@@ -74,7 +79,7 @@ pub struct SystemRestoreStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: u32,
 
-    /// Number of those volumes whose data is restored.
+    /// Number of those volumes whose data is restored or loading.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_volumes: u32,
 

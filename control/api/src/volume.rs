@@ -28,7 +28,7 @@ use crate::quantity;
 use crate::recovery::{QuarantinedReplica, RecoveryHistoryEntry, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::replica::ReplicaFailure;
-use crate::restore::{BackupReference, RestoreRequest, RestoreStatus, Standby};
+use crate::restore::{BackupReference, ImportSource, RestoreRequest, RestoreStatus, Standby};
 use crate::revert::{RevertRequest, RevertStatus};
 use crate::types::{Address, is_default};
 
@@ -146,6 +146,11 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("!has(self.backingImage) || !has(self.source)").message("backingImage and source cannot both be set; a clone already has the contents of its source's image"),
     validation = Rule::new("!has(self.flatten) || !self.flatten || !has(self.backingImage) || self.backingImage == ''").message("a volume with a backing image cannot be flattened, because its rebuilds and backups rely on the image; create an independent volume with `addax volume clone --full`"),
     validation = Rule::new("!has(oldSelf.sectorSize) || has(self.sectorSize)").message("sectorSize cannot be removed once it is set"),
+    validation = Rule::new("(has(self.instantRestore) && self.instantRestore) == (has(oldSelf.instantRestore) && oldSelf.instantRestore)").message("instantRestore cannot change after the volume is created"),
+    validation = Rule::new("!has(self.instantRestore) || !self.instantRestore || has(self.fromBackup)").message("instantRestore requires fromBackup"),
+    validation = Rule::new("!has(self.instantRestore) || !self.instantRestore || !has(self.standby)").message("instantRestore and standby cannot both be set; a standby volume admits no hosts"),
+    validation = Rule::new("has(self.importFrom) == has(oldSelf.importFrom) && (!has(self.importFrom) || self.importFrom == oldSelf.importFrom)").message("importFrom cannot be added, changed or removed"),
+    validation = Rule::new("!has(self.importFrom) || !(has(self.fromBackup) || has(self.source) || has(self.backingImage))").message("importFrom cannot be combined with fromBackup, source or backingImage"),
     validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
     validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
@@ -177,9 +182,27 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
 
-    /// Backup from which the volume is restored. Hosts cannot connect until the restore is complete. Immutable.
+    /// Backup from which the volume is restored. Unless `instantRestore` is set, hosts cannot connect until the restore
+    /// is complete. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_backup: Option<BackupReference>,
+
+    /// Whether hosts can use the volume while `fromBackup` is copied in. The volume depends on the backup while
+    /// `status.restore.phase` is `loading`. Immutable.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub instant_restore: bool,
+
+    /// NBD export or raw file that is copied in while hosts use the volume. `size` is raised to the size of the source.
+    /// Nothing may write to the source until `status.restore.phase` is `restored`. Immutable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub import_from: Option<Box<ImportSource>>,
+
+    /// Set this to the volume's UUID (`adoption.uuid`, `status.uuid` or else `metadata.uid`) to give up the source of a loading
+    /// volume. Data that has not been copied is lost and reads as zeroes. Any other value is ignored, so that a copied manifest
+    /// cannot affect another volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub abandon_source: String,
 
     /// If set, the volume is a standby volume, which applies each new backup of `fromBackup.volume` until it is
     /// activated. Changes have no effect after the activation has completed.
@@ -257,7 +280,8 @@ pub struct VolumeSpec {
     pub write_through: bool,
 
     /// Logical sector size that hosts see, in bytes: 512 or 4096. The physical sector size is always 4096. If it is omitted,
-    /// Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, or else to 4096.
+    /// Addax sets it to the sector size of the source snapshot, backup, backing image or adopted data, to 512 for an
+    /// import, or else to 4096.
     /// Immutable once it is set.
     // 0 means that it is not set yet.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -357,6 +381,9 @@ impl VolumeSpec {
             backing_image: String::new(),
             adoption: None,
             from_backup: None,
+            instant_restore: false,
+            import_from: None,
+            abandon_source: String::new(),
             standby: None,
             standby_source: None,
             restore: None,

@@ -123,7 +123,7 @@ pub enum TicketType {
     Maintenance,
     /// A revert of a detached volume to a snapshot. Hosts cannot connect.
     SnapshotRevert,
-    /// A restore from a backup. Hosts cannot connect.
+    /// A restore from a backup, or the loading of a volume that no host has requested. Hosts cannot connect.
     Restore,
 }
 

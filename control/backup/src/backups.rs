@@ -27,6 +27,7 @@ use crate::catalog::{STORED_LABEL_JOB, describe};
 use crate::history;
 use crate::image_backups::image_below;
 use crate::job::State;
+use crate::object_lock;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, is_held};
 
@@ -109,6 +110,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
         plan.hold(snapshot, false);
     }
     prune_snapshots(plan, volume, &requests);
+    object_lock::renew_backups(plan, volume);
     if let Some(volume) = observed.volumes.get(volume).filter(|volume| !volume.is_being_erased()) {
         summarize(plan, volume);
     }
@@ -216,6 +218,7 @@ impl<'a> Source<'a> {
                 let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
                 let info = stored.find(|info| info.name == old.name_in_store());
                 let info = info.ok_or_else(|| Obstacle::Failed("the agent did not report the backup".to_owned()))?;
+                status.object_lock = object_lock::applied(job);
                 self.complete(plan, new, info);
                 return Ok(());
             }
@@ -338,6 +341,7 @@ impl<'a> Source<'a> {
             compression: self.target.spec.compression.as_str().to_owned(),
             labels: labels.into_iter().collect(),
             backing_image: image_below(observed, self.volume, replica),
+            known: object_lock::known_backups(observed, name(self.target), name(self.volume)),
         })
     }
 }

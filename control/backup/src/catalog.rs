@@ -263,6 +263,8 @@ impl Catalog<'_> {
             }
             let mut new = (*old).clone();
             match info {
+                // Only a job can tell that the stored backup is locked, and that it is no forgery.
+                Some(_) if has_failed && self.target.spec.object_lock.is_some() => {}
                 Some(info) if info.complete || !has_failed => describe(&mut new, self.target, info, plan.now),
                 None if !has_failed && self.info.is_none_or(|info| info.error.is_empty() || info.is_limited) => {
                     let status = new.status.get_or_insert_default();

@@ -26,7 +26,7 @@ use tonic::Status;
 
 use crate::job::{self, Call, Job, State};
 use crate::plan::{Action, Key, plan};
-use crate::store::{Store, backup_caches, everything, is_needed, volume_caches};
+use crate::store::{Store, backup_caches, everything, import_cache, is_needed, volume_caches};
 use crate::target;
 
 /// Number of keys that are reconciled concurrently.
@@ -75,7 +75,10 @@ async fn run_with(config: Config, metrics: Metrics) {
     if !is_needed(&store.lock()) {
         volume_watches.shutdown().await;
         volumes.iter().for_each(|cache| cache.clear());
+        let mut imports =
+            fill_caches(&[import_cache(&store)], &config.client, NAMESPACE, &metrics, &never_restart).await;
         store.until_needed().await;
+        imports.shutdown().await;
         volume_watches = fill_caches(&volumes, &config.client, NAMESPACE, &metrics, &never_restart).await;
     }
     let _volume_watches = volume_watches;
@@ -231,7 +234,7 @@ impl Attempt {
 
     fn progress(&self, update: addax_proto::backup_v1::JobUpdate) {
         self.edit(|job, _| {
-            if update.done_bytes > 0 {
+            if update.done_bytes > 0 || update.serving {
                 job.error.clear();
             }
             job.update = update;

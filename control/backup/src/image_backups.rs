@@ -20,6 +20,7 @@ use tonic::Code;
 use crate::backups::is_new;
 use crate::catalog::verify_status;
 use crate::job::{Job, State};
+use crate::object_lock::{self, Locking};
 use crate::observed::{Listing, Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_held, is_legal_name, signed, time_of};
 use crate::recurring::{is_unfinished, unwritable};
@@ -99,6 +100,9 @@ pub fn plan(plan: &mut Plan, target: &str) {
             continue;
         }
         plan.hold(old, owned.is_some());
+        if object_lock::renew_image(plan, old) {
+            continue;
+        }
         match (old.stored_name(), listing) {
             _ if is_deleted(old) => {}
             (None, _) if is_unfinished(old.state()) => {
@@ -153,6 +157,17 @@ fn upload(
     let job = plan.job(id);
     if let Some(info) = job.filter(|job| job.state == State::Finished).and_then(|job| job.update.image_backups.first())
     {
+        if let Some(setting) = object_lock::setting(observed, target) {
+            let image = pb::ImageToLock { name: info.name.clone(), checksum: info.checksum.clone(), lock: None };
+            let request = object_lock::Request { uid: id, target, setting, current: None };
+            match request.run(plan, || Some(pb::LockTask { images: vec![image], ..Default::default() })) {
+                Locking::Done(lock) => status.object_lock = Some(lock),
+                Locking::Pending(Some(job)) if job.failed_with(&object_lock::PERMANENT) => {
+                    return (BackupState::Failed, "Failed", job.error.clone());
+                }
+                pending => return (BackupState::InProgress, "Locking", pending.error()),
+            }
+        }
         describe(status, info);
         return (BackupState::Completed, "Completed", String::new());
     }
@@ -266,6 +281,11 @@ fn mirror(plan: &mut Plan, old: &BackupBackingImage, stored: &str, listing: &Lis
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
     match listing.image_backups.iter().find(|info| info.name == stored) {
+        // The checksum identifies the image whose lock is extended.
+        Some(info) if info.error.is_empty() && status.object_lock.is_some() && info.checksum != status.checksum => {
+            let message = format!("another image was stored as {stored} in backup target {target}");
+            set_state(status, BackupState::Unavailable, "Replaced", &message, plan.now);
+        }
         Some(info) if info.error.is_empty() => {
             describe(status, info);
             set_state(status, BackupState::Completed, "Completed", "", plan.now);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use addax_api::backup_target::{credential_keys, suspended_message};
+use addax_api::backup_target::{ENCRYPTION_KEY, credential_keys, suspended_message};
 use addax_api::{BackupTarget, MIB, NAMESPACE};
 use addax_credentials::tls::AgentTls;
 use addax_proto::backup_v1 as pb;
@@ -159,7 +159,7 @@ pub struct Call {
 }
 
 impl Call {
-    /// Runs the task to its end, and reports its progress at most once a second.
+    /// Runs the task to its end, and reports its progress at most once a second, and at once when it begins to serve.
     pub async fn run(&self, task: pb::job::Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
         let Some(object) = &self.target else {
             let job = pb::Job { target: Some(pb::Target::default()), task: Some(task), scope: None };
@@ -169,9 +169,16 @@ impl Call {
             return Err(Status::failed_precondition(suspended_message(name(object))));
         }
         let credentials = self.credentials(object).await?;
+        let is_versioned = object.spec.object_lock.is_some() || object.spec.as_of.is_some();
+        let plain_url = if object.spec.is_encrypted() { "" } else { &object.spec.url };
+        let lock = object.spec.object_lock.map(|setting| setting.lock_at(Timestamp::now()));
         let target = pb::Target {
             name: name(object).to_owned(),
-            url: object.spec.url.clone(),
+            url: if is_versioned { "" } else { plain_url }.to_owned(),
+            versioned_url: if is_versioned { plain_url } else { "" }.to_owned(),
+            object_lock: lock.as_ref().map(crate::object_lock::to_proto),
+            as_of_unix_ms: object.spec.as_of.as_ref().map_or(0, |time| time.0.as_millisecond().max(1)),
+            encrypted_url: if object.spec.is_encrypted() { object.spec.url.clone() } else { String::new() },
             credentials: credentials.clone().into_iter().collect(),
             bytes_per_second: u64::from(object.spec.mib_per_second) * MIB.unsigned_abs(),
         };
@@ -189,21 +196,29 @@ impl Call {
         }
     }
 
-    /// Reads the entries of the target's Secret that its URL needs.
+    /// Reads the entries of the target's Secret that its URL needs, and its encryption key.
     async fn credentials(&self, target: &BackupTarget) -> Result<BTreeMap<String, String>, Status> {
-        let name = &target.spec.credential_secret;
-        if name.is_empty() || credential_keys(&target.spec.url).is_empty() {
-            return Ok(BTreeMap::new());
+        let spec = &target.spec;
+        let mut credentials = BTreeMap::new();
+        if !spec.credential_secret.is_empty() && !credential_keys(&spec.url).is_empty() {
+            let secret = self.secret(&spec.credential_secret, "credentialSecret").await?;
+            credentials = entries(secret, credential_keys(&spec.url));
         }
+        if spec.is_encrypted() {
+            let secret = self.secret(&spec.encryption_secret, "encryptionSecret").await?;
+            credentials.extend(entries(secret, &[ENCRYPTION_KEY]));
+        }
+        Ok(credentials)
+    }
+
+    /// Reads the Secret that a field of the target's spec names.
+    async fn secret(&self, name: &str, field: &str) -> Result<Secret, Status> {
         let failed = |why: String| Status::unavailable(format!("cannot read Secret {NAMESPACE}/{name}: {why}"));
-        let secret = timeout(SILENCE_MAX, Api::<Secret>::namespaced(self.client.clone(), NAMESPACE).get_opt(name))
+        timeout(SILENCE_MAX, Api::<Secret>::namespaced(self.client.clone(), NAMESPACE).get_opt(name))
             .await
             .map_err(|late| failed(late.to_string()))?
             .map_err(|error| failed(error.to_string()))?
-            .ok_or_else(|| {
-                failed("it does not exist; create it, or change the target's credentialSecret".to_owned())
-            })?;
-        Ok(needed_entries(&target.spec.url, secret))
+            .ok_or_else(|| failed(format!("it does not exist; create it, or change the target's {field}")))
     }
 
     async fn stream(&self, job: pb::Job, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
@@ -221,6 +236,7 @@ impl Call {
         let mut updates = timeout(SILENCE_MAX, agent.run_job(job)).await.map_err(silent)??.into_inner();
         let mut volumes = BTreeMap::<String, pb::VolumeInfo>::new();
         let mut reported = Instant::now();
+        let mut is_serving = false;
         loop {
             let update = timeout(SILENCE_MAX, updates.message()).await.map_err(silent)??;
             let mut update = update.ok_or_else(|| Status::unavailable("the agent ended the job before it finished"))?;
@@ -233,7 +249,9 @@ impl Call {
             if update.finished {
                 return Ok((update, volumes));
             }
-            if update.total_bytes > 0 && reported.elapsed() >= PROGRESS_INTERVAL {
+            let admits_hosts = update.serving && !is_serving;
+            if admits_hosts || (update.total_bytes > 0 && reported.elapsed() >= PROGRESS_INTERVAL) {
+                is_serving = update.serving;
                 reported = Instant::now();
                 progress(update);
             }
@@ -242,8 +260,8 @@ impl Call {
 }
 
 /// The entries of a Secret that an agent may receive for a target. The Secret may also serve other purposes.
-fn needed_entries(url: &str, secret: Secret) -> BTreeMap<String, String> {
-    let entries = secret.data.into_iter().flatten().filter(|(key, _)| credential_keys(url).contains(&key.as_str()));
+fn entries(secret: Secret, keys: &[&str]) -> BTreeMap<String, String> {
+    let entries = secret.data.into_iter().flatten().filter(|(key, _)| keys.contains(&key.as_str()));
     entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect()
 }
 
@@ -253,10 +271,10 @@ mod tests {
 
     #[test]
     fn an_agent_receives_only_the_keys_of_the_targets_scheme() {
-        let data = ["AWS_SECRET_ACCESS_KEY", "AZBLOB_ACCOUNT_KEY", "NO_PROXY", "tls.key"]
+        let data = ["AWS_SECRET_ACCESS_KEY", "AZBLOB_ACCOUNT_KEY", "NO_PROXY", "tls.key", ENCRYPTION_KEY]
             .map(|key| (key.to_owned(), k8s_openapi::ByteString(b"value".to_vec())));
         let secret = Secret { data: Some(data.into()), ..Secret::default() };
-        let keys = |url: &str| Vec::from_iter(needed_entries(url, secret.clone()).into_keys()).join(" ");
+        let keys = |url: &str| Vec::from_iter(entries(secret.clone(), credential_keys(url)).into_keys()).join(" ");
         assert_eq!(keys("s3://bucket@region/"), "AWS_SECRET_ACCESS_KEY NO_PROXY");
         assert_eq!(keys("azblob://container/"), "AZBLOB_ACCOUNT_KEY NO_PROXY");
         assert_eq!(["nfs://host:/export", "vfs:///directory"].map(keys), ["", ""]);

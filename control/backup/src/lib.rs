@@ -12,7 +12,7 @@
 //!
 //! *Failures.* Failed writes and jobs are retried with backoff. Attached volumes do not depend on the controller.
 //!
-//! *In steady state* the only activity is the periodic listing of each target.
+//! *In steady state* the only activity is the periodic listing of each target, and the renewal of object locks.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,6 +24,7 @@ mod image_backups;
 mod import;
 mod injected;
 mod job;
+mod object_lock;
 mod observed;
 mod plan;
 mod recurring;

@@ -191,9 +191,16 @@ impl Observed {
         now
     }
 
-    /// The target with this name, unless it is being deleted.
+    /// The target with this name, unless it is being deleted and no volume loads from it.
     pub fn target(&self, name: &str) -> Option<&BackupTarget> {
-        self.targets.get(name).filter(|target| !is_deleted(*target))
+        self.targets.get(name).filter(|target| !is_deleted(*target) || self.loading_from(name).is_some())
+    }
+
+    /// A volume that loads a backup of the target.
+    pub fn loading_from(&self, target: &str) -> Option<&Volume> {
+        let reads =
+            |volume: &&Volume| crate::restore::loads_from(volume).is_some_and(|from| from.backup_target == target);
+        self.volumes.iter().find(reads)
     }
 
     /// Whether the listing began after the backup was last completed or deleted, so that it tells the backup's state.

@@ -235,10 +235,16 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// What a job depends on in its target: the UID, the URL, the name of the Secret, and whether it is suspended.
+/// What a job depends on in its target: the UID, the URL with the time as of which it is read, the names of the
+/// Secrets, and whether it is suspended and in which mode it locks.
 pub fn access(target: &BackupTarget) -> [String; 4] {
     let spec = &target.spec;
-    [uid(target).to_owned(), spec.url.clone(), spec.credential_secret.clone(), spec.suspend.to_string()]
+    [
+        uid(target).to_owned(),
+        format!("{} {:?}", spec.url, spec.as_of),
+        format!("{} {}", spec.credential_secret, spec.encryption_secret),
+        format!("{} {:?}", spec.suspend, spec.object_lock.map(|lock| lock.mode)),
+    ]
 }
 
 /// Whether the object has the finalizer of the backup controller.

@@ -2,8 +2,9 @@
 //!
 //! *Steps.* List the store, expand the volume, attach it without hosts, record `incomplete`, run the job, and clear
 //! `incomplete`. A restore in place takes a restore point first. A standby volume takes one after each backup.
+//! An instant restore and an import admit hosts while their job runs (see [`loading`]).
 //!
-//! *Invariants.* No job runs unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
+//! *Invariants.* No job begins to write unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
 //! Only the attempt that stores `incomplete` may assume what the volume holds; every later one compares the contents.
 //! The facts on the replicas take precedence over the status (see [`facts`]).
 //! A job names its backup and its base by ID, and the agent checks both (rule 29, identity).
@@ -12,6 +13,7 @@
 //! reverted to its restore point. A standby volume never goes back to an older backup.
 
 mod facts;
+mod loading;
 mod select;
 
 use addax_api::backing_image::ImageState;
@@ -32,6 +34,7 @@ use addax_proto::backup_v1::{BackupInfo, ListTask, LocalImage, RestoreTask, Volu
 use jiff::Timestamp;
 use tonic::Code;
 
+pub use self::loading::loads_from;
 use self::select::{Followed, follow, select};
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::history;
@@ -66,7 +69,7 @@ enum Obstacle {
 pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
     let status = volume.status.as_ref().and_then(|status| status.restore.as_deref());
     let source = match status {
-        Some(status) if status.phase != RestorePhase::Restoring => None,
+        Some(status) if !matches!(status.phase, RestorePhase::Restoring | RestorePhase::Loading) => None,
         Some(status) if !status.id.is_empty() => volume.spec.restore.as_ref().map(|request| &request.from),
         _ => volume.spec.from_backup.as_ref(),
     };
@@ -102,17 +105,14 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     }
     if let Some(old) = attachment.filter(|attachment| !is_deleted(*attachment)) {
         let mut new = old.clone();
-        let ticket = node.clone().map(|node_id| Ticket {
-            type_: TicketType::Restore,
-            node_id,
-            parameters: TicketParameters::default(),
-        });
+        let ticket =
+            node.map(|node_id| Ticket { type_: TicketType::Restore, node_id, parameters: TicketParameters::default() });
         new.spec.tickets.retain(|_, ticket| ticket.type_ != TicketType::Restore);
         new.spec.tickets.extend(ticket.map(|ticket| (TICKET.to_owned(), ticket)));
         plan.update(old, &new);
     }
-    if let Some(((id, target, task), node)) = start.zip(node) {
-        plan.start(&id, &target, &node, Task::Restore(task));
+    if let Some(Start { id, target, node, task }) = start {
+        plan.start(&id, &target, &node, task);
     }
     // Delete earlier restore points last, when the stored status names the one to which a rollback would revert.
     if old.spec.standby.is_some() && !status.incomplete {
@@ -130,6 +130,14 @@ fn superseded_points<'a>(observed: &'a Observed, volume: &str, status: &RestoreS
     observed.snapshots.of(volume).filter(is_own).filter(|point| status.initialized || is_older(point)).collect()
 }
 
+/// A job to start once the status is stored.
+struct Start {
+    id: String,
+    target: String,
+    node: String,
+    task: Task,
+}
+
 /// One plan of a volume's restore.
 struct Pass<'p, 'a> {
     plan: &'p mut Plan<'a>,
@@ -139,8 +147,7 @@ struct Pass<'p, 'a> {
     status: RestoreStatus,
     /// The node of the restore ticket, if one is needed.
     node: Option<String>,
-    /// The ID, target and task of a job to start once the status is stored.
-    start: Option<(String, String, RestoreTask)>,
+    start: Option<Start>,
     events: Vec<(Severity, &'static str, String)>,
 }
 
@@ -152,6 +159,11 @@ impl<'a> Pass<'_, 'a> {
         }
         let spec = &self.old.spec;
         let result = match (spec.from_backup.as_ref().filter(|_| !self.status.initialized), spec.standby) {
+            _ if self.status.phase == RestorePhase::Loading => self.load(),
+            _ if self.old.loads_source() && !self.status.initialized => match self.status.phase {
+                RestorePhase::Failed => return false,
+                _ => self.begin_load(),
+            },
             (Some(source), Some(mode)) => self.standby(source, mode),
             (Some(_), None) if self.status.phase == RestorePhase::Failed => return false,
             (Some(source), None) => self.restore(source),
@@ -562,15 +574,26 @@ impl<'a> Pass<'_, 'a> {
         Some(job)
     }
 
-    /// Requests an attachment without hosts. Succeeds once the engine runs.
-    fn attach(&mut self) -> Result<(), Obstacle> {
+    /// The node of the present restore ticket.
+    fn ticket_node(&self) -> Option<&'a String> {
+        self.tickets().find(|ticket| ticket.type_ == TicketType::Restore).map(|ticket| &ticket.node_id)
+    }
+
+    /// Chooses the node of the restore ticket.
+    fn place(&self) -> Option<String> {
         let observed = self.plan.observed;
-        let current = self.tickets().find(|ticket| ticket.type_ == TicketType::Restore).map(|ticket| &ticket.node_id);
         let replicas = observed.usable_replicas(self.old);
         // Replica names are random, so the first one spreads concurrent restores over the nodes.
         let best =
             replicas.iter().map(|replica| &replica.spec.node_id).min_by_key(|node| **node != self.old.spec.node_id);
-        self.node = current.filter(|node| observed.can_transfer_data(node)).or(best).cloned();
+        let chosen = self.ticket_node().filter(|node| observed.can_transfer_data(node)).or(best);
+        self.old.source_node().or(chosen.map(String::as_str)).map(str::to_owned)
+    }
+
+    /// Requests an attachment without hosts. Succeeds once the engine runs.
+    fn attach(&mut self) -> Result<(), Obstacle> {
+        let current = self.ticket_node();
+        self.node = self.place();
         let status =
             self.old.status.as_ref().filter(|status| status.state == VolumeState::Attached && status.maintenance);
         let is_open =
@@ -620,46 +643,12 @@ impl<'a> Pass<'_, 'a> {
                 return Ok(job);
             }
         }
-        let size = signed(backup.volume_size_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
-        // An existing volume is expanded only once it is open, because its facts may forbid the restore.
-        if self.config().is_none() && held(self.old).is_none() && !self.old.is_adopting() {
-            self.new.spec.size = self.old.spec.size.max(size);
-        }
-        // A volume that omits its sector size is not created until this sets it. Adopted replicas record their own.
-        if self.old.spec.sector_size == 0 && self.config().is_none() && !self.old.is_adopting() {
-            self.new.spec.sector_size = valid_sector_size(backup.sector_size).unwrap_or(DEFAULT_SECTOR_SIZE);
-        }
-        let backing_image = self.backing_image(source, backup)?;
-        self.attach()?;
-        self.new.spec.size = self.old.spec.size.max(size);
-        let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
-        if status.config.as_ref().is_none_or(|config| config.size < size) {
-            let expanded = condition::get(&status.conditions, CONDITION_EXPANDED);
-            self.status.error = expanded.map(|expanded| expanded.message.clone()).unwrap_or_default();
-            return Err(Obstacle::Busy);
-        }
+        let backing_image = self.prepare(source, backup)?;
         let is_first = !self.status.incomplete;
         // Adopted replicas hold whatever was written to them before their Volume was lost.
         let contents = contents.filter(|_| self.old.spec.adoption.is_none());
         if is_first || !is_current {
-            let message = format!(
-                "restoring backup {} of volume {} from target {}",
-                backup.name, source.volume, source.backup_target
-            );
-            self.events.push((Severity::Normal, "RestoreStarted", message));
-            if ![0, self.old.spec.sector_size].contains(&backup.sector_size) {
-                let message = format!(
-                    "backup {} has {}-byte sectors, but sectorSize is {}; if hosts cannot use the data, restore it to a \
-                     volume with the backup's sector size",
-                    backup.name, backup.sector_size, self.old.spec.sector_size
-                );
-                self.events.push((Severity::Warning, "SectorSizeMismatch", message));
-            }
-            self.status.incomplete = true;
-            self.status.backup = backup.name.clone();
-            self.status.backup_id.clone_from(&backup.id);
-            self.status.progress = 0;
-            self.status.downloaded_bytes = 0;
+            self.declare(source, backup);
         }
         let id = self.job_id(source);
         let has_moved = job.is_some_and(|job| Some(&job.node) != self.node.as_ref());
@@ -673,11 +662,71 @@ impl<'a> Pass<'_, 'a> {
                 contents: contents.filter(|_| is_first),
                 base_id: self.status.restored.as_ref().map(|base| base.id.clone()).unwrap_or_default(),
                 backing_image,
+                instant: false,
             };
-            self.start = Some((id, source.backup_target.clone(), task));
+            let target = source.backup_target.clone();
+            self.start = self.node.clone().map(|node| Start { id, target, node, task: Task::Restore(task) });
         }
         let delayed = job.filter(|job| !job.error.is_empty());
         Err(delayed.map_or(Obstacle::Progressing, |job| Obstacle::Waiting(job.error.clone())))
+    }
+
+    /// Succeeds once the volume is open and can hold the backup. Returns its backing image.
+    fn prepare(&mut self, source: &BackupReference, backup: &BackupInfo) -> Result<Option<LocalImage>, Obstacle> {
+        let sector_size = valid_sector_size(backup.sector_size).unwrap_or(DEFAULT_SECTOR_SIZE);
+        let size = self.set_geometry(backup.volume_size_bytes, sector_size);
+        let backing_image = self.backing_image(source, backup)?;
+        self.attach_with_size(size)?;
+        Ok(backing_image)
+    }
+
+    /// Gives a volume that is not created yet the geometry of its source. Returns the size that the source needs.
+    fn set_geometry(&mut self, source_bytes: u64, sector_size: u32) -> i64 {
+        let size = signed(source_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
+        // An existing volume is expanded only once it is open, because its facts may forbid the restore.
+        if self.config().is_none() && held(self.old).is_none() && !self.old.is_adopting() {
+            self.new.spec.size = self.old.spec.size.max(size);
+        }
+        // A volume that omits its sector size is not created until this sets it. Adopted replicas record their own.
+        if self.old.spec.sector_size == 0 && self.config().is_none() && !self.old.is_adopting() {
+            self.new.spec.sector_size = sector_size;
+        }
+        size
+    }
+
+    /// Succeeds once the volume is open without hosts, and has at least this size.
+    fn attach_with_size(&mut self, size: i64) -> Result<(), Obstacle> {
+        self.attach()?;
+        self.new.spec.size = self.old.spec.size.max(size);
+        let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
+        if status.config.as_ref().is_none_or(|config| config.size < size) {
+            let expanded = condition::get(&status.conditions, CONDITION_EXPANDED);
+            self.status.error = expanded.map(|expanded| expanded.message.clone()).unwrap_or_default();
+            return Err(Obstacle::Busy);
+        }
+        Ok(())
+    }
+
+    /// Records that the backup is about to be written.
+    fn declare(&mut self, source: &BackupReference, backup: &BackupInfo) {
+        let message = format!(
+            "restoring backup {} of volume {} from target {}",
+            backup.name, source.volume, source.backup_target
+        );
+        self.events.push((Severity::Normal, "RestoreStarted", message));
+        if ![0, self.old.spec.sector_size].contains(&backup.sector_size) {
+            let message = format!(
+                "backup {} has {}-byte sectors, but sectorSize is {}; if hosts cannot use the data, restore it to a \
+                 volume with the backup's sector size",
+                backup.name, backup.sector_size, self.old.spec.sector_size
+            );
+            self.events.push((Severity::Warning, "SectorSizeMismatch", message));
+        }
+        self.status.incomplete = true;
+        self.status.backup = backup.name.clone();
+        self.status.backup_id.clone_from(&backup.id);
+        self.status.progress = 0;
+        self.status.downloaded_bytes = 0;
     }
 
     /// Waits for the volume's backing image, if it has one. A missing image is restored from the backup's target.

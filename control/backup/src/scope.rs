@@ -90,7 +90,7 @@ pub fn of(observed: &Observed, target: &BackupTarget, only: &str) -> pb::ListSco
             if !from.backup.is_empty() {
                 known.add(&from.backup, true);
             }
-            sources.extend(volume.is_restoring().then_some(from.volume.as_str()));
+            sources.extend((volume.is_restoring() || volume.is_loading()).then_some(from.volume.as_str()));
         }
     }
     if !only.is_empty() {

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
-use crate::{image_backups, import, recurring, system};
+use crate::{image_backups, import, recurring, restore, system};
 
 /// The state that the watches, the jobs and the executor share.
 #[derive(Default)]
@@ -193,6 +193,10 @@ impl Wakes for Volume {
         let sources = volume.spec.from_backup.iter().chain(volume.spec.restore.iter().map(|request| &request.from));
         let earlier = old.and_then(|old| old.spec.restore.as_ref()).map(|request| &request.from);
         keys.extend(sources.chain(earlier).map(|source| Key::Catalog(source.volume.clone())));
+        let source = |volume: Option<&Self>| Some(restore::loads_from(volume?)?.backup_target.clone());
+        if source(old) != source(new) {
+            keys.extend(source(old).into_iter().chain(source(new)).map(Key::Target));
+        }
         keys.extend(recurring::woken_by_volume(observed, old, new));
         keys.extend(system::woken_by_volume(observed, old, new));
         keys
@@ -258,6 +262,38 @@ pub fn volume_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
     caches!(store: Volume VolumeAttachment Snapshot Replica Node InstanceManager)
 }
 
+/// A cache that stores only the volumes which make [`is_needed`] hold, because an import needs no object of another kind.
+pub fn import_cache(store: &Arc<Store>) -> Arc<Cache> {
+    Arc::new(Cache::new(ApiResource::erase::<Volume>(&()), Box::new(Imports(Objects(store.clone(), PhantomData)))))
+}
+
+/// The table of [`import_cache`].
+struct Imports(Objects<Volume>);
+
+impl Table for Imports {
+    fn revision(&self, name: &str) -> Option<Revision> {
+        self.0.revision(name)
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.0.names()
+    }
+
+    fn put(&self, object: &RawObject) -> serde_json::Result<()> {
+        object.decode::<Volume>().map(|new| self.0.set(object.name(), Some(new).filter(has_restore)))
+    }
+
+    fn remove(&self, name: &str) {
+        self.0.remove(name);
+    }
+}
+
+/// Whether the volume waits for a restore or an import, or is loading.
+fn has_restore(volume: &Volume) -> bool {
+    let is_loading = volume.is_loading() || volume.facts_after_restore().is_some_and(|facts| facts.loading.is_some());
+    is_loading || volume.is_restoring()
+}
+
 /// The store's objects of kind `K`.
 struct Objects<K>(Arc<Store>, PhantomData<fn() -> K>);
 
@@ -312,7 +348,7 @@ pub fn is_needed(observed: &Observed) -> bool {
         || observed.backing_images.iter().any(BackingImage::is_importing)
         || observed.volumes.iter().any(|volume| import::image_of(volume).is_some())
         || observed.recurring_jobs.iter().any(|job| job.spec.task.is_backup())
-        || observed.volumes.iter().any(Volume::is_restoring)
+        || observed.volumes.iter().any(has_restore)
         || observed.snapshots.iter().any(|snapshot| is_held(&snapshot.metadata))
         || observed.attachments.iter().any(|found| found.spec.tickets.contains_key(addax_api::restore::TICKET))
 }

@@ -2,8 +2,10 @@
 //!
 //! *Rules.* The store is listed when the controller starts, when the spec changes and at the poll interval. A failed
 //! listing is retried through another agent, and leaves the previous listing in place. A suspended target is not listed.
+//! A deleted target stays in use until no volume loads from it.
 
 use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, suspended_message};
+use addax_api::volume::CONDITION_DELETION_BLOCKED;
 use addax_api::{BackupTarget, ConditionStatus, Time, condition};
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1::ListTask;
@@ -16,6 +18,7 @@ use crate::store::everything;
 
 /// Plans the listings and the status of a target.
 pub fn plan(plan: &mut Plan, target: &str) {
+    hold_for_loading(plan, target);
     let Some(old) = plan.observed.target(target) else { return };
     if old.spec.suspend {
         return report_suspended(plan, old);
@@ -46,6 +49,23 @@ pub fn plan(plan: &mut Plan, target: &str) {
     }
     if is_due {
         plan.start_anywhere(&id, target, Task::List(ListTask::default()));
+    }
+}
+
+/// Keeps the target while a volume loads from it, and reports a deletion that has to wait.
+fn hold_for_loading(plan: &mut Plan, target: &str) {
+    let Some(old) = plan.observed.targets.get(target) else { return };
+    let loading = plan.observed.loading_from(target);
+    plan.hold(old, loading.is_some());
+    if let Some(volume) = loading.filter(|_| old.metadata.deletion_timestamp.is_some()) {
+        let message = format!("the target is deleted when volume {} has copied its backup", name(volume));
+        let conditions = old.status.as_ref().map_or(&[][..], |status| &status.conditions);
+        if condition::get(conditions, CONDITION_DELETION_BLOCKED).is_none_or(|found| found.message != message) {
+            let mut new = old.clone();
+            let conditions = &mut new.status.get_or_insert_default().conditions;
+            condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "Loading", &message, plan.now);
+            plan.update(old, &new);
+        }
     }
 }
 

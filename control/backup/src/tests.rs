@@ -18,6 +18,8 @@ use crate::store::everything;
 use crate::target::record_listing;
 
 mod identity;
+mod loading;
+mod object_lock;
 
 const MIB: u64 = 1 << 20;
 

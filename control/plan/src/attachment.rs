@@ -3,7 +3,7 @@
 //! *Rules.* A volume stays on its node as long as any ticket requests that node. A new node is chosen only when the
 //! volume is detached: the ticket with the highest priority wins, and the smallest name breaks ties. A volume therefore
 //! never moves under a workload: the old ticket is removed, the volume is fully detached, and then the next ticket
-//! wins. The tickets of hosts are ignored until a restore from a backup is complete.
+//! wins. The tickets of hosts are ignored until a restore from a backup is complete, or the volume is loading.
 //!
 //! *Failover.* If all host tickets for a [faulty](crate::failover) node allow it, they are changed to a node with an in-sync
 //! replica. The volume then moves there directly, and its new epoch fences an engine that is only partitioned.
@@ -23,7 +23,7 @@ use crate::failover::{self, Destination};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
-use crate::model::predicates::{attachment_obstacle, held, is_eligible, restore_obstacle};
+use crate::model::predicates::{attachment_obstacle, held, is_eligible, restore_obstacle, source_obstacle};
 
 /// Plans the actions for a VolumeAttachment.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -155,7 +155,8 @@ fn ticket_status(
     let refused = |message: String| TicketStatus { satisfied: false, message };
     let wanted = ticket.node_id.as_str();
     let name = volume.name_any();
-    if let Some(why) = restore_obstacle(volume).filter(|_| ticket.type_.is_for_hosts()) {
+    let awaited = restore_obstacle(volume).or_else(|| source_obstacle(volume, wanted));
+    if let Some(why) = awaited.filter(|_| ticket.type_.is_for_hosts()) {
         return refused(why);
     }
     if observed.nodes.get(wanted).is_none() {
@@ -247,6 +248,26 @@ mod tests {
             let phase = RestorePhase::Restored;
             let status = RestoreStatus { phase, initialized: true, incomplete, ..RestoreStatus::default() };
             seen.edit::<Volume>("v", |volume| volume.status.get_or_insert_default().restore = Some(status.into()));
+            assert_eq!(chosen(&seen), node);
+        }
+    }
+
+    #[test]
+    fn only_the_node_of_an_imported_file_serves_hosts_until_the_source_is_loaded_or_abandoned() {
+        let source = addax_api::restore::ImportSource { url: "file:///disk".to_owned(), node_id: "n2".to_owned() };
+        let host = |node| attachment("v").ticket("a", TicketType::Api, node);
+        let mut seen = seen().with(detached()).with(host("n1"));
+        seen.edit::<Volume>("v", |volume| {
+            let status = RestoreStatus { phase: RestorePhase::Loading, ..RestoreStatus::default() };
+            volume.spec.import_from = Some(source.into());
+            volume.status.get_or_insert_default().restore = Some(status.into());
+            volume.status.get_or_insert_default().uuid = "uuid".to_owned();
+        });
+        assert_eq!(chosen(&seen), "");
+        assert!(message(&seen, "a").contains("node n2"));
+        assert_eq!(chosen(&seen.clone().with(host("n2"))), "n2");
+        for (given, node) in [("another", ""), ("uuid", "n1")] {
+            seen.edit::<Volume>("v", |volume| volume.spec.abandon_source = given.to_owned());
             assert_eq!(chosen(&seen), node);
         }
     }

@@ -85,8 +85,12 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
 
 /// The spec that a description stores for a volume of `size` bytes, and that the volume has after an adoption.
 pub fn spec_for_adoption(volume: &Volume, size: i64) -> VolumeSpec {
+    let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+    let needs_source = !restore.is_some_and(|restore| restore.initialized);
     VolumeSpec {
         from_backup: unfinished_restore(volume),
+        instant_restore: volume.spec.instant_restore && needs_source,
+        import_from: volume.spec.import_from.clone().filter(|_| needs_source),
         // A request to activate the volume is not stored, because it could be carried out much later.
         standby: volume.is_standby().then_some(Standby::Follow),
         ..portable_spec(&volume.spec, size)
@@ -94,7 +98,7 @@ pub fn spec_for_adoption(volume: &Volume, size: i64) -> VolumeSpec {
 }
 
 /// The backup that the volume is being restored from. A volume that is adopted with this backup in its description
-/// completes the restore before it admits hosts, or continues as a standby volume.
+/// completes the restore before it admits hosts, or continues to load the backup or to be a standby volume.
 fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
     if volume.is_standby() {
         return volume.spec.from_backup.clone();
@@ -106,7 +110,7 @@ fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
         from.backup.clone_from(&status.backup);
         from.id.clone_from(&status.backup_id);
     }
-    volume.is_restoring().then_some(from)
+    (volume.is_restoring() || volume.is_loading()).then_some(from)
 }
 
 /// Recreates missing Snapshot objects from the description of an in-sync replica that holds the snapshots. Objects can
@@ -234,6 +238,9 @@ fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
         size,
         adoption: None,
         from_backup: None,
+        instant_restore: false,
+        import_from: None,
+        abandon_source: String::new(),
         standby: None,
         restore: None,
         node_id: String::new(),

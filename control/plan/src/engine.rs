@@ -247,6 +247,11 @@ impl<'a> Pass<'a> {
     fn remove_detached_hosts(&self, seen: &AgentEngine) -> Option<AgentCall> {
         let volume = self.observed.volumes.get(self.volume);
         let wanted = volume.is_some_and(|volume| !volume.spec.node_id.is_empty() && !volume.is_being_erased());
+        // A volume that stays attached only for a restore or for maintenance has lost its hosts all the same.
+        let tickets = self.observed.attachments.get(self.volume).map(|found| &found.spec.tickets);
+        let is_hostless = tickets
+            .is_some_and(|tickets| !tickets.is_empty() && tickets.values().all(|ticket| !ticket.type_.is_for_hosts()));
+        let wanted = wanted && !is_hostless;
         let failed = self.failure(&CallTarget::Engine(self.volume.to_owned())).is_some();
         let mut allowed_hosts = seen.allowed_hosts.clone();
         allowed_hosts.retain(|host| !self.has_detached(seen, host));
@@ -590,7 +595,10 @@ mod tests {
         };
         let stop = AgentCall::StopEngine { volume: "v".to_owned() };
         let mut seen = closing(running(&BOTH)).with(volume("v"));
-        assert_eq!(calls(&plan(&seen, "v-e", at(0))), [detach]);
+        assert_eq!(calls(&plan(&seen, "v-e", at(0))), std::slice::from_ref(&detach));
+        let restore = crate::testing::builders::attachment("v").ticket("restore", TicketType::Restore, "n1");
+        let loading = closing(running(&BOTH)).with(volume("v").wanted_on("n1")).with(restore);
+        assert_eq!(calls(&plan(&loading, "v-e", at(0))), [detach]);
         seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().allowed_hosts.clear();
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), std::slice::from_ref(&stop));
         // A volume that moves keeps its hosts.

@@ -220,6 +220,7 @@ impl Controller {
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
+        spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters);
         spec.from_backup = from_backup;
         room.require(name, &spec)?;
         let mut volume = Volume::new(name, spec);

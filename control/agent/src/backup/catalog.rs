@@ -4,8 +4,9 @@
 //! Anything that cannot be read is listed with its error, or fails the job. The configuration file of a complete backup
 //! is downloaded again only if its modification time or size has changed, or while the store records bad blocks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 
+use addax_api::system_backup::STORED_UID;
 use addax_backup_store::{BackupEntry, BackupInfo, BackupState, Error, SystemBackupInfo, TargetError, check_name};
 use addax_proto::backup_v1 as pb;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -17,6 +18,8 @@ use super::limits::{Limit, Limits, bound_backup, check_size, labels_omission, sh
 use super::{Job, locked, store_error};
 
 const BACKUPS_PER_UPDATE: usize = 256;
+/// Maximum number of conflicting versions of one backup that are listed.
+const ALIASES_MAX: usize = 8;
 /// Maximum number of cached backups per target.
 const CACHED_MAX: usize = 16 << 10;
 /// Number of volumes that a listing reads concurrently.
@@ -45,12 +48,15 @@ impl Job<'_> {
         reports.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         let names = or_known(self.store.list_system_backups().await, &limits.scope.system_backups, limits)?;
         let mut system_backups = Vec::new();
-        for name in limits.admit_system_backups(names) {
+        let mut pending = VecDeque::from_iter(limits.admit_system_backups(names));
+        let mut seen: HashSet<String> = pending.iter().cloned().collect();
+        while let Some(name) = pending.pop_front() {
             match self.store.system_backup_info(&name).await {
                 Ok(info) => system_backups.push(describe_system_backup(info)),
                 Err(Error::NotFound(_)) => {}
                 Err(error) if error.is_transient() => return Err(store_error(error)),
                 Err(error) => {
+                    pending.extend(new_aliases(&error, &mut seen));
                     system_backups.push(pb::SystemBackupInfo { name, error: shorten(&error), ..Default::default() });
                 }
             }
@@ -138,7 +144,9 @@ impl Job<'_> {
         let has_bad_blocks = self.store.has_bad_blocks(volume).await?;
         earlier.retain(|_, (_, (info, _))| !has_bad_blocks && info.bad_blocks == 0);
         let mut current = CachedBackups::new();
-        for BackupEntry { name, modified, size } in entries {
+        let mut seen: HashSet<String> = entries.iter().map(|entry| entry.name.clone()).collect();
+        let mut pending = VecDeque::from(entries);
+        while let Some(BackupEntry { name, modified, size }) = pending.pop_front() {
             let (info, lacks_labels) = match earlier.remove(&name).filter(|(version, _)| *version == (modified, size)) {
                 Some((_, cached)) => cached,
                 None => {
@@ -148,6 +156,8 @@ impl Job<'_> {
                         Err(Error::NotFound(_)) => continue,
                         Err(error) if error.is_transient() => return Err(error),
                         Err(error) => {
+                            let aliases = new_aliases(&error, &mut seen).into_iter();
+                            pending.extend(aliases.map(|name| BackupEntry { name, modified, size }));
                             (pb::BackupInfo { name: name.clone(), error: shorten(&error), ..Default::default() }, false)
                         }
                     }
@@ -175,6 +185,13 @@ impl Job<'_> {
         let info = SystemBackupInfo { name, created_at, version, labels: labels.into_iter().collect() };
         let stored = match self.store.system_backup_info(&info.name).await {
             Err(Error::NotFound(_)) => self.store.put_system_backup(&info, &document).await.map(|()| info),
+            // The document of an earlier attempt cannot be told from a forgery.
+            Ok(found)
+                if self.store.object_lock().is_some()
+                    && found.labels.get(STORED_UID) == info.labels.get(STORED_UID) =>
+            {
+                self.store.replace_system_backup(&info, &document).await.map(|()| info)
+            }
             found => found,
         };
         let system_backups = vec![describe_system_backup(stored.map_err(store_error)?)];
@@ -185,6 +202,17 @@ impl Job<'_> {
         let (info, document) = self.store.get_system_backup(name).await.map_err(store_error)?;
         let system_backups = vec![pb::SystemBackupInfo { document, ..describe_system_backup(info) }];
         Ok(pb::JobUpdate { system_backups, ..Default::default() })
+    }
+}
+
+/// Returns the names of the conflicting versions that `error` reports, except those in `seen`. If there are too many,
+/// it returns none, because a selection could show a forgery without its original.
+fn new_aliases(error: &Error, seen: &mut HashSet<String>) -> Vec<String> {
+    match error {
+        Error::Ambiguous { choices, .. } if choices.len() <= ALIASES_MAX => {
+            choices.keys().filter(|alias| seen.insert((*alias).clone())).cloned().collect()
+        }
+        _ => Vec::new(),
     }
 }
 

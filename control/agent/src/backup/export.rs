@@ -30,9 +30,19 @@ impl JobExport {
         Self { plane, socket: socket.display().to_string(), name }
     }
 
+    /// Returns the data plane of the export.
+    pub(super) fn plane(&self) -> Arc<Plane> {
+        self.plane.clone()
+    }
+
     /// Creates the export for a bdev.
     pub(crate) async fn add(&self, device: &str, read_only: bool) -> Result<(), AgentError> {
         Ok(self.plane.client.add_temporary_nbd_export(&self.socket, &self.name, device, read_only).await?)
+    }
+
+    /// Creates the export below the gate of a mirror.
+    pub(crate) async fn add_below_gate(&self, mirror: &str) -> Result<(), AgentError> {
+        Ok(self.plane.client.add_fill_export(&self.socket, &self.name, mirror).await?)
     }
 
     /// Removes the export if it exists, and waits for its I/O to complete.

@@ -3,7 +3,7 @@
 //! *Invariants.* A volume's own image stands in for the image of a backup only if their checksums prove that they are
 //! equal. Otherwise the restore also downloads the image's data.
 
-use addax_backup_store::{BackingImageInfo, BackupInfo, Error, Source, VerifyReport};
+use addax_backup_store::{BackingImageInfo, BackupInfo, Error, Source, Store, VerifyReport};
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
 use tonic::Status;
@@ -11,7 +11,7 @@ use tonic::Status;
 use super::catalog::or_known;
 use super::limits::{Limits, check_size, shorten};
 use super::source::ReplicaSource;
-use super::{Job, local_error, store_error};
+use super::{Job, local_error, locked, store_error};
 use crate::steps;
 
 impl Job<'_> {
@@ -39,12 +39,20 @@ impl Job<'_> {
         quick: bool,
     ) -> Result<(BackingImageInfo, u64), Status> {
         let source = ReplicaSource::open_image(self.services, volume, replica, image).await.map_err(local_error)?;
+        let source = source.throttled();
         // An image that is uploaded now need not be downloaded again.
         let was_stored = self.store.has_backing_image(&image.name, &image.identity).await.map_err(store_error)?;
         let upload =
             self.store.backup_backing_image(&image.name, &image.identity, image.sector_size, &source, &self.transfer);
         let info = Box::pin(upload).await.map_err(store_error)?;
         steps::before("image_backup_committed");
+        // Whoever has the credentials can store other contents under the image's identity.
+        let claim = (image.uuid.clone(), info.checksum.clone());
+        let is_confirmed = info.checksum == image.identity || locked(&self.client.confirmed_images).contains(&claim);
+        if self.store.object_lock().is_some() && !is_confirmed {
+            Box::pin(self.store.confirm_image_contents(&info, &source, &self.transfer)).await.map_err(store_error)?;
+            locked(&self.client.confirmed_images).insert(claim);
+        }
         let repair = self.store.verify_backing_image(&info.name, Some(&source), quick || !was_stored, &self.transfer);
         let report = Box::pin(repair).await.map_err(store_error)?;
         Ok((info, report.bad_blocks))
@@ -94,21 +102,21 @@ impl Job<'_> {
         }
         Ok(images)
     }
+}
 
-    /// Returns whether the backup holds the changes to an image with the contents of `local`.
-    pub(super) async fn is_based_on(&self, backup: &BackupInfo, local: &pb::LocalImage) -> Result<bool, Status> {
-        let (Some(name), expected) = (&backup.backing_image, &backup.backing_image_checksum) else { return Ok(false) };
-        if local.identity == *expected {
-            return Ok(true);
+/// Returns whether the backup holds the changes to an image with the contents of `local`.
+pub(super) async fn is_based_on(store: &Store, backup: &BackupInfo, local: &pb::LocalImage) -> Result<bool, Status> {
+    let (Some(name), expected) = (&backup.backing_image, &backup.backing_image_checksum) else { return Ok(false) };
+    if local.identity == *expected {
+        return Ok(true);
+    }
+    match store.backing_image(name).await {
+        // Old Longhorn releases record no checksum.
+        Ok(file) => {
+            Ok((expected.is_empty() || file.info().checksum == *expected) && file.info().matches(&local.identity))
         }
-        match self.store.backing_image(name).await {
-            // Old Longhorn releases record no checksum.
-            Ok(file) => {
-                Ok((expected.is_empty() || file.info().checksum == *expected) && file.info().matches(&local.identity))
-            }
-            Err(error @ Error::Target(_)) => Err(store_error(error)),
-            Err(_) => Ok(false),
-        }
+        Err(error @ Error::Target(_)) => Err(store_error(error)),
+        Err(_) => Ok(false),
     }
 }
 

@@ -3,12 +3,13 @@
 //! A job is a task that lives as long as its gRPC stream. `source` backs up snapshots and repairs blocks from them,
 //! `restore` writes volumes, and `catalog` lists the store and keeps system backups. Data reaches the data plane through
 //! the exports in `export`, and the target through the clients in `targets`. `import` reads the files of backing images,
-//! and `read` sends snapshots to the command line.
+//! `read` sends snapshots to the command line, and `load` fills volumes that serve hosts.
 //!
 //! *Invariants.*
 //! - A job uses only a URL that its BackupTarget declares, and changes no backup on a read-only target.
 //! - Jobs run on their own runtime, so a target that blocks threads cannot delay the agent's other work.
 //! - Each class of jobs has its own concurrency limit, which bounds memory. A waiting job sends updates, too.
+//! - A backup slows down while it delays hosts (see `throttle`).
 //! - Replicas and engines never wait for a job. If they remove its device, the job fails.
 //!
 //! *Failures.* The proto file lists the codes. Only a response of the store or a corrupt snapshot yields a permanent one.
@@ -18,10 +19,13 @@ mod export;
 mod image_backup;
 mod import;
 mod limits;
+mod load;
+mod object_lock;
 mod read;
 mod restore;
 mod source;
 mod targets;
+mod throttle;
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -32,7 +36,7 @@ use addax_proto::backup_v1 as pb;
 use pb::backups_server::BackupsServer;
 use pb::job::Task;
 use tokio::runtime::Runtime;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -53,6 +57,7 @@ const JOBS_MAX: usize = 4096;
 /// Maximum numbers of running jobs, by class.
 const TRANSFERS_MAX: usize = 2;
 const DELETIONS_MAX: usize = 2;
+const LOCKINGS_MAX: usize = 2;
 const LISTINGS_MAX: usize = 4;
 const SYSTEM_BACKUPS_MAX: usize = 1;
 
@@ -65,6 +70,7 @@ static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
 /// Makes the calling thread yield to the data plane. It keeps about a tenth of a contended CPU, so jobs never starve.
 #[allow(unsafe_code)]
 fn lower_priority() {
+    addax_backup_store::yield_cpu_often();
     // SAFETY: the call accesses no memory. On Linux, it changes only the calling thread, and a failure changes nothing.
     unsafe { nix::libc::setpriority(nix::libc::PRIO_PROCESS, 0, 10) };
 }
@@ -79,9 +85,11 @@ struct Shared {
     services: Services,
     clients: Clients,
     imports: import::Imports,
+    loaders: load::Loaders,
     jobs: Arc<Semaphore>,
     transfers: Semaphore,
     deletions: Semaphore,
+    lockings: Semaphore,
     listings: Semaphore,
     system_backups: Semaphore,
     /// For each object, the token that cancels its latest job.
@@ -104,9 +112,11 @@ impl Backups {
             services,
             clients: Clients::default(),
             imports: import::Imports::default(),
+            loaders: load::Loaders::default(),
             jobs: Arc::new(Semaphore::new(JOBS_MAX)),
             transfers: Semaphore::new(TRANSFERS_MAX),
             deletions: Semaphore::new(DELETIONS_MAX),
+            lockings: Semaphore::new(LOCKINGS_MAX),
             listings: Semaphore::new(LISTINGS_MAX),
             system_backups: Semaphore::new(SYSTEM_BACKUPS_MAX),
             latest: Mutex::default(),
@@ -148,11 +158,17 @@ impl pb::backups_server::Backups for Backups {
     }
 
     async fn run_job(&self, request: Request<pb::Job>) -> Result<Response<Self::RunJobStream>, Status> {
-        let pb::Job { target: Some(target), task: Some(task), scope } = request.into_inner() else {
+        let pb::Job { target: Some(mut target), task: Some(task), scope } = request.into_inner() else {
             return Err(Status::invalid_argument("a job needs a target and a task"));
         };
+        if !target.encrypted_url.is_empty() {
+            target.url.clone_from(&target.encrypted_url);
+        } else if !target.versioned_url.is_empty() {
+            target.url.clone_from(&target.versioned_url);
+        }
+        let runtime = if load::is_load(&task) { &load::RUNTIME } else { &RUNTIME };
         let runtime =
-            RUNTIME.as_ref().map_err(|error| Status::internal(format!("cannot start threads for jobs: {error}")))?;
+            runtime.as_ref().map_err(|error| Status::internal(format!("cannot start threads for jobs: {error}")))?;
         let full = |_| Status::resource_exhausted(format!("the agent already has {JOBS_MAX} jobs; try again later"));
         let permit = self.0.jobs.clone().try_acquire_owned().map_err(full)?;
         let shared = self.0.clone();
@@ -183,6 +199,9 @@ fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
         }
         Task::ImportImage(task) => Some(format!("import {}", task.uid)),
         Task::Restore(task) => Some(format!("restore {}", task.volume)),
+        Task::ImportVolume(pb::ImportVolumeTask { volume, probe: false, .. }) | Task::AbandonSource(volume) => {
+            Some(format!("restore {volume}"))
+        }
         _ => None,
     }
 }
@@ -200,13 +219,27 @@ impl Shared {
         let transfer = Transfer { bandwidth: Some(target.bytes_per_second), ..Transfer::default() };
         let progress = transfer.progress.clone();
         let name = target.name.clone();
+        let (current, mut latest) = watch::channel(pb::JobUpdate::default());
         let report = async {
-            while updates.send(Ok(with_progress(&progress, pb::JobUpdate::default()))).await.is_ok() {
-                tokio::time::sleep(UPDATE_INTERVAL).await;
+            loop {
+                let update = with_progress(&progress, latest.borrow().clone());
+                let was_serving = update.serving;
+                if updates.send(Ok(update)).await.is_err() {
+                    return;
+                }
+                // Hosts wait for the first update that says `serving`.
+                let _ = tokio::time::timeout(UPDATE_INTERVAL, latest.wait_for(|now| now.serving != was_serving)).await;
+            }
+        };
+        let work = async {
+            if load::is_load(&task) {
+                self.load(target, task, &progress, &current).await
+            } else {
+                self.run(target, task, scope, transfer, updates).await
             }
         };
         let outcome = tokio::select! {
-            outcome = Box::pin(self.run(target, task, scope, transfer, updates)) => outcome,
+            outcome = Box::pin(work) => outcome,
             () = cancel.cancelled() => Err(Status::aborted("the job was replaced, or the agent is shutting down")),
             () = updates.closed() => return,
             () = report => return,
@@ -233,31 +266,43 @@ impl Shared {
             Task::ImportImage(_) => (&self.transfers, false),
             Task::List(_) => (&self.listings, false),
             Task::Backup(_) | Task::BackupImage(_) => (&self.transfers, true),
-            Task::Restore(_) => (&self.transfers, false),
+            Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) => (&self.transfers, false),
             Task::Verify(task) => (&self.transfers, !task.read_only),
             Task::Delete(_) | Task::DeleteImageBackup(_) => (&self.deletions, true),
+            Task::Lock(_) => (&self.lockings, true),
             Task::GetSystemBackup(_) => (&self.system_backups, false),
             Task::PutSystemBackup(_) | Task::DeleteSystemBackup(_) => (&self.system_backups, true),
         };
         let _permit = class.acquire().await.map_err(|closed| Status::internal(closed.to_string()))?;
         // The API is read after the wait, during which the target may have changed.
         if let Some(declarations) = &self.services.declarations
-            && declarations.require_backup_target(&target.name, &target.url).await.map_err(local_error)?
+            && declarations
+                .require_backup_target(&target.name, &target.url, !target.encrypted_url.is_empty())
+                .await
+                .map_err(local_error)?
             && changes_store
         {
             let text =
                 format!("BackupTarget {:?} is read-only; clear spec.readOnly to change its backups", target.name);
             return Err(Status::failed_precondition(text));
         }
+        let lock = target.object_lock;
+        let as_of = target.as_of_unix_ms;
         let client = self.clients.get(target).map_err(|error| store_error(error.into()))?;
-        let job = Job { services: &self.services, store: client.store(changes_store), client, transfer, updates };
+        let store = object_lock::configure(client.store(changes_store), lock, as_of)?;
+        if store.object_lock().is_some() && (changes_store || matches!(task, Task::List(_))) {
+            store.check_object_lock().await.map_err(store_error)?;
+        }
+        let job = Job { services: &self.services, store, client, transfer, updates };
         match task {
             Task::ImportImage(task) => self.import(&task, Some(&job.store), &job.transfer).await,
             Task::List(task) => job.list(&task.volume, &limits::Limits::new(scope)).await,
             Task::Backup(task) => job.backup(task).await,
             Task::Restore(task) => job.restore(&task).await,
+            Task::ImportVolume(_) | Task::AbandonSource(_) => Err(Status::internal("a load is not a job on a target")),
             Task::Verify(task) => job.verify(&task).await,
             Task::Delete(task) => job.delete(&task).await,
+            Task::Lock(task) => Box::pin(job.lock(task)).await,
             Task::BackupImage(task) => job.backup_image(task).await,
             Task::DeleteImageBackup(name) => {
                 job.store.delete_backing_image(&name).await.map(|()| pb::JobUpdate::default()).map_err(store_error)
@@ -289,6 +334,10 @@ impl Job<'_> {
 }
 
 fn with_progress(progress: &Progress, update: pb::JobUpdate) -> pb::JobUpdate {
+    // A loader outlives its jobs, and therefore counts its own progress.
+    if update.serving {
+        return update;
+    }
     let done_bytes = progress.done();
     let total_bytes = progress.total();
     let transferred_bytes = progress.transferred();

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use pb::restore_task::Contents;
 use tonic::Status;
 
+use super::image_backup::is_based_on;
 use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
 use crate::engine::BegunRestore;
@@ -62,7 +63,7 @@ impl Job<'_> {
         let pb::RestoreTask { volume, stored_volume, backup, contents, backing_image, .. } = task;
         let image = self.store.identified_image(stored_volume, backup, &task.backup_id).await.map_err(store_error)?;
         let shared_image = match backing_image {
-            Some(local) => self.is_based_on(image.info(), local).await?.then_some(local),
+            Some(local) => is_based_on(&self.store, image.info(), local).await?.then_some(local),
             None => None,
         };
         let (replica, stored);

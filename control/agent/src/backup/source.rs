@@ -9,6 +9,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Source, nbd};
 use addax_proto::backup_v1 as pb;
@@ -16,11 +17,14 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::catalog::{describe, parse_time};
+use super::object_lock::{describe_lock, parse_known};
+use super::throttle::Throttle;
 use super::{Job, collect_extents, local_error, store_error};
 use crate::error::AgentError;
 use crate::replica::Verifier;
 use crate::server::Services;
 use crate::steps;
+use crate::supervise::Plane;
 
 /// Maximum number of snapshots from which one verification tries to repair blocks.
 const REPAIR_SNAPSHOTS_MAX: usize = 8;
@@ -35,7 +39,10 @@ pub(super) struct ReplicaSource<'a> {
     image: Option<Uuid>,
     /// Size in bytes. The lvol may be larger.
     size: u64,
+    plane: Arc<Plane>,
     connection: nbd::Client,
+    /// Set for backups. Restores and repairs are not throttled.
+    throttle: Option<Throttle>,
     /// Set for the snapshot of a backup, if the volume has checksums.
     verifier: Option<Verifier>,
 }
@@ -50,7 +57,9 @@ impl<'a> ReplicaSource<'a> {
         if let Some(other) = services.hub.replica(replica).map(|found| found.volume).filter(|other| other != volume) {
             return Err(AgentError::Forbidden(format!("replica '{replica}' belongs to '{other}', not to '{volume}'")));
         }
-        let connection = services.replicas.export_for_job(replica, snapshot).await?.connect().await?;
+        let export = services.replicas.export_for_job(replica, snapshot).await?;
+        let plane = export.plane();
+        let connection = export.connect().await?;
         Ok(Self {
             services,
             volume,
@@ -58,7 +67,9 @@ impl<'a> ReplicaSource<'a> {
             snapshot,
             image: None,
             size: connection.size(),
+            plane,
             connection,
+            throttle: None,
             verifier: None,
         })
     }
@@ -73,6 +84,11 @@ impl<'a> ReplicaSource<'a> {
         let invalid = |_| AgentError::Internal(format!("backing image '{name}' has the invalid UUID '{uuid}'"));
         let source = Self::open(services, volume, replica, Some(uuid.parse().map_err(invalid)?)).await?;
         Ok(Self { size: *size_bytes, ..source })
+    }
+
+    /// Makes reads slow down while they delay hosts.
+    pub(super) fn throttled(self) -> Self {
+        Self { throttle: Some(Throttle::start(self.services, self.plane.clone())), ..self }
     }
 
     async fn can_compare_with(&self, base: Uuid) -> Result<bool, AgentError> {
@@ -115,6 +131,9 @@ impl Source for ReplicaSource<'_> {
     }
 
     async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        if let Some(throttle) = &self.throttle {
+            throttle.admit(buffer.len() as u64).await;
+        }
         let data = self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error))?;
         if let Some(verifier) = &self.verifier {
             verifier.verify(offset, &data).await.map_err(|error| match error {
@@ -148,6 +167,7 @@ impl Job<'_> {
         let ancestor =
             |point: &pb::Ancestor| Ancestor { volume_uid: point.volume_uid.clone(), sequence: point.sequence };
         request.ancestors = task.ancestors.iter().map(ancestor).collect();
+        request.known = task.known.iter().cloned().map(parse_known).collect::<Result<_, _>>()?;
         steps::before("backup_started");
         let info = match self.open_snapshot(&task, snapshot, &mut request).await {
             Ok(mut source) => {
@@ -166,6 +186,8 @@ impl Job<'_> {
                     error => store_error(error),
                 })?
             }
+            // The stored backup could be a forgery.
+            Err(error) if self.store.object_lock().is_some() => return Err(local_error(error)),
             Err(error) => {
                 // An earlier attempt may have finished without its caller learning of it.
                 let is_done = |info: &BackupInfo| info.state == BackupState::Complete && info.snapshot == task.snapshot;
@@ -178,7 +200,7 @@ impl Job<'_> {
         let name = task.volume;
         let size_bytes = info.size;
         let volume = pb::VolumeInfo { name, size_bytes, backups: vec![describe(info)], ..Default::default() };
-        Ok(pb::JobUpdate { volume: Some(volume), ..Default::default() })
+        Ok(pb::JobUpdate { volume: Some(volume), object_lock: describe_lock(&self.store), ..Default::default() })
     }
 
     /// Opens the snapshot of a backup, and adds the volume's sector size to the request.
@@ -200,7 +222,7 @@ impl Job<'_> {
             return Err(AgentError::Forbidden(text));
         }
         let verifier = self.services.replicas.verifier(replica, snapshot).await?;
-        Ok(ReplicaSource { size: *size, verifier, ..source })
+        Ok(ReplicaSource { size: *size, verifier, ..source }.throttled())
     }
 
     pub(super) async fn verify(&self, task: &pb::VerifyTask) -> Result<pb::JobUpdate, Status> {

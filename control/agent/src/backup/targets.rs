@@ -1,13 +1,17 @@
 //! Clients of backup targets. Jobs share them, so that connections and listing caches are reused.
 //!
-//! *Invariants.* A client belongs to one URL and one set of credentials. At most [`CLIENTS_MAX`] are kept.
+//! *Invariants.* A client belongs to one URL and one set of credentials, which includes the key of an encrypted target.
+//! An encrypted target has no client without a valid key. At most [`CLIENTS_MAX`] are kept.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use addax_backup_store::target::{self, Listing, Object};
-use addax_backup_store::{Credentials, Options, Store, Target, TargetError};
+use addax_api::backup_target::ENCRYPTION_KEY;
+use addax_backup_store::target::{self, Listing, Object, ObjectLock, Scope, Versions};
+use addax_backup_store::{Credentials, EncryptionKey, Options, Store, Target, TargetError};
 use addax_proto::backup_v1 as pb;
 use bytes::Bytes;
+use jiff::Timestamp;
 
 use super::catalog::Cache;
 use super::locked;
@@ -25,20 +29,37 @@ pub(super) struct Clients(Mutex<Vec<Arc<Client>>>);
 pub(super) struct Client {
     url: String,
     credentials: Credentials,
+    key: Option<EncryptionKey>,
     target: Arc<dyn Target>,
     pub(super) cache: Mutex<Cache>,
+    /// The UUIDs of this cluster's backing images, each with the checksum that its contents were found to have.
+    pub(super) confirmed_images: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl Clients {
     /// Returns the client for a job's target, without contacting the target.
-    pub(super) fn get(&self, pb::Target { url, credentials, .. }: pb::Target) -> Result<Arc<Client>, TargetError> {
+    pub(super) fn get(
+        &self,
+        pb::Target { url, encrypted_url, credentials, .. }: pb::Target,
+    ) -> Result<Arc<Client>, TargetError> {
         let credentials: Credentials = credentials.into_iter().collect();
+        let key = credentials.get(ENCRYPTION_KEY).map(String::as_str).or((!encrypted_url.is_empty()).then_some(""));
+        let key = key.map(str::parse::<EncryptionKey>).transpose().map_err(|error| {
+            TargetError::Invalid(format!("invalid entry {ENCRYPTION_KEY} in the target's encryptionSecret: {error}"))
+        })?;
         let mut clients = locked(&self.0);
         let client = match clients.iter().position(|client| client.url == url && client.credentials == credentials) {
             Some(index) => clients.remove(index),
             None => {
                 let target = target::open(&url, &credentials)?;
-                Arc::new(Client { url, credentials, target, cache: Mutex::default() })
+                Arc::new(Client {
+                    url,
+                    credentials,
+                    key,
+                    target,
+                    cache: Mutex::default(),
+                    confirmed_images: Mutex::default(),
+                })
             }
         };
         if clients.len() == CLIENTS_MAX {
@@ -53,7 +74,11 @@ impl Client {
     /// Returns the store for one job. Unless `is_writable` is set, the job can change only lock files.
     pub(super) fn store(&self, is_writable: bool) -> Store {
         let options = Options { memory: JOB_BUFFER_BYTES, ..Options::default() };
-        Store::new(Arc::new(Guarded { target: self.target.clone(), is_writable }), options)
+        let store = Store::new(Arc::new(Guarded { target: self.target.clone(), is_writable }), options);
+        match &self.key {
+            Some(key) => store.with_key(key.clone()),
+            None => store,
+        }
     }
 }
 
@@ -95,6 +120,11 @@ impl Target for Guarded {
         self.target.put(key, data).await
     }
 
+    async fn create(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
+        self.admit("put", key)?;
+        self.target.create(key, data).await
+    }
+
     async fn delete(&self, key: &str) -> Result<(), TargetError> {
         self.admit("delete", key)?;
         self.target.delete(key).await
@@ -106,5 +136,31 @@ impl Target for Guarded {
 
     async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError> {
         self.target.list_all(directory).await
+    }
+
+    async fn check_object_lock(&self) -> Result<(), TargetError> {
+        self.target.check_object_lock().await
+    }
+
+    async fn versions(&self, key: &str, scope: Scope, until: Timestamp) -> Result<Versions, TargetError> {
+        self.target.versions(key, scope, until).await
+    }
+
+    async fn get_version(&self, key: &str, version: &str, limit: u64) -> Result<Bytes, TargetError> {
+        self.target.get_version(key, version, limit).await
+    }
+
+    async fn put_locked(&self, key: &str, data: Bytes, lock: ObjectLock) -> Result<(), TargetError> {
+        self.admit("put", key)?;
+        self.target.put_locked(key, data, lock).await
+    }
+
+    async fn version_lock(&self, key: &str, version: &str) -> Result<Option<ObjectLock>, TargetError> {
+        self.target.version_lock(key, version).await
+    }
+
+    async fn lock_version(&self, key: &str, version: &str, lock: ObjectLock) -> Result<(), TargetError> {
+        self.admit("extend", key)?;
+        self.target.lock_version(key, version, lock).await
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn placeholder_name(volume: &str) -> String {
 }
 
 /// The volume of a mirror.
-pub(super) fn volume_of(mirror: &str) -> Option<&str> {
+pub(crate) fn volume_of(mirror: &str) -> Option<&str> {
     mirror.strip_prefix("v.")
 }
 

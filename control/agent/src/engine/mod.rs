@@ -21,6 +21,7 @@ mod events;
 mod evidence;
 mod facts;
 mod frontend;
+mod loads;
 mod log;
 mod membership;
 mod open;
@@ -32,7 +33,9 @@ mod reverted;
 mod stats;
 mod trim;
 
+pub(crate) use build::volume_of;
 pub use evidence::Evidence;
+pub(crate) use loads::{Fill, Gate, LoadChange};
 pub use paths::Paths;
 pub use peers::Peers;
 

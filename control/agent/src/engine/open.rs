@@ -531,6 +531,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             checksums: desired.options.checksums,
             write_through: desired.options.write_through,
             sector_size: desired.options.sector_size,
+            gated_bytes: facts.loading.as_ref().map(|loading| loading.size_bytes),
             ..CreateOptions::default()
         },
     };

@@ -2,17 +2,11 @@
 //!
 //! *Failures.* A process that does not respond in time is omitted.
 
-use std::time::Duration;
-
 use addax_proto::engine_v1 as pb;
-use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
-use serde_json::Value;
+use engine_rpc::bdev::{BdevLatencies, Histogram};
 
 use super::Engines;
 use super::build::{parse_leg, volume_of};
-
-const METHOD: &str = "addax_get_latencies";
-const DEADLINE: Duration = Duration::from_secs(3);
 
 fn op_stats(Histogram { bytes, latency_ns, buckets }: Histogram) -> pb::OpStats {
     pb::OpStats { bytes, latency_ns, buckets }
@@ -24,8 +18,7 @@ impl Engines {
         let own: Vec<_> = self.lock().values().filter_map(|handle| handle.own.clone()).collect();
         let planes: Vec<_> =
             own.iter().chain([&self.context.plane]).filter_map(|status| status.borrow().plane.clone()).collect();
-        let asked: Vec<_> =
-            planes.iter().map(|plane| plane.client.call_as::<Latencies>(METHOD, Value::Null, DEADLINE)).collect();
+        let asked: Vec<_> = planes.iter().map(|plane| plane.client.addax_get_latencies()).collect();
         let mut all = pb::GetIoStatsResponse::default();
         for latencies in futures::future::join_all(asked).await.into_iter().flatten() {
             all.bounds_ns = latencies.bounds_ns;

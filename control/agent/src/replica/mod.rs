@@ -502,6 +502,11 @@ impl Replicas {
         call_owner(&handle, |reply| Command::LocateHeads { epoch, reply }).await?.compare(first).await
     }
 
+    /// Returns the bdev name of a replica's head.
+    pub(crate) async fn head_bdev(&self, name: &str) -> Result<String, AgentError> {
+        Ok(call_owner(&self.owner(name)?, |reply| Command::LocateHead { reply }).await?.lvol)
+    }
+
     /// Exports a snapshot of a replica, or its head, read-only for a backup job. The export does not delay the deletion
     /// of its lvol, which closes the connection.
     pub(crate) async fn export_for_job(&self, name: &str, snapshot: Option<Uuid>) -> Result<JobExport, AgentError> {

@@ -497,7 +497,7 @@ impl Owner {
         let record = self.known_record()?.clone();
         self.check_owner(&record, facts.epoch, instance)?;
         // A call that timed out may arrive after a later one.
-        if record.facts.as_ref().is_none_or(|old| old.epoch != facts.epoch || old.sequence <= facts.sequence) {
+        if record.facts.as_ref().is_none_or(|old| old.epoch != facts.epoch || old.version() <= facts.version()) {
             self.save(ReplicaRecord { facts: Some(facts), ..record }).await?;
             self.tell();
         }

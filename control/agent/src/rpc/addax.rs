@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::bdev::Latencies;
 use engine_rpc::nvme::SubsystemName;
 use engine_rpc::request::{self, CreateMirror, LegParams, UpdateOutcome};
 use engine_rpc::{
@@ -24,6 +25,9 @@ use serde_json::{Value, json};
 
 use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError};
+
+/// Deadline of a call for statistics, whose callers can do without the result.
+const STATISTICS_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Per-volume mirror options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,11 @@ pub struct MirrorOptions {
 }
 
 impl Client {
+    /// Returns the cumulative latency histograms of all bdevs.
+    pub(crate) async fn addax_get_latencies(&self) -> Result<Latencies, RpcError> {
+        self.call_as("addax_get_latencies", Value::Null, STATISTICS_DEADLINE).await
+    }
+
     /// Returns information about the data-plane process.
     ///
     /// # Errors

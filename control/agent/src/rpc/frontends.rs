@@ -78,13 +78,25 @@ impl Client {
         Ok(disks.into_iter().find(|disk| disk.bdev_name.as_deref() == Some(device)).map(|disk| disk.ublk_device))
     }
 
-    /// Exports a device as the only NBD export of a socket, unless the export exists.
-    pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
+    /// Exports a device as the only NBD export of a socket, unless the export exists with that limit on its clients.
+    pub(crate) async fn ensure_nbd_export(
+        &self,
+        socket: &str,
+        device: &str,
+        min_peer_start_ms: Option<u64>,
+    ) -> Result<(), RpcError> {
         let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        if exports.iter().any(|status| status.export.address == socket) {
-            return Ok(());
+        match exports.iter().find(|status| status.export.address == socket) {
+            Some(status) if status.export.min_peer_start_ms == min_peer_start_ms => return Ok(()),
+            Some(_) => self.addax_nbd_remove_export(socket).await?,
+            None => {}
         }
-        let export = NbdExport { address: socket.to_owned(), bdev_name: device.to_owned(), ..NbdExport::default() };
+        let export = NbdExport {
+            address: socket.to_owned(),
+            bdev_name: device.to_owned(),
+            min_peer_start_ms,
+            ..NbdExport::default()
+        };
         self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
     }
 
@@ -131,8 +143,18 @@ impl Client {
     }
 
     /// Starts or resumes serving a device on a vhost-user socket.
-    pub(crate) async fn addax_vhost_attach_controller(&self, socket: &str, device: &str) -> Result<(), RpcError> {
-        let params = VhostAttach { ctrlr: socket.to_owned(), dev_name: device.to_owned(), ..VhostAttach::default() };
+    pub(crate) async fn addax_vhost_attach_controller(
+        &self,
+        socket: &str,
+        device: &str,
+        min_peer_start_ms: Option<u64>,
+    ) -> Result<(), RpcError> {
+        let params = VhostAttach {
+            ctrlr: socket.to_owned(),
+            dev_name: device.to_owned(),
+            min_peer_start_ms,
+            ..VhostAttach::default()
+        };
         self.call("addax_vhost_attach_controller", json!(params), SETTLE_DEADLINE).await.map(drop)
     }
 

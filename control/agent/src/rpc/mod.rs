@@ -14,6 +14,7 @@ mod addax;
 mod coalesce;
 mod framing;
 mod frontends;
+mod gate;
 mod lvol;
 mod paths;
 mod spdk;

@@ -73,9 +73,18 @@ impl Declarations {
     }
 
     /// Fails unless the BackupTarget has the requested URL and is not suspended. Returns whether the target is read-only.
-    pub(crate) async fn require_backup_target(&self, name: &str, url: &str) -> Result<bool, AgentError> {
-        let declares = |target: &BackupTarget| target.spec.url == url && !target.spec.suspend;
-        Ok(self.require(name, &format!("the URL {}", addax_api::redact::url(url)), declares).await?.spec.read_only)
+    pub(crate) async fn require_backup_target(
+        &self,
+        name: &str,
+        url: &str,
+        is_encrypted: bool,
+    ) -> Result<bool, AgentError> {
+        let declares = |target: &BackupTarget| {
+            target.spec.url == url && target.spec.is_encrypted() == is_encrypted && !target.spec.suspend
+        };
+        let encryption = if is_encrypted { " with encryption" } else { "" };
+        let declared = format!("the URL {}{encryption}", addax_api::redact::url(url));
+        Ok(self.require(name, &declared, declares).await?.spec.read_only)
     }
 
     /// Fails unless the Volume's status announces an incomplete restore of that backup. Returns that status.
@@ -86,6 +95,30 @@ impl Declarations {
         };
         let volume = self.require(volume, &format!("a restore of backup {backup:?}"), declares).await?;
         Ok(*volume.status.and_then(|status| status.restore).unwrap_or_default())
+    }
+
+    /// Fails unless the Volume asks for an instant restore, and its status names that backup.
+    pub(crate) async fn require_instant_restore(&self, volume: &str, backup: &str) -> Result<(), AgentError> {
+        let declares = |volume: &Volume| {
+            let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+            volume.spec.instant_restore && restore.is_some_and(|restore| restore.backup == backup)
+        };
+        self.require(volume, &format!("an instant restore of backup {backup:?}"), declares).await.map(drop)
+    }
+
+    /// Fails unless the Volume is imported from this URL, on any node or on this one.
+    pub(crate) async fn require_import_source(&self, volume: &str, url: &str) -> Result<(), AgentError> {
+        let declares = |volume: &Volume| {
+            let source = volume.spec.import_from.as_ref().filter(|source| source.url == url);
+            source.is_some_and(|source| source.node_id.is_empty() || source.node_id == self.node)
+        };
+        let subject = format!("an import of {} on node {}", addax_api::redact::url(url), self.node);
+        self.require(volume, &subject, declares).await.map(drop)
+    }
+
+    /// Fails unless an operator has given up the Volume's source.
+    pub(crate) async fn require_abandoned_source(&self, volume: &str) -> Result<(), AgentError> {
+        self.require(volume, "that its source is abandoned", Volume::abandons_source).await.map(drop)
     }
 
     /// Returns the BackingImage, and fails unless this node is to import its source file.

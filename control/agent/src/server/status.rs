@@ -10,6 +10,8 @@ pub(super) fn to_status(error: &AgentError) -> Status {
         AgentError::Invalid { .. } => Code::InvalidArgument,
         AgentError::NotFound { .. } => Code::NotFound,
         AgentError::Exists(_) => Code::AlreadyExists,
+        // This refusal ends by itself, so the caller repeats the request.
+        AgentError::Refused(addax_api::facts::Refusal::Loading) => Code::Unavailable,
         AgentError::Forbidden(_) | AgentError::Refused(_) => Code::FailedPrecondition,
         AgentError::NoSpace(_) => Code::ResourceExhausted,
         AgentError::Unavailable(_) => Code::Unavailable,

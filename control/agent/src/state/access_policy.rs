@@ -21,6 +21,9 @@ pub struct AccessPolicy {
     /// `USER` or `USER:GROUP` of an NBD or vhost-user socket. If it is empty, the socket is private.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub socket_owner: String,
+    /// The handover that each host has declared with its device, by host NQN.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub handovers: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +51,7 @@ impl AccessPolicy {
             secrets: access_policy.secrets.into_iter().map(secret).collect(),
             limits: access_policy.limits.unwrap_or_default(),
             socket_owner: access_policy.socket_owner,
+            handovers: access_policy.handovers.into_iter().collect(),
         }
     }
 
@@ -84,6 +88,7 @@ impl AccessPolicy {
             secrets: self.secrets.iter().map(secret).collect(),
             limits: Some(self.limits),
             socket_owner: self.socket_owner.clone(),
+            handovers: self.handovers.clone().into_iter().collect(),
         }
     }
 }

@@ -116,7 +116,7 @@ pub struct Served {
 impl DesiredEngine {
     /// Returns the admitted hosts, each with the keys with which it must authenticate.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
-        let admitted = self.allowed_hosts.iter().filter(|host| !self.facts.denied_hosts.contains(host));
+        let admitted = self.allowed_hosts.iter().filter(|host| self.facts.admits(host));
         admitted.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
     }
 

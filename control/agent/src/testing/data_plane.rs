@@ -575,6 +575,7 @@ impl FakeState {
             "spdk_get_version" => Ok(json!({"version": "fake 1"})),
             "framework_wait_init" | "nvmf_create_transport" => yes,
             "addax_get_info" => Ok(json!({"engine_incarnation": self.instance, "version": "0"})),
+            _ if method.starts_with("addax_mirror_gate_") => Ok(json!({"state": "closed"})),
             "addax_get_liveness" => Ok(json!({})),
             "nvmf_get_transports" => Ok(json!([])),
             "bdev_get_bdevs" if params.is_null() => Ok(self.all_bdevs().into_values().collect()),

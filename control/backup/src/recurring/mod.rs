@@ -159,8 +159,11 @@ fn fail_if_stalled(plan: &mut Plan, old: &Backup) {
     let mut new = old.clone();
     let mut status = old.status.clone().unwrap_or_default();
     // Compare with the highest values, because the progress of a backup that keeps failing goes up and down.
-    if status.progress > percent || status.uploaded_bytes > bytes {
-        let check = serde_json::json!([Time(plan.now), status.progress.max(percent), status.uploaded_bytes.max(bytes)]);
+    let is_loading = plan.observed.volumes.get(&old.spec.volume).is_some_and(Volume::is_loading);
+    if is_loading || status.progress > percent || status.uploaded_bytes > bytes {
+        // A backup waits for a loading volume. The negative count gives it a whole period afterwards.
+        let bytes = if is_loading { -1 } else { status.uploaded_bytes.max(bytes) };
+        let check = serde_json::json!([Time(plan.now), status.progress.max(percent), bytes]);
         new.annotations_mut().insert(PROGRESS_CHECK.to_owned(), check.to_string());
         plan.wake_at(after(plan.now, STALL_SECONDS));
     } else {

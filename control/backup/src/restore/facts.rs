@@ -6,13 +6,14 @@
 //! *Invariants.* `status.facts` may be behind the replicas. That a volume is sealed or a request is void stays true, so
 //! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
 
-use addax_api::facts::{Binding, PartialRestore, Refusal, VolumeFacts};
+use addax_api::facts::{Binding, Loading, PartialRestore, Refusal, VolumeFacts};
 use addax_api::history::BackupIdentity;
 use addax_api::restore::{RestorePhase, RestoreStatus};
 use addax_plan::model::action::Severity;
 
 use super::Pass;
 use crate::injected::Bug;
+use crate::plan::signed;
 
 impl Pass<'_, '_> {
     /// Makes one correction. Returns false if the status agrees with the facts.
@@ -21,7 +22,19 @@ impl Pass<'_, '_> {
             return false;
         }
         let old = self.old;
-        let awaits_source = old.spec.from_backup.is_some() && !self.status.initialized;
+        if let Some(loading) = old.facts_after_restore().and_then(|facts| facts.loading.as_ref()) {
+            return self.resume_load(loading);
+        }
+        let has_begun_load =
+            old.is_loading() || (old.loads_source() && !self.status.initialized && self.status.incomplete);
+        if let Some(loaded) =
+            old.facts_after_restore().and_then(|facts| facts.loaded.as_ref()).filter(|_| has_begun_load)
+        {
+            self.set_source(&loaded.backup, &loaded.source_id);
+            self.finish_load(loaded.missing_bytes);
+            return true;
+        }
+        let awaits_source = (old.has_restore_source() || old.is_loading()) && !self.status.initialized;
         // The draft has the phase `Restoring` even if the volume was never restored.
         let stored = old.status.as_ref().and_then(|status| status.restore.as_deref());
         let is_active =
@@ -46,7 +59,7 @@ impl Pass<'_, '_> {
             self.new.spec.revert = None;
             return;
         }
-        let initialized = self.old.spec.from_backup.is_some();
+        let initialized = self.old.has_restore_source();
         let settled_epoch = self.status.settled_epoch;
         if *refusal != Refusal::Sealed {
             self.status.incomplete = false;
@@ -55,6 +68,8 @@ impl Pass<'_, '_> {
         }
         self.status =
             RestoreStatus { phase: RestorePhase::Restored, initialized, settled_epoch, ..RestoreStatus::default() };
+        let loaded = self.old.facts().and_then(|facts| facts.loaded.as_ref());
+        self.status.abandoned_bytes = loaded.map_or(0, |loaded| signed(loaded.missing_bytes));
         let message =
             "the replicas show that the volume has been in use, so it keeps its data and is not restored again";
         self.events.push((Severity::Warning, "RestoreSkipped", message.to_owned()));
@@ -65,13 +80,42 @@ impl Pass<'_, '_> {
         }
     }
 
+    /// Makes the status describe the load that the replicas record. Returns false if it does so already.
+    fn resume_load(&mut self, loading: &Loading) -> bool {
+        let is_known = self.status.backup == loading.backup
+            && (loading.backup.is_empty() || self.status.backup_id == loading.source_id);
+        if is_known && self.old.is_loading() {
+            return false;
+        }
+        if !is_known || self.status.initialized {
+            self.status = RestoreStatus { settled_epoch: self.status.settled_epoch, ..RestoreStatus::default() };
+            self.set_source(&loading.backup, &loading.source_id);
+        }
+        self.admit_hosts(loading.size_bytes);
+        // Without its ticket and its job, the engine would be closed and opened again.
+        self.keep_load();
+        true
+    }
+
+    /// Records the backup that the volume loads or has loaded. `backup` is empty for an import.
+    fn set_source(&mut self, backup: &str, id: &str) {
+        if backup.is_empty() {
+            return;
+        }
+        backup.clone_into(&mut self.status.backup);
+        id.clone_into(&mut self.status.backup_id);
+        if self.status.restored.as_ref().is_none_or(|restored| restored.id != id) {
+            self.set_identity(id);
+        }
+    }
+
     /// Takes over a restore that has begun to write, so that it is completed or undone.
     fn resume(&mut self, facts: &VolumeFacts, partial: &PartialRestore) {
         let id = partial.request.strip_prefix(Binding::RESTORE).unwrap_or_default();
         let binding = Binding { request: partial.request.clone(), lineage: facts.lineage.clone(), epoch: facts.epoch };
         id.clone_into(&mut self.status.id);
         self.status.accepted = (!id.is_empty()).then_some(binding);
-        self.status.initialized = !id.is_empty() && self.old.spec.from_backup.is_some();
+        self.status.initialized = !id.is_empty() && self.old.has_restore_source();
         self.status.phase = RestorePhase::Restoring;
         self.status.incomplete = true;
         self.status.backup.clone_from(&partial.backup);
@@ -112,14 +156,18 @@ impl Pass<'_, '_> {
         if !self.names_other_backup(facts) {
             return;
         }
-        // The facts have only the ID. The rest of the identity is known while the backup has an object.
-        let mut statuses = self.plan.observed.backups.iter().filter_map(|backup| backup.status.as_ref());
-        let known = statuses.find(|status| {
-            status.identity.as_ref().is_some_and(|found| !found.id.is_empty() && found.id == facts.backup_id)
-        });
-        let identity = known.and_then(|status| status.identity.clone()).unwrap_or_default();
-        self.status.restored = Some(BackupIdentity { id: facts.backup_id.clone(), ..identity });
+        self.set_identity(&facts.backup_id);
         self.status.restored_backup.clone_from(&facts.backup);
+    }
+
+    /// Records the identity of the restored backup. The facts have only its ID, and the rest is known while the backup has
+    /// an object.
+    fn set_identity(&mut self, id: &str) {
+        let mut statuses = self.plan.observed.backups.iter().filter_map(|backup| backup.status.as_ref());
+        let known = statuses
+            .find(|status| status.identity.as_ref().is_some_and(|found| !found.id.is_empty() && found.id == id));
+        let identity = known.and_then(|status| status.identity.clone()).unwrap_or_default();
+        self.status.restored = Some(BackupIdentity { id: id.to_owned(), ..identity });
         self.status.restored_at = known.and_then(|status| status.snapshot_created_at.clone());
     }
 

@@ -66,7 +66,16 @@ fn names(entries: &[&Entry<&BackupInfo>]) -> String {
 /// Chooses the backup to restore: the named one, or else the newest.
 pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference) -> Result<&'a BackupInfo, Obstacle> {
     let backup = if !wanted.backup.is_empty() {
-        find(listed(info, wanted)?, wanted, &wanted.backup)?
+        let info = listed(info, wanted)?;
+        // A target that is read as of a time lists conflicting versions of a backup under names of their own.
+        let is_version = |backup: &&BackupInfo| {
+            !wanted.id.is_empty() && backup.id == wanted.id && backup.name.starts_with(&format!("{}-", wanted.backup))
+        };
+        let versions: Vec<&BackupInfo> = info.backups.iter().filter(is_version).collect();
+        match (find(info, wanted, &wanted.backup), versions.as_slice()) {
+            (Err(_), [only]) => *only,
+            (found, _) => found?,
+        }
     } else if !wanted.volume_uid.is_empty() {
         let newest = complete(info, wanted)?.newest_of(&wanted.volume_uid).map(|entry| entry.backup);
         newest.ok_or_else(|| none_complete(wanted, &wanted.volume_uid))?

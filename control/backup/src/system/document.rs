@@ -81,10 +81,15 @@ pub fn images(observed: &Observed) -> impl Iterator<Item = &BackingImage> {
     observed.backing_images.iter().filter(|image| !is_deleted(*image) && image.stored().is_some())
 }
 
-/// The backup that a volume still waits for: that of a standby volume, or of an unfinished first restore.
+/// The backup that a volume still waits for: that of a standby volume, or of an unfinished first restore. The
+/// source of a loading volume does not count, because it lacks the writes of hosts.
 fn awaited(volume: &Volume) -> Option<&BackupReference> {
     let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
-    volume.spec.from_backup.as_ref().filter(|_| !restore.is_some_and(|restore| restore.initialized))
+    volume
+        .spec
+        .from_backup
+        .as_ref()
+        .filter(|_| !volume.is_loading() && !restore.is_some_and(|restore| restore.initialized))
 }
 
 /// The backup from which a system restore would restore the volume.
@@ -322,6 +327,10 @@ fn portable_spec(spec: &VolumeSpec) -> VolumeSpec {
     VolumeSpec {
         standby: spec.standby.map(|_| Standby::Follow),
         source: None,
+        instant_restore: false,
+        // An import would let a document read the files of a node, or connect to any address.
+        import_from: None,
+        abandon_source: String::new(),
         adoption: None,
         restore: None,
         node_id: String::new(),

@@ -16,7 +16,9 @@ use addax_api::backing_image::ImageState;
 use addax_api::backup::{BackupState, DeletionPolicy};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::restore::BackupReference;
-use addax_api::system_backup::{CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP, SystemBackupStatus, VolumeBackups};
+use addax_api::system_backup::{
+    CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP, STORED_UID, SystemBackupStatus, VolumeBackups,
+};
 use addax_api::{
     Backup, BackupBackingImage, BackupBackingImageSpec, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition,
 };
@@ -35,6 +37,7 @@ use crate::history;
 use crate::image_backups::{self, backup_of};
 use crate::injected::Bug;
 use crate::job::State;
+use crate::object_lock::{self, Locking};
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
 use crate::recurring::{is_unfinished, new_backup, unwritable};
@@ -43,8 +46,6 @@ use crate::recurring::{is_unfinished, new_backup, unwritable};
 pub const LABEL_SYSTEM_BACKUP: &str = "addax.io/system-backup";
 /// Annotation of a Backup: the UIDs of the system backups that refer to it and did not make it, separated by spaces.
 const PINNED_BY: &str = "addax.io/pinned-by";
-/// Stored label: the UID of the SystemBackup that wrote the document.
-const STORED_UID: &str = "addax.io/uid";
 /// Stored label: the number of volumes in the document.
 const STORED_VOLUMES: &str = "addax.io/volumes";
 /// Number of volumes that one system backup backs up concurrently.
@@ -233,8 +234,11 @@ pub fn plan_backup(plan: &mut Plan, backup: &str) {
     if is_deleted(old) {
         return delete(plan, old);
     }
-    if plan.hold(old, true) || !old.spec.stored_name.is_empty() || !is_unfinished(state(old)) {
+    if plan.hold(old, true) || !old.spec.stored_name.is_empty() {
         return;
+    }
+    if !is_unfinished(state(old)) {
+        return object_lock::renew_system_backup(plan, old);
     }
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
@@ -280,6 +284,18 @@ fn advance(
     }
     let job = plan.job(id);
     if let Some(job) = job.filter(|job| job.state == State::Finished) {
+        if let Some(setting) = object_lock::setting(observed, target) {
+            let request = object_lock::Request { uid: id, target, setting, current: None };
+            match request.run(plan, || Some(lock_task(observed, system))) {
+                Locking::Done(lock) => status.object_lock = Some(lock),
+                Locking::Pending(Some(job))
+                    if job.failed_with(&object_lock::PERMANENT) || job.failures >= FAILURES_MAX =>
+                {
+                    return (BackupState::Failed, "LockFailed", job.error.clone());
+                }
+                pending => return (BackupState::InProgress, "Locking", pending.error()),
+            }
+        }
         status.owner_id.clone_from(&job.node);
         job.update.system_backups.iter().for_each(|stored| describe(status, stored));
         return match gaps(observed, system, incomplete) {
@@ -310,6 +326,26 @@ fn advance(
         }
     }
     (BackupState::InProgress, "Uploading", job.map(|job| job.error.clone()).unwrap_or_default())
+}
+
+/// Describes what a restore of a system backup needs: its document, the backups that it has made or pinned, and the
+/// stored backing images that the cluster had.
+pub fn lock_task(observed: &Observed, system: &SystemBackup) -> pb::LockTask {
+    let target = &system.spec.backup_target;
+    let is_needed = |backup: &&Backup| {
+        let is_referenced =
+            is_pinned(backup, system) || name(*backup) == volume_backup_name(system, &backup.spec.volume);
+        is_referenced && !backup.id().is_empty() && !is_deleted(*backup)
+    };
+    let backups = observed.backups.iter().filter(is_needed).map(|backup| object_lock::backup_to_lock(observed, backup));
+    let present = document::images(observed).filter_map(|image| backup_of(observed, target, image));
+    // An image that has left the cluster since is still in the document.
+    let stored = observed.image_backups.of(target).filter(|backup| !is_deleted(*backup));
+    let locked = stored.filter_map(|backup| backup.status.as_ref()).filter(|status| status.object_lock.is_some());
+    let mut images: Vec<pb::ImageToLock> = locked.chain(present).map(object_lock::image_to_lock).collect();
+    images.sort_by(|a, b| (&a.name, &a.checksum).cmp(&(&b.name, &b.checksum)));
+    images.dedup_by(|a, b| (&a.name, &a.checksum) == (&b.name, &b.checksum));
+    pb::LockTask { lock: None, backups: backups.collect(), images, system_backup: system.name_any() }
 }
 
 /// Whether the system backup has to back up the volume. A volume that is created meanwhile is not waited for.

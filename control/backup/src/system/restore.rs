@@ -90,7 +90,9 @@ fn follow_volumes(plan: &mut Plan, restore: &SystemRestore, status: &mut SystemR
     let mut error = String::new();
     for volume in plan.observed.volumes.iter().filter(is_ours).filter(|volume| !volume.is_being_erased()) {
         match volume.status.as_ref().and_then(|status| status.restore.as_ref()) {
-            Some(state) if state.initialized || !state.restored_backup.is_empty() => restored += 1,
+            Some(state) if state.initialized || !state.restored_backup.is_empty() || volume.is_loading() => {
+                restored += 1
+            }
             state => {
                 let has_failed = state.is_some_and(|state| state.phase == RestorePhase::Failed);
                 if has_failed { &mut failed } else { &mut waiting }.push(name(volume));

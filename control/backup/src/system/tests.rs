@@ -231,7 +231,8 @@ fn only_the_policy_delete_holds_a_system_backup_for_the_store() {
 fn a_system_restore_ends_with_its_volumes() {
     let mut observed = cluster(&["a", "unrelated"]);
     let key = Key::SystemRestore("r".to_owned());
-    let mut request = SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned() });
+    let mut request =
+        SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned(), instant_restore: false });
     request.status =
         Some(SystemRestoreStatus { state: SystemRestoreState::Restoring, volumes: 1, ..Default::default() });
     observed.system_restores.insert(request);
@@ -270,7 +271,8 @@ fn a_suspended_target_is_not_listed_and_a_restore_reports_that_it_waits_for_it()
     volume.labels_mut().insert(LABEL_SYSTEM_BACKUP.to_owned(), "s".to_owned());
     volume.spec.from_backup = Some(backup("b", 0, BackupState::Completed).location());
     observed.volumes.insert(volume);
-    let mut request = SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned() });
+    let mut request =
+        SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned(), instant_restore: false });
     request.status =
         Some(SystemRestoreStatus { state: SystemRestoreState::Restoring, volumes: 1, ..Default::default() });
     observed.system_restores.insert(request);

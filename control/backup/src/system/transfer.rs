@@ -181,6 +181,7 @@ async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<O
     for volume in &mut document.volumes {
         let from = volume.spec.from_backup.as_ref().filter(|from| from.backup_target == document.backup_target);
         let Some(from) = from else { continue };
+        volume.spec.instant_restore = object.spec.instant_restore && volume.spec.standby.is_none();
         let stored = listed.get(&from.volume);
         if let Some(error) = stored.map(|stored| &stored.error).filter(|error| !error.is_empty()) {
             creator.notes.push(format!("Volume {}: its backups cannot be listed: {error}", name(volume)));

@@ -13,8 +13,8 @@
 //! *Invariants.* A record follows only the volume with its UUID, never a later volume of the same name. Only
 //! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached. A host that an
 //! engine has denied after a power loss (rule 1) asks for access again only when its old device is gone. A device
-//! is removed when the volume's contents were replaced. The VolumeAttachment lists the contents of each device, so that no
-//! engine admits the host before that, because the kernel reconnects by itself.
+//! is removed when the volume's contents were replaced, or another host has had the volume. The VolumeAttachment lists the
+//! contents of each device, so that no engine admits the host before that, because the kernel reconnects by itself.
 //!
 //! A Secret with a pre-shared key is never used without TLS.
 //!
@@ -258,7 +258,12 @@ async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -
             keys.insert(entry, String::from_utf8(key.0)?);
         }
     }
-    Ok(Some(Record { kubeconfig: kubeconfig.to_owned(), endpoint, keys, contents: Some(ContentsVersion::of(volume)) }))
+    Ok(Some(Record {
+        kubeconfig: kubeconfig.to_owned(),
+        endpoint,
+        keys,
+        contents: Some(ContentsVersion::with_handover(volume)),
+    }))
 }
 
 /// Returns a ready node, preferably one that other nodes reach and that has a replica of the volume.
@@ -290,12 +295,13 @@ async fn declare_device(client: &Client, name: &str, nqn: &str, contents: Option
     ignore_not_found(api::<VolumeAttachment>(client).patch(name, &PatchParams::default(), &patch).await).map(drop)
 }
 
-/// Removes the device if the volume's contents were replaced since it was connected, and then lets engines admit this
-/// host again. The record of a volume that was deleted and recreated is deleted as well.
+/// Removes the device if the volume's contents were replaced or another host has had the volume since it was connected, and
+/// then lets engines admit this host again. The record of a volume that was deleted and recreated is deleted as well.
 async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) -> Result<()> {
     let name = volume.name_any();
     let nqn = state.nqn()?;
-    let current = ContentsVersion::of(volume);
+    let current = ContentsVersion::with_handover(volume);
+    let outdated_by = volume.facts().map_or(0, |facts| facts.caches.outdated_by(&nqn));
     let declared = within(API_TIMEOUT, tickets::get(client, &name)).await?.spec.devices.remove(&nqn);
     let is_declared_stale = declared.as_ref().is_some_and(|device| current.replaces(device));
     let contents = current.clone();
@@ -303,14 +309,18 @@ async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) ->
         // `addax connect` replaces a damaged record.
         let record = state.load(volume).ok().flatten();
         let is_stale = match record.as_ref().and_then(|record| record.contents.as_ref()) {
-            Some(device) => contents.replaces(device),
-            None => is_declared_stale,
+            Some(device) => contents.replaces(device) || outdated_by > device.handover.unwrap_or(0),
+            None => is_declared_stale || outdated_by > 0,
         };
         let is_recreated = record.as_ref().is_some_and(|record| record.endpoint.uuid != contents.uuid);
         if !is_stale && !is_recreated {
             return Ok(record.and_then(|record| record.contents));
         }
-        State::remove_device(volume, &host, "the volume was reverted, restored, forced open or recreated")?;
+        State::remove_device(
+            volume,
+            &host,
+            "the volume was reverted, restored, forced open, recreated or given to another host",
+        )?;
         match record {
             Some(_) if is_recreated => fs::remove_file(state.record_file(volume))?,
             Some(record) => state.save(volume, &Record { contents: Some(contents), ..record })?,
@@ -318,7 +328,8 @@ async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) ->
         }
         Ok(state.load(volume).ok().flatten().and_then(|record| record.contents))
     });
-    let device = remove.await?;
+    // The record of an earlier version has no handover.
+    let device = remove.await?.map(|device| ContentsVersion { handover: device.handover.or(Some(0)), ..device });
     if device != declared && (device.is_some() || is_declared_stale) {
         within(API_TIMEOUT, declare_device(client, &name, &nqn, device.as_ref())).await?;
     }
@@ -480,12 +491,22 @@ pub(super) async fn establish(
     let deadline = Instant::now() + limit;
     let is_unsupported = |error: &std::io::Error| error.kind() == std::io::ErrorKind::Unsupported;
     loop {
+        // The status may only now show that another host has had the volume.
+        let volume = within(limit, existing::<Volume>(client, name)).await?;
+        if volume.has_outdated_device(&nqn, None) {
+            remove_stale_device(client, state, &volume).await?;
+        }
+        let is_tracked = volume.facts().is_some_and(|facts| facts.caches.devices.contains_key(&nqn));
         match state.converge(name, None).await {
-            Ok(Some(device)) => return Ok(device),
+            // Until the replicas know of the device, they would not keep it out after a takeover.
+            Ok(Some(device)) if is_tracked => return Ok(device),
             Err(error) if error.downcast_ref().is_some_and(is_unsupported) => {
                 return Err(error.context(format!("volume {name} has no device")));
             }
             _ if Instant::now() < deadline => sleep(POLL_INTERVAL / 4).await,
+            Ok(Some(_)) => {
+                bail!("the replicas of volume {name} have not recorded this host's device; see `addax status`")
+            }
             result => bail!(
                 "volume {name} has no device: {:#}",
                 result.err().unwrap_or(anyhow::anyhow!("see the kernel log"))

@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use addax_api::access::Transport;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
-use addax_api::restore::Standby;
+use addax_api::restore::{ImportSource, Standby};
 use addax_api::volume::{CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource, VolumeState};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
-use addax_plan::model::predicates::attachment_obstacle;
+use addax_plan::model::predicates::{attachment_obstacle, source_obstacle};
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
+use super::backup::loading;
 use super::backup::restore::{self, RestoreArgs, Source};
 use super::backup::wait::{STALL_SECONDS, WaitArgs};
 use super::instructions::{self, Host, KeyStore};
@@ -51,22 +52,24 @@ pub enum VolumeCommand {
     /// A volume created from a snapshot is available immediately and shares unchanged data with the snapshot. Replicas
     /// that cannot be cloned on the snapshot's disks are rebuilt when the volume is attached.
     ///
-    /// A volume created from a backup can be attached when the restore is complete. The backup of an encrypted Longhorn
-    /// volume is restored as it is, so the new volume holds a LUKS image.
+    /// A volume created from a backup can be attached when the restore is complete, or with --instant at once. The
+    /// backup of an encrypted Longhorn volume is restored as it is, so the new volume holds a LUKS image.
     #[command(after_help = "Example: addax volume create data --size 10GiB --replicas 3\n         \
                             addax volume create copy --from-snapshot before-upgrade\n         \
                             addax volume create apart --from-snapshot before-upgrade --full --timeout 3600\n         \
-                            addax volume create restored --from-backup nightly-1")]
+                            addax volume create restored --from-backup nightly-1 --instant\n         \
+                            addax volume create moved --import nbd://192.0.2.7/disk\n         \
+                            addax volume create moved --import file:///dev/vg0/data --import-node node-1")]
     Create {
         /// Name of the volume: up to 52 lower-case letters, digits and '-'.
         name: String,
-        /// Size of the volume, such as 10GiB: a multiple of 1 MiB, up to 64 TiB. With --from-snapshot or --from-backup,
-        /// the size of the source is the default and the minimum.
+        /// Size of the volume, such as 10GiB: a multiple of 1 MiB, up to 64 TiB. With --from-snapshot, --from-backup or
+        /// --import, the size of the source is the default and the minimum.
         #[arg(
             long,
             value_parser = parse_volume_size,
             allow_hyphen_values = true,
-            required_unless_present_any = ["from_snapshot", "from_backup", "backing_image"]
+            required_unless_present_any = ["from_snapshot", "from_backup", "backing_image", "import"]
         )]
         size: Option<i64>,
         /// Start with the contents of this backing image, whose size is the default and the minimum. The sector size
@@ -88,6 +91,16 @@ pub enum VolumeCommand {
         /// Create a standby volume, which applies each new backup of the same volume until `addax volume activate`.
         #[arg(long, requires = "from_backup")]
         standby: bool,
+        /// Return as soon as the volume can be attached, and copy the backup in while hosts use the volume.
+        #[arg(long, requires = "from_backup", conflicts_with = "standby")]
+        instant: bool,
+        /// Copy a raw disk in while hosts use the volume: nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH,
+        /// or file:///PATH for a file or a block device. Nothing may write to the source until the load ends.
+        #[arg(long, value_name = "URL", conflicts_with_all = ["from_snapshot", "from_backup", "backing_image"])]
+        import: Option<String>,
+        /// The node that has the file or the socket of --import. Only this node can serve the volume until the load ends.
+        #[arg(long, value_name = "NODE", requires = "import")]
+        import_node: Option<String>,
         /// Number of replicas, 1 to 20. Defaults to that of the snapshot's volume, or else to the setting default-replica-count.
         #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
@@ -99,8 +112,8 @@ pub enum VolumeCommand {
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long, help_heading = "Data protection")]
         write_through: bool,
-        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot, backup or backing image, or else to 4096.
-        /// Cannot be changed later.
+        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot, backup or backing image, to 512 with
+        /// --import, or else to 4096. Cannot be changed later.
         #[arg(long, value_name = "BYTES", value_parser = parse_sector_size)]
         sector_size: Option<u32>,
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
@@ -117,6 +130,20 @@ pub enum VolumeCommand {
     #[command(after_help = "Example: addax volume restore data --from-backup nightly-1 --yes\n         \
                             addax volume restore data --cancel")]
     Restore(RestoreArgs),
+    /// Give up the source of a volume that is still loading. The data that has not been copied is lost.
+    ///
+    /// Use this only if the backup or the imported disk cannot be repaired. The missing ranges then read as zeroes, and
+    /// everything that hosts have written is kept. The command lists what is lost, and asks first.
+    #[command(after_help = "Example: addax volume abandon-source data")]
+    AbandonSource {
+        /// Name of the volume.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Choose the volume that a standby volume follows, when several volumes have had the same name.
     ///
     /// The standby volume applies the newest backup of the volume that made the given backup. It ignores the other
@@ -443,6 +470,9 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             full,
             from_backup,
             standby,
+            instant,
+            import,
+            import_node,
             replicas,
             min_in_sync,
             choices,
@@ -453,6 +483,10 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
         } => {
             name::validate_volume_name(&name)?;
             let from_snapshot = clone::source(client, from_snapshot).await?;
+            let import_from: Option<Box<ImportSource>> = match import {
+                Some(url) => Some(Box::new(loading::import_source(client, url, import_node).await?)),
+                None => None,
+            };
             if let (Some(image), None) = (&backing_image, &from_backup) {
                 let (bytes, inherited) = super::backing_image::geometry(cx, image, size, sector_size).await?;
                 size = Some(bytes);
@@ -468,11 +502,18 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
                     backing_image.get_or_insert_with(|| backup.backing_image.clone());
                     (backup.size(size)?, Some(backup.from))
                 }
+                // The backup controller raises the size to that of the source.
+                None if import_from.is_some() => (size.unwrap_or(addax_api::MIB), None),
                 None => (clone::size(client, from_snapshot.as_deref(), size).await?, None),
             };
             let original = clone::original(client, from_snapshot.as_deref()).await?;
-            let sector_size = clone::sector_size(original.as_ref(), sector_size)?;
-            let is_restored = from_backup.is_some();
+            let sector_size = match import_from {
+                // Without a sector size, the replicas are created only when the size of the source is known.
+                Some(_) => sector_size.unwrap_or_default(),
+                None => clone::sector_size(original.as_ref(), sector_size)?,
+            };
+            let is_imported = import_from.is_some();
+            let is_restored = is_imported || from_backup.is_some();
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
             let replicas = match replicas.or(original.map(|original| original.spec.number_of_replicas)) {
                 Some(replicas) => replicas,
@@ -482,6 +523,8 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
                 source,
                 backing_image: backing_image.unwrap_or_default(),
                 from_backup,
+                instant_restore: instant,
+                import_from,
                 standby: standby.then_some(Standby::Follow),
                 number_of_replicas: replicas,
                 min_in_sync,
@@ -501,19 +544,23 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let restores_image = is_restored && !spec.backing_image.is_empty();
             create(client, &name, spec).await?;
             adopt::warn_of_orphans(client, &name).await;
-            if !no_wait && !restores_image {
+            if !no_wait && !restores_image && !is_imported {
                 let bar = cx.progress(format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Duration::from_secs(timeout.unwrap_or(60))).await?;
                 wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
             }
             if !no_wait && is_restored {
-                let limit = Duration::from_secs(timeout.unwrap_or(STALL_SECONDS));
+                let limit = Duration::from_secs(timeout.unwrap_or(if is_imported { 60 } else { STALL_SECONDS }));
                 restore::wait_restored(cx, &name, limit).await?;
             }
             print_one(cx, &name).await
         }
         VolumeCommand::Restore(args) => restore::run(cx, args).await,
+        VolumeCommand::AbandonSource { name, yes, wait } => {
+            loading::abandon(cx, &name, yes, &wait).await?;
+            print_one(cx, &name).await
+        }
         VolumeCommand::Follow { name, backup, wait } => restore::choose_source(cx, &name, &backup, &wait).await,
         VolumeCommand::Activate { name, force, wait } => restore::activate(cx, &name, force, &wait).await,
         VolumeCommand::Clone { source, name, replicas, full, timeout } => {
@@ -693,7 +740,8 @@ pub(super) async fn is_held(client: &Client, volume: &str, by: fn(TicketType) ->
 
 /// Fails unless the node can serve the volume. Otherwise a move would close an engine that cannot be replaced.
 async fn require_node(client: &Client, node: &str, volume: &Volume) -> Result<()> {
-    match existing::<addax_api::Node>(client, node).await?.frontend_obstacle(volume.spec.frontend) {
+    let unsupported = existing::<addax_api::Node>(client, node).await?.frontend_obstacle(volume.spec.frontend);
+    match unsupported.or_else(|| source_obstacle(volume, node)) {
         Some(why) => bail!("cannot attach volume {}: {why}", volume.name_any()),
         None => Ok(()),
     }
@@ -789,7 +837,7 @@ fn row(volume: &Volume) -> Vec<String> {
     };
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     let state = if status.maintenance { "maintenance" } else { status.state.as_str() };
-    let state = restore::state(volume).unwrap_or_else(|| state.to_owned());
+    let state = restore::state(volume).or_else(|| loading::state(volume)).unwrap_or_else(|| state.to_owned());
     vec![
         volume.name_any(),
         if volume.is_deletion_pending() { format!("{state},deletion-pending") } else { state },

@@ -115,7 +115,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
             ..ReplicaLabel::default()
         }),
         checked: replica.checked.map(rollback),
-        facts: VolumeFacts::parse(&replica.facts).map(Box::new),
+        facts: VolumeFacts::parse(&replica.facts).map(|facts| Box::new(facts.summary())),
         data_plane_incarnation: replica.data_plane_incarnation,
         changed_at: now,
     };
@@ -195,7 +195,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         trim: engine.trim.map(trim),
         changed_at: now,
     };
-    AgentChange::Engine(engine.volume, Some(seen))
+    AgentChange::Engine(engine.volume, Some(Box::new(seen)))
 }
 
 fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
@@ -209,7 +209,7 @@ fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
 }
 
 fn access(
-    pb::AccessPolicy { secrets, limits, socket_owner }: pb::AccessPolicy,
+    pb::AccessPolicy { secrets, limits, socket_owner, handovers }: pb::AccessPolicy,
     problem: String,
     path: String,
 ) -> AgentAccess {
@@ -226,7 +226,7 @@ fn access(
         Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
     let (host_secrets, versions) =
         secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
-    let access_policy = AccessPolicy { host_secrets, qos, socket_owner };
+    let access_policy = AccessPolicy { host_secrets, qos, socket_owner, handovers: handovers.into_iter().collect() };
     AgentAccess { access_policy, versions, problem, path, ..AgentAccess::default() }
 }
 

@@ -118,7 +118,7 @@ pub(crate) enum AgentChange {
     /// The current state of a replica; `None` if it was deleted.
     Replica(String, Option<AgentReplica>),
     /// The current state of an engine, by volume name; `None` if it was deleted.
-    Engine(String, Option<AgentEngine>),
+    Engine(String, Option<Box<AgentEngine>>),
     /// The current state of a disk; `None` if it was removed.
     Disk(String, Option<AgentDisk>),
     /// The probes of other nodes.
@@ -158,7 +158,9 @@ impl AgentChange {
     pub(crate) fn apply(self, view: &mut AgentView) -> bool {
         match self {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
-            Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
+            Self::Engine(volume, engine) => {
+                put(&mut view.engines, volume, engine.map(|engine| *engine), keep_engine_time)
+            }
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
             Self::Reach(reach) => view.reach.replace(reach) != view.reach,
             Self::Path(volume, path) => put(&mut view.paths, volume, path, |_, _| {}),

@@ -120,7 +120,7 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
             samples.add("volume_last_backup_timestamp_seconds", &own, at.0.as_second() as f64);
         }
     }
-    if let Some(restore) = status.restore.as_ref().filter(|_| volume.is_restoring()) {
+    if let Some(restore) = status.restore.as_ref().filter(|_| volume.is_restoring() || volume.is_loading()) {
         samples.add("volume_restore_failing", &own, flag(!restore.error.is_empty()));
         if let Some(at) = restore.restored_at.as_ref().filter(|_| volume.spec.standby.is_some() && !restore.initialized)
         {

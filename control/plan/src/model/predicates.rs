@@ -31,12 +31,34 @@ pub fn predates_restore(volume: &Volume, generation: u32) -> bool {
     volume.status.as_ref().is_some_and(|status| status.config.is_some() && status.recovery_generation < generation)
 }
 
-/// Whether the ticket may attach the volume. Hosts wait for a restore, and a restore does not delay a deletion.
+/// Whether the ticket may attach the volume. Hosts wait for a restore, and for the import of another node's file.
+/// A restore does not delay a deletion.
 pub(crate) fn is_eligible(volume: &Volume, ticket: &Ticket) -> bool {
     match ticket.type_ {
         TicketType::Restore => !volume.is_being_erased(),
-        type_ => !(type_.is_for_hosts() && volume.is_restoring()),
+        type_ if type_.is_for_hosts() => !volume.is_restoring() && source_obstacle(volume, &ticket.node_id).is_none(),
+        _ => true,
     }
+}
+
+/// Why the volume cannot be served by this node while it imports its source; `None` if it can.
+pub fn source_obstacle(volume: &Volume, node: &str) -> Option<String> {
+    let source = volume.source_node().filter(|source| *source != node)?;
+    Some(format!(
+        "the volume imports a file or a socket of node {source}, so only that node can serve it until the load ends; \
+         `addax volume show {}` shows the progress",
+        volume.name_any()
+    ))
+}
+
+/// Why the contents of the volume cannot be captured or replaced yet; `None` unless it is loading.
+pub fn loading_obstacle(volume: &Volume) -> Option<String> {
+    volume.is_loading().then(|| {
+        format!(
+            "waiting until the volume has copied all data from its source; `addax volume show {}` shows the progress",
+            volume.name_any()
+        )
+    })
 }
 
 /// Why a restore prevents the use of the volume, and what to do; `None` if it does not.
@@ -50,10 +72,16 @@ pub fn restore_obstacle(volume: &Volume) -> Option<String> {
     let error = error.unwrap_or_default();
     let is_standby = volume.is_standby() && volume.spec.standby == Some(Standby::Follow);
     Some(match status.map(|status| status.phase) {
+        Some(RestorePhase::Failed) if volume.spec.import_from.is_some() => {
+            format!("the import of the volume failed{error}; delete the volume, and import the source again")
+        }
         Some(RestorePhase::Failed) => {
             format!("the restore of the volume failed{error}; delete the volume, and restore another backup")
         }
         _ if is_standby => format!("the volume is a standby volume; to use it, run `addax volume activate {name}`"),
+        _ if volume.spec.import_from.is_some() && !status.is_some_and(|status| status.initialized) => {
+            format!("the import of the volume has not begun{error}; `addax volume show {name}` shows the progress")
+        }
         _ => {
             format!("the volume is being restored from a backup{error}; `addax volume show {name}` shows the progress")
         }

@@ -79,6 +79,8 @@ pub fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
             there
                 && !volume.is_being_erased()
                 && !volume.is_restoring()
+                // The volume joins the run when it has loaded its source, so that it does not delay the others.
+                && !volume.is_loading()
                 && is_for(job, volume)
                 && can_record(job, volume)
         }

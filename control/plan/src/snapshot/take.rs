@@ -12,7 +12,7 @@ use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::hash::uuid;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
-use crate::model::predicates::{attachment_obstacle, restore_obstacle};
+use crate::model::predicates::{attachment_obstacle, loading_obstacle, restore_obstacle};
 use crate::scheduler::Scheduler;
 use crate::{attachment, health};
 
@@ -42,7 +42,8 @@ fn has_no_space(snapshot: &Snapshot) -> bool {
 
 /// Why the snapshot must wait for a restore. It would otherwise capture a mixture of old and new data.
 fn awaited_restore(snapshot: &Snapshot, volume: &Volume) -> Option<String> {
-    restore_obstacle(volume).filter(|_| !snapshot.labels().contains_key(LABEL_RESTORE_POINT))
+    let restoring = restore_obstacle(volume).filter(|_| !snapshot.labels().contains_key(LABEL_RESTORE_POINT));
+    restoring.or_else(|| loading_obstacle(volume))
 }
 
 /// Why a snapshot is not taken now.

@@ -70,12 +70,13 @@ fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) ->
 /// Whether a maintenance engine must be replaced by an engine that serves hosts, or the reverse because a restore needs
 /// the volume. A revert is completed first.
 fn must_be_replaced(pass: &Pass<'_>, engine: &Engine) -> bool {
+    let types = || hosts::tickets(pass, &engine.spec.node_id).map(|ticket| ticket.type_);
+    let has_hosts = types().any(TicketType::is_for_hosts);
     if !engine.spec.maintenance {
-        return hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_ == TicketType::Restore)
-            && pass.old.is_restoring();
+        let denies_hosts = pass.old.is_restoring() || (pass.old.is_loading() && !has_hosts);
+        return denies_hosts && types().any(|type_| type_ == TicketType::Restore);
     }
-    let has_hosts = || hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_.is_for_hosts());
-    has_hosts() && !revert::is_under_way(pass)
+    has_hosts && !revert::is_under_way(pass)
 }
 
 /// Whether the last engine could not open the volume for a reason that the replicas' health does not show.
@@ -189,6 +190,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     let is_for_hosts = types.is_empty() || types.iter().any(|type_| type_.is_for_hosts());
     let is_restoring = pass.old.is_restoring();
     let maintenance = !is_for_hosts || is_restoring;
+    let is_idle = maintenance && !is_restoring && !pass.old.is_loading();
     // A maintenance engine gets no frontend, because it may run on a node that does not support the volume's frontend.
     let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
     let unsupported = pass.observed.nodes.get(node).and_then(|node| node.frontend_obstacle(frontend));
@@ -200,7 +202,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     status.maintenance = maintenance;
     status.in_use |= !maintenance;
     // A restore changes the data, as hosts do.
-    status.idle_after_epoch = (maintenance && !is_restoring).then(|| status.idle_after_epoch.unwrap_or(config.epoch));
+    status.idle_after_epoch = is_idle.then(|| status.idle_after_epoch.unwrap_or(config.epoch));
     status.state = VolumeState::Attaching;
     status.current_node_id = String::new();
     status.endpoint = None;
@@ -294,7 +296,7 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let endpoint = hosts::endpoint(engine).filter(|_| !engine.spec.maintenance);
     let was_attached = pass.state() == VolumeState::Attached;
     let hosts_wait = !was_attached && !engine.spec.maintenance && hosts::wait(pass, engine);
-    let is_idle = engine.spec.maintenance && !pass.old.is_restoring();
+    let is_idle = engine.spec.maintenance && !pass.old.is_restoring() && !pass.old.is_loading();
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();

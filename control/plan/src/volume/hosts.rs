@@ -34,6 +34,12 @@ fn has_stale_device(pass: &Pass<'_>, host: &str) -> bool {
     attachment.is_some_and(|found| found.spec.has_stale_device(host, &ContentsVersion::of(&pass.new)))
 }
 
+/// Whether the engine refuses the host, because it may still have a block device from before another host had the volume.
+fn has_outdated_device(pass: &Pass<'_>, host: &str) -> bool {
+    let device = pass.observed.attachments.get(pass.name).and_then(|found| found.spec.devices.get(host));
+    pass.new.has_outdated_device(host, device.and_then(|device| device.handover))
+}
+
 /// The allowed hosts and the access policy for a new engine on that node.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
@@ -51,6 +57,10 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
         let is_used = tickets.any(|ticket| ticket.type_.is_for_hosts());
         return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), access_policy);
     }
+    // The engine also needs the declaration of a host that was replaced before the engine saw it.
+    let devices = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| &found.spec.devices);
+    let devices = devices.filter(|(_, device)| device.uuid == pass.new.uuid());
+    access_policy.handovers = devices.filter_map(|(host, device)| Some((host.clone(), device.handover?))).collect();
     let mut hosts = spec.allowed_hosts.clone();
     for asked in tickets.map(|ticket| &ticket.parameters) {
         hosts.extend(asked.allowed_hosts.iter().cloned());
@@ -107,7 +117,8 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
     let denied = engine.and_then(|status| patch::some(status.denied_hosts.iter().cloned()));
     let problem = engine.map(|status| status.access_error.as_str()).filter(|problem| !problem.is_empty());
     let requested = tickets(pass, &pass.old.spec.node_id).flat_map(|ticket| &ticket.parameters.allowed_hosts);
-    let stale = patch::some(requested.filter(|host| has_stale_device(pass, host)).cloned());
+    let stale =
+        patch::some(requested.filter(|host| has_stale_device(pass, host) || has_outdated_device(pass, host)).cloned());
     if let Some(problem) = problem {
         pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem);
     } else if let Some(hosts) = denied {
@@ -120,9 +131,9 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
         pass.set_condition(CONDITION_ACCESSIBLE, false, "HostDenied", &message);
     } else if let Some(hosts) = stale {
         let message = format!(
-            "host {hosts} is not admitted, because it may still have a device from before the volume was reverted, restored \
-             or forced open; run `addax connect {}` on the host, which replaces that device; the CSI node plugin \
-             does this when a pod starts",
+            "host {hosts} is not admitted, because it may still have a device from before the volume was reverted, restored, \
+             forced open or given to another host; run `addax connect {}` or `addax mount` on the host, which replaces that \
+             device; the CSI node plugin does this when a pod starts",
             pass.name
         );
         pass.set_condition(CONDITION_ACCESSIBLE, false, "StaleDevice", &message);

@@ -1,7 +1,8 @@
 //! Sets `spec.sectorSize` of a volume that omits it (ADR 46).
 //!
 //! *Invariant.* The field is set before the first membership record is written, so every engine of the volume uses the
-//! same size. The backup controller sets it for a volume that is restored, because only that controller lists backups.
+//! same size. The backup controller sets it for a volume that is restored or imported, because only that controller reads
+//! those sources.
 //!
 //! *Failures.* The `Initialized` condition says which source the volume is waiting for.
 
@@ -28,6 +29,8 @@ pub(super) fn inherit(pass: &mut Pass<'_>) -> bool {
         Ok(recorded)
     } else if spec.from_backup.is_some() {
         return wait(pass, "backup");
+    } else if spec.import_from.is_some() {
+        return wait(pass, "source");
     } else if spec.source.is_some() {
         source::sector_size(pass.observed, spec)
     } else if !spec.backing_image.is_empty() {

@@ -530,6 +530,26 @@ fn a_host_is_not_allowed_while_its_device_belongs_to_replaced_contents() {
 }
 
 #[test]
+fn rule_30_the_engine_receives_the_declared_handovers_and_an_outdated_device_is_reported() {
+    for handover in [4, 5] {
+        let mut seen = attached().with(attachment("v").ticket("cli", TicketType::Api, "n1"));
+        let mut object = seen.volumes.get("v").unwrap().clone();
+        let caches = &mut object.status.get_or_insert_default().facts.get_or_insert_default().caches;
+        caches.devices.insert("nqn.h".to_owned(), 5);
+        let mut device = addax_api::contents::ContentsVersion::of(&object);
+        device.handover = Some(handover);
+        seen.volumes.put(object.into());
+        let mut object = seen.attachments.get("v").unwrap().clone();
+        object.spec.tickets.get_mut("cli").unwrap().parameters.allowed_hosts = vec!["nqn.h".to_owned()];
+        object.spec.devices.insert("nqn.h".to_owned(), device);
+        seen.attachments.put(object.into());
+        let (_, after) = step(seen, 0);
+        assert_eq!(after.engines.get("v-e").unwrap().spec.access_policy.handovers["nqn.h"], handover);
+        assert_eq!(message(&after, "Accessible").contains("addax connect v"), handover < 5);
+    }
+}
+
+#[test]
 fn rule_29_a_volume_that_is_recreated_from_its_manifest_keeps_the_uuid_of_its_replicas() {
     let uuid_with = |stored: [&str; 3]| {
         let mut seen = detached();

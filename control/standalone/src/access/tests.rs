@@ -157,6 +157,10 @@ no   no   no    PATCH nodes/node-3 {spec: {disks: {disk-1: {create: true}}}}
 no   no   no    PATCH nodes/node-3 {spec: {disks: {disk-1: {erase: fingerprint}}}}
 no   no   no    POST nodes {metadata: {name: node-9}, spec: {}}
 no   no   no    APPLY nodes/node-9 {spec: {allowScheduling: false}}
+# A node cannot read the files of another node.
+no   yes  no    POST volumes {metadata: {name: new}, spec: {size: 1048576, importFrom: {url: "file:///disk", nodeID: node-2}}}
+no   no   no    POST volumes {metadata: {name: new}, spec: {size: 1048576, importFrom: {url: "file:///disk", nodeID: node-3}}}
+no   no   no    APPLY volumes/new {spec: {size: 1048576, importFrom: {url: "file:///disk", nodeID: node-3}}}
 # A node cannot choose a binary to run, a URL to download or backups to delete.
 no   yes  no    PATCH recurringjobs/daily {metadata: {labels: {a: b}}}
 no   yes  no    PATCH recurringjobs/daily/status {status: {ownerID: node-2}}

@@ -40,6 +40,7 @@ const TONES = {
     "detaching",
     "deleting",
     "restoring",
+    "loading",
     "rebuilding",
     "maintenance",
     "pending",

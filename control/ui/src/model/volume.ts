@@ -14,7 +14,8 @@ export const isStandby = ({ spec, status }: Volume) => !!spec.standby && !status
 /** Whether hosts are denied, because the volume is a standby volume or a restore has not completed. */
 export function isRestoring({ spec, status }: Volume) {
   const restore = status?.restore;
-  return !!((spec.fromBackup && !restore?.initialized) || restore?.incomplete || restore?.phase === "restoring");
+  const awaitsData = (spec.fromBackup || spec.importFrom) && !restore?.initialized && restore?.phase !== "loading";
+  return !!(awaitsData || restore?.incomplete || restore?.phase === "restoring");
 }
 
 /** Whether the volume's deletion proceeds. A volume that was deleted while in use keeps working until that is confirmed. */
@@ -30,6 +31,7 @@ export function stateOf(volume: Volume) {
         ? "standby"
         : "restoring";
   }
+  if (status?.restore?.phase === "loading") return "loading";
   return status?.maintenance ? "maintenance" : (status?.state ?? "creating");
 }
 

@@ -78,6 +78,7 @@ export function VolumeDetail({ name }: { name: string }) {
     );
 
   const state = stateOf(volume);
+  const isCopying = state === "restoring" || state === "loading";
   const snapshots = allSnapshots.items.filter(({ spec }) => spec.volume === name);
   const actions = volumeActions(volume).filter((action) => !!action);
   const waiting =
@@ -87,7 +88,7 @@ export function VolumeDetail({ name }: { name: string }) {
       title={name}
       status={
         <span role="status" aria-label="Volume status">
-          <Status value={state} percent={state === "restoring" ? volume.status?.restore?.progress : undefined} />{" "}
+          <Status value={state} percent={isCopying ? volume.status?.restore?.progress : undefined} />{" "}
           <Status value={robustnessOf(volume)} />
         </span>
       }

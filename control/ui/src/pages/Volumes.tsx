@@ -53,6 +53,7 @@ const STATES = [
   "detaching",
   "maintenance",
   "restoring",
+  "loading",
   "restore failed",
   "standby",
   "deletion pending",

@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
 use self::contents::Ends;
+pub(super) use self::download::is_local;
 use self::scratch::{SOURCE, Scratch, io_error};
 use super::read::{CHUNK_BYTES, chunks, is_zero};
 use super::{Shared, local_error, store_error};
@@ -143,7 +144,14 @@ impl Shared {
             self.write_image(&raw, &image.staging_volume(), transfer).await?;
         }
         let recorded = match image.spec.source.backup.as_ref().zip(store).filter(|_| !task.write) {
-            Some((backup, store)) => store.backing_image(&backup.name).await.map_err(store_error)?.info().sector_size,
+            Some((backup, store)) => {
+                store
+                    .identified_backing_image(&backup.name, &image.spec.checksum)
+                    .await
+                    .map_err(store_error)?
+                    .info()
+                    .sector_size
+            }
             None => 0,
         };
         let sector_size = valid_sector_size(recorded).or(ends.sector_size()).unwrap_or(0);
@@ -189,7 +197,7 @@ async fn prepare(
     let spec = &image.spec;
     let mut is_raw = false;
     if let Some((backup, store)) = spec.source.backup.as_ref().zip(store) {
-        let file = store.backing_image(&backup.name).await.map_err(store_error)?;
+        let file = store.identified_backing_image(&backup.name, &spec.checksum).await.map_err(store_error)?;
         let _ = fs::remove_file(scratch.partial()).await;
         let sink = FileSink::open(&scratch.partial(), file.info().size).map_err(io_error)?;
         tokio::select! {
@@ -200,7 +208,7 @@ async fn prepare(
         // The contents of a disk may themselves begin like a qcow2 file.
         is_raw = file.info().raw;
     } else if !scratch.source().exists() {
-        let is_denied: fn(IpAddr) -> bool = if spec.allow_local_addresses { |_| false } else { download::is_local };
+        let is_denied: fn(IpAddr) -> bool = if spec.allow_local_addresses { |_| false } else { is_local };
         download::fetch(&spec.source.url, is_denied, scratch, &transfer.progress).await?;
     }
     let checksum = verify(scratch, &spec.checksum).await?;

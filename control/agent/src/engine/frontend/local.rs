@@ -3,7 +3,8 @@
 //!
 //! *Invariants.* A ublk device and a vhost-user socket outlive the mirror and its process, and their clients wait until
 //! the volume is reopened. They are therefore removed only when the volume is closed permanently, never before a
-//! reopen. An NBD export is removed with its mirror, and its clients reconnect.
+//! reopen. An NBD export is removed with its mirror, and its clients reconnect. A socket with an owner refuses the
+//! processes whose caches may be outdated ([`addax_api::caches`]).
 
 use std::path::PathBuf;
 
@@ -48,9 +49,10 @@ async fn listen(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentE
         text => Some(SocketOwner::prepare(text).await?),
     };
     let device = mirror_name(&desired.volume);
+    let min_peer_start_ms = desired.facts.caches.min_peer_start_ms();
     match desired.frontend == Frontend::Nbd {
-        true => plane.client.ensure_nbd_export(&socket, &device).await?,
-        false => plane.client.addax_vhost_attach_controller(&socket, &device).await?,
+        true => plane.client.ensure_nbd_export(&socket, &device, min_peer_start_ms).await?,
+        false => plane.client.addax_vhost_attach_controller(&socket, &device, min_peer_start_ms).await?,
     }
     if let Some(owner) = owner {
         let path = PathBuf::from(&socket);

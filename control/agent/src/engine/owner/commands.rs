@@ -74,6 +74,12 @@ impl Owner {
             Command::FinishRestore { generation, reply } => {
                 let _ = reply.send(self.finish_restore(generation).await);
             }
+            Command::ChangeLoad { change, reply } => {
+                let _ = reply.send(self.change_load(change).await);
+            }
+            Command::Fill { source_id, reply } => {
+                let _ = reply.send(self.fill(&source_id).await);
+            }
             Command::SettledReplicas { reply } => {
                 let _ = reply.send(self.settled_replicas().await);
             }
@@ -166,7 +172,21 @@ impl Owner {
         if matches!(self.phase, Phase::Open(_)) {
             desired.forget_detached(&self.desired.allowed_hosts);
         }
+        let before = &self.desired.allowed_hosts;
+        let removes_device = before
+            .iter()
+            .any(|host| desired.facts.caches.devices.contains_key(host) && !desired.allowed_hosts.contains(host));
+        let adds_none = desired.allowed_hosts.iter().all(|host| before.contains(host));
         self.keep(desired).await?;
+        if removes_device
+            && adds_none
+            && self.desired.facts_recorded
+            && let Phase::Open(open) = &self.phase
+            && open.unexported.is_none()
+        {
+            // The removal changes the facts, but must not wait for a replica. The next step repeats it and reports errors.
+            let _ = frontend::admit(&open.plane, &self.desired).await;
+        }
         self.allow_hosts().await
     }
 

@@ -11,8 +11,10 @@
 
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_api::facts::{Refusal, VolumeFacts};
 use futures::future::join_all;
+use nix::time::ClockId;
 use tokio::time::Instant;
 
 use super::{Owner, Phase, REMOVE_DEADLINE};
@@ -22,6 +24,13 @@ use crate::state::DesiredEngine;
 
 /// Time for which a replica may fail to store the facts before the volume continues without it.
 const EJECT_AFTER: Duration = Duration::from_secs(3);
+
+/// Reads the clock by which the kernel reports the start time of a process.
+fn milliseconds_since_boot() -> Result<u64, AgentError> {
+    let now = ClockId::CLOCK_BOOTTIME.now();
+    let now = now.map_err(|error| AgentError::Internal(format!("cannot read the time since the boot: {error}")))?;
+    Ok(u64::try_from(Duration::from(now).as_millis()).unwrap_or(u64::MAX))
+}
 
 impl Owner {
     /// Records the facts that must be durable before the allow-list is applied.
@@ -35,11 +44,23 @@ impl Owner {
             }
         }
         let allowed = self.desired.allowed_hosts.clone();
+        let declared = self.desired.access_policy.handovers.clone();
+        let frontend = self.desired.frontend;
+        let has_owned_socket =
+            matches!(frontend, Frontend::Nbd | Frontend::Vhost) && !self.desired.access_policy.socket_owner.is_empty();
+        let boot = self.context.machine.boot().to_owned();
+        let now_ms = milliseconds_since_boot()?;
         self.record_facts(|facts| {
             if !allowed.is_empty() {
                 facts.admit_hosts()?;
             }
+            facts.caches.allow(&allowed, &declared, facts.epoch);
             facts.attach_hosts(&allowed);
+            match allowed.iter().any(|host| facts.admits(host)) {
+                true if has_owned_socket => facts.caches.serve_socket(&boot, frontend, now_ms),
+                true => facts.caches.outdate_sockets(),
+                false => {}
+            }
             Ok(())
         })
         .await
@@ -57,7 +78,7 @@ impl Owner {
         let mut facts = self.desired.facts.clone();
         let verdict = change(&mut facts);
         if facts != self.desired.facts {
-            facts.sequence += 1;
+            facts.sequence += u64::from(facts.clone().summary() != self.desired.facts.clone().summary());
             let desired = DesiredEngine { facts, facts_recorded: false, ..self.desired.clone() };
             self.requests.put(&desired).await?;
             self.desired = desired;

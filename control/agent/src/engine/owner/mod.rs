@@ -1,8 +1,9 @@
 //! The owner task of one engine. It opens the volume, keeps it open, and closes it.
 //!
 //! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
-//! Calls are handled in `commands`, `snapshots`, `reverts`, `restores` and `expansion`, and status is reported in
-//! `status`. `facts` records on the replicas what must never be forgotten, and `cutoff` disconnects the hosts of an
+//! Calls are handled in `commands`, `snapshots`, `reverts`, `restores`, `loads` and `expansion`, and status is
+//! reported in `status`.
+//! `facts` records on the replicas what must never be forgotten, and `cutoff` disconnects the hosts of an
 //! engine that is cut off.
 //!
 //! *States.*
@@ -33,6 +34,7 @@ mod commands;
 mod cutoff;
 mod expansion;
 mod facts;
+mod loads;
 mod lookups;
 mod opening;
 mod reopening;
@@ -47,7 +49,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::facts::{Binding, PartialRestore};
+use addax_api::facts::{Binding, PartialRestore, VolumeFacts};
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::request::Verdict;
@@ -62,7 +64,10 @@ use super::build::Identity;
 use super::device::Device;
 use super::log::EngineLog;
 use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
-use super::{BegunRestore, DesiredStore, EngineContext, FailedDeletions, RevertRequest, SettledReplicas, Signals};
+use super::{
+    BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettledReplicas,
+    Signals,
+};
 use crate::backup::JobExport;
 use crate::error::AgentError;
 use crate::replica::DesiredHead;
@@ -101,6 +106,8 @@ pub(super) enum Command {
     ExportForRestore { reply: Reply<JobExport> },
     BeginRestore { binding: Binding, partial: PartialRestore, reply: Reply<(JobExport, BegunRestore)> },
     FinishRestore { generation: u64, reply: Reply<()> },
+    ChangeLoad { change: LoadChange, reply: Reply<VolumeFacts> },
+    Fill { source_id: String, reply: Reply<Option<Fill>> },
     SettledReplicas { reply: Reply<SettledReplicas> },
     Expand { size: u64, reply: Reply<u64> },
     Verify { request: pb::VerifyVolumeRequest, reply: Reply<pb::Engine> },
@@ -201,6 +208,8 @@ pub(super) struct Owner {
     stopping: bool,
     /// Whether the export of a restore may still exist.
     restore_exported: bool,
+    /// Has a receiver for each handle on the gate that a loader holds.
+    gates: watch::Sender<()>,
     context: EngineContext,
     requests: DesiredStore,
     signals: Arc<Signals>,
@@ -251,6 +260,7 @@ impl Owner {
             repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,
             restore_exported: false,
+            gates: watch::Sender::new(()),
             context,
             requests,
             signals,

@@ -90,6 +90,9 @@ impl Owner {
             Ok(false) => {}
             Err(error) => return self.retry_open_later(error.to_string()),
         }
+        if self.gates.receiver_count() > 0 {
+            return self.retry_open_later("the loader has not released the previous mirror yet".to_owned());
+        }
         if let Err(error) = frontend::check_supported(&plane, &self.desired) {
             return self.retry_open_later(error.to_string());
         }
@@ -347,7 +350,10 @@ impl Owner {
         if !matches!(&self.phase, Phase::Open(open) if !open.closing) {
             return;
         }
-        let recorded = self.settle_facts().await;
+        let recorded = match self.settle_facts().await {
+            Ok(()) => self.settle_gate().await,
+            failed => failed,
+        };
         let Phase::Open(open) = &mut self.phase else { return };
         let result = match recorded {
             Ok(()) => frontend::export(&open.plane, &self.desired, &open.identity, &self.context, &self.log).await,

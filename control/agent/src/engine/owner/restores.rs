@@ -58,7 +58,7 @@ impl Owner {
     }
 
     /// Returns the data plane of the volume if it is open and admits no hosts.
-    fn plane_without_hosts(&self) -> Result<Arc<Plane>, AgentError> {
+    pub(super) fn plane_without_hosts(&self) -> Result<Arc<Plane>, AgentError> {
         let volume = &self.desired.volume;
         if let Some(host) = self.desired.allowed_hosts.first() {
             return Err(AgentError::Forbidden(format!("volume '{volume}' still admits host {host}; detach it first")));

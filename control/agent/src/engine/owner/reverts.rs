@@ -58,6 +58,7 @@ impl Owner {
             let text = format!("hosts are allowed: {hosts}; detach the volume before reverting it");
             return Err(AgentError::Forbidden(text));
         }
+        self.desired.facts.check_loaded()?;
         let Device { client, name: mirror } = open.device.clone();
         let id = request.head.to_string();
         if let Some(binding) = &request.accepted {

@@ -51,6 +51,7 @@ impl Owner {
             return Ok(found);
         }
         self.desired.facts.check_complete()?;
+        self.desired.facts.check_loaded()?;
         let Device { client, name: mirror } = open.device.clone();
         let id = snapshot.to_string();
         let members = client.addax_mirror_snapshot_begin(&mirror, &id, HOLD).await.map_err(none)?;

@@ -95,7 +95,7 @@ impl Owner {
             access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
-            facts: open.map(|_| self.desired.facts.to_json()).unwrap_or_default(),
+            facts: open.map(|_| self.desired.facts.clone().summary().to_json()).unwrap_or_default(),
             stale_record: self.stale_record,
             unsupported: unsupported.is_some(),
             rollbacks: self

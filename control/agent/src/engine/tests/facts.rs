@@ -58,6 +58,37 @@ async fn rule_30_a_partial_restore_is_not_served_even_if_only_one_replica_record
 }
 
 #[tokio::test]
+async fn rule_30_a_loading_volume_is_gated_on_any_node_and_refuses_snapshots() {
+    const UNIT: u64 = addax_api::facts::UNIT_BYTES_MIN;
+    let cluster = cluster(2).await;
+    let commit = |range| LoadChange::Commit { ranges: vec![range], missing_bytes: 0, ended: CancellationToken::new() };
+    let engines = cluster.open_without_hosts(0).await;
+    let begin = |size_bytes| LoadChange::Begin { backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes };
+    assert!(matches!(engines.change_load("v", begin(SIZE + 1)).await, Err(AgentError::Invalid { .. })));
+    engines.change_load("v", begin(1)).await.unwrap();
+    // This volume is smaller than a unit, so the test stores the facts of a larger one.
+    let mut facts = cluster.facts(1);
+    facts.loading.as_mut().unwrap().size_bytes += UNIT;
+    facts.commit_load(std::slice::from_ref(&(0..UNIT)), 0);
+    let instance = cluster.nodes[0].running().await.engine_incarnation;
+    cluster.nodes[1].services.replicas.record_facts(NAMES[1], instance, &facts.to_json()).await.unwrap();
+    engines.stop("v").await.unwrap();
+
+    cluster.open(1).await;
+    let calls = cluster.nodes[1].plane.state.lock().unwrap().calls.clone();
+    let params = |method: &str| &calls.iter().rfind(|(called, _)| called == method).unwrap().1;
+    assert!(params("addax_mirror_create").to_string().contains(&format!("\"gated_bytes\":{}", UNIT + 4096)));
+    assert_eq!(params("addax_mirror_gate_update")["writable"], serde_json::json!([{"offset": 0, "length": UNIT}]));
+    let engines = &cluster.nodes[1].services.engines;
+    assert_eq!(engines.snapshot("v", Uuid::new_v4()).await.unwrap_err(), AgentError::Refused(Refusal::Loading));
+    assert_eq!(engines.fill("v", "other").await.unwrap_err(), AgentError::Refused(Refusal::OtherSource));
+
+    engines.change_load("v", commit(UNIT..2 * UNIT)).await.unwrap();
+    assert!(cluster.facts(0).loaded.is_some());
+    assert_eq!(cluster.nodes[1].plane.state.lock().unwrap().called("gate_open").len(), 1);
+}
+
+#[tokio::test]
 async fn rule_30_a_rebuild_target_receives_the_facts_and_an_old_engine_cannot_change_them() {
     let cluster = cluster(2).await;
     cluster.membership_store.put("v", record(&NAMES[..1]));

@@ -207,7 +207,9 @@ impl World {
     pub(super) fn run_jobs(&mut self, site: usize) {
         for index in 0..self.clusters[site].attempts.len() {
             let attempt = &self.clusters[site].attempts[index];
-            if attempt.outcome.is_none() {
+            if attempt.outcome.is_none() && super::loading::is_load(&attempt.task) {
+                self.advance_load(site, index);
+            } else if attempt.outcome.is_none() {
                 let key = attempt.key.clone();
                 let task = attempt.task.clone();
                 let outcome = self.run_job(site, &key, task);

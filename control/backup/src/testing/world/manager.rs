@@ -165,7 +165,7 @@ impl Disk {
                     api.put(snapshot);
                 }
                 _ if is_deleted(&snapshot) => {}
-                None if self.facts.check_complete().is_ok() => {
+                None if self.facts.check_complete().is_ok() && self.facts.check_loaded().is_ok() => {
                     let snapshot = self.take_snapshot(api, snapshot, oracle);
                     api.put(snapshot);
                 }
@@ -294,7 +294,10 @@ impl Cluster {
             // Hosts wait until the manager has published the recovered record.
             let engine = if tickets.values().any(|ticket| ticket.type_ == TicketType::Restore) {
                 Engine::WithoutHosts
-            } else if has_host && disk.is_usable(&old) && old.facts().is_none_or(|facts| *facts == disk.facts) {
+            } else if has_host
+                && disk.is_usable(&old)
+                && old.facts().is_none_or(|facts| *facts == disk.facts.clone().summary())
+            {
                 oracle.check_contents(&old, disk);
                 Engine::WithHosts
             } else if has_host && disk.engine == Engine::WithHosts {
@@ -322,7 +325,7 @@ impl Cluster {
             status.current_node_id = if is_open { NODE.to_owned() } else { String::new() };
             status.in_use = old.is_deletion_pending() || (has_host && !old.is_restoring());
             status.config.clone_from(&disk.config);
-            status.facts = (disk.facts.epoch > 0).then(|| Box::new(disk.facts.clone()));
+            status.facts = (disk.facts.epoch > 0).then(|| Box::new(disk.facts.clone().summary()));
             new.spec.node_id.clone_from(&status.current_node_id);
             disk.description = Some(spec_for_adoption(&new, old.spec.size));
         }

@@ -10,6 +10,7 @@
 
 mod agent;
 mod api;
+mod loading;
 mod manager;
 mod oracle;
 mod steps;
@@ -62,6 +63,8 @@ struct Attempt {
     task: Task,
     /// The outcome, once the agent has run the job.
     outcome: Option<Result<Outcome, Status>>,
+    /// Whether the job is a load that waits for its source.
+    is_waiting: bool,
 }
 
 #[derive(Default)]
@@ -76,6 +79,8 @@ struct Cluster {
     timers: BTreeMap<Key, SignedDuration>,
     /// The number of requests to the store after which the next job that is not a listing fails.
     interruption: Option<usize>,
+    /// Whether loads begin, but copy nothing.
+    is_source_stalled: bool,
     /// The latest backup of the API objects.
     saved: Option<Saved>,
 }
@@ -129,7 +134,7 @@ impl Cluster {
                 let target = observed.target(&target).cloned();
                 let job = observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
                 job.begin(target.as_ref(), &node, &task, self.api.now);
-                self.attempts.push(Attempt { key: key.clone(), id, task: *task, outcome: None });
+                self.attempts.push(Attempt { key: key.clone(), id, task: *task, outcome: None, is_waiting: false });
                 self.api.queue.insert(key.clone());
             }
             Action::CancelJob { id } => _ = observed.jobs.get_mut(key).map(|jobs| jobs.remove(&id)),
@@ -152,7 +157,9 @@ impl Cluster {
     }
 
     fn is_idle(&self) -> bool {
-        self.api.queue.is_empty() && self.attempts.is_empty() && self.disks.values().all(Disk::is_idle)
+        self.api.queue.is_empty()
+            && self.attempts.iter().all(|attempt| attempt.is_waiting)
+            && self.disks.values().all(Disk::is_idle)
     }
 }
 

@@ -589,6 +589,9 @@ impl Oracle {
             let is_running = status.recurring_jobs.values().any(|run| run.phase == JobPhase::Running);
             assert!(!is_running, "a recurring job does not end: {} {:?}", name(volume), status.recurring_jobs);
             let restore = status.restore.unwrap_or_default();
+            let is_loading = disk.facts.loading.is_some();
+            assert_eq!(volume.is_loading(), is_loading, "rule 30: the status contradicts the replica: {restore:?}");
+            assert!(!is_loading || explains(&restore.error), "a load waits silently: {} {restore:?}", name(volume));
             match &disk.expected.promise {
                 _ if disk.is_usable(volume) => {}
                 Promise::Used(_) if !disk.expected.is_torn => {

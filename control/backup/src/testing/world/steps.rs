@@ -9,7 +9,7 @@ use addax_api::backup::{BackupState, patch_to_delete_data};
 use addax_api::backup_backing_image::restored_name;
 use addax_api::backup_volume::BackupVerifyRequest;
 use addax_api::history::History;
-use addax_api::restore::{BackupReference, RestoreRequest, Standby};
+use addax_api::restore::{BackupReference, ImportSource, RestoreRequest, Standby};
 use addax_api::system_backup::VolumeBackups;
 use addax_api::volume::DEFAULT_SECTOR_SIZE;
 use addax_api::volume_attachment::TICKET_CLI;
@@ -21,6 +21,7 @@ use addax_api::{
 use jiff::SignedDuration;
 use serde_json::{Value, json};
 
+use super::loading::IMPORTED;
 use super::manager::{Disk, Engine};
 use super::oracle::{Following, Oracle, Promise, Reached, Request};
 use super::{BACKUP_JOB, BLOCKS, Blocks, Cluster, NODE, SYSTEM_JOB, TARGET, World};
@@ -67,6 +68,14 @@ pub enum Operation {
     Restore(Name, Age),
     /// A manifest asks for the newest backup under the second name, without any identity and without a backing image.
     RestoreNewest(Name, Name),
+    RestoreInstantly(Name, Age),
+    Import(Name),
+    AbandonSource(Name),
+    /// Loads stop or resume copying.
+    StallSource(bool),
+    /// The volume's engine is lost, and another one opens the volume.
+    FailOver(Name),
+    DeleteTarget,
     RestoreInPlace(Name, Age),
     CancelRestore(Name),
     CreateStandby(Name, Age),
@@ -161,7 +170,10 @@ impl Cluster {
         let had_host = self.has_host(volume);
         self.set_host(volume, true, oracle);
         if let Some(disk) = self.disks.get_mut(volume).filter(|disk| disk.engine == Engine::WithHosts) {
+            let before = disk.blocks;
             write(&mut disk.blocks);
+            let after = disk.blocks;
+            (0..BLOCKS).filter(|index| before[*index] != after[*index]).for_each(|index| disk.commit_block(index, 0));
             disk.expected.promise = Promise::Used(disk.blocks);
         }
         self.set_host(volume, had_host, oracle);
@@ -257,8 +269,8 @@ impl Cluster {
 }
 
 impl World {
-    /// Runs a history, stops the faults, and checks that the clusters settle.
-    pub(super) fn live_through(&mut self, history: &[Step]) {
+    /// Runs the steps of a history.
+    pub(super) fn perform(&mut self, history: &[Step]) {
         for (index, (site, operation, pace)) in history.iter().enumerate() {
             self.trace(*site, || format!("==== {operation:?}, {pace:?}"));
             // The number of a step is the byte that it writes, so no two writes are alike.
@@ -268,8 +280,14 @@ impl World {
                 Pace::Ticks(count) => (0..*count).for_each(|_| self.tick()),
             }
         }
+    }
+
+    /// Runs a history, stops the faults, and checks that the clusters settle.
+    pub(super) fn live_through(&mut self, history: &[Step]) {
+        self.perform(history);
         self.trace(0, || "==== The faults stop.".to_owned());
         self.clusters.iter_mut().for_each(|cluster| cluster.interruption = None);
+        self.clusters.iter_mut().for_each(|cluster| cluster.is_source_stalled = false);
         for _ in 0..2 {
             self.clusters.iter_mut().for_each(Cluster::list_store);
             self.run_for(65);
@@ -349,6 +367,27 @@ impl World {
                 let spec = VolumeSpec { from_backup: Some(from), ..VolumeSpec::with_size(MIB) };
                 cluster.create_volume(volume, spec, Promise::Newest(oracle.present()));
             }
+            Operation::RestoreInstantly(volume, age) => {
+                let (backup, snapshot) = cluster.backup(age, oracle)?;
+                let from_backup = Some(backup.reference());
+                let spec = VolumeSpec { from_backup, instant_restore: true, ..VolumeSpec::with_size(MIB) };
+                cluster.create_volume(volume, spec, Promise::Backup(snapshot));
+            }
+            Operation::Import(volume) => {
+                let source = ImportSource { url: "nbd://source/disk".to_owned(), ..ImportSource::default() };
+                let spec = VolumeSpec { import_from: Some(source.into()), ..VolumeSpec::with_size(MIB) };
+                cluster.create_volume(volume, spec, Promise::Blank(IMPORTED));
+            }
+            Operation::AbandonSource(volume) => {
+                let uuid = cluster.volume(volume).filter(Volume::is_loading)?.uuid().to_owned();
+                cluster.api.edit(volume, |volume: &mut Volume| volume.spec.abandon_source = uuid);
+            }
+            Operation::StallSource(is_stalled) => cluster.is_source_stalled = is_stalled,
+            Operation::FailOver(volume) => {
+                cluster.disks.get_mut(volume)?.engine = Engine::Closed;
+                cluster.manage_volume(volume, oracle);
+            }
+            Operation::DeleteTarget => _ = cluster.api.delete::<BackupTarget>(TARGET),
             Operation::RestoreInPlace(volume, age) => cluster.restore_in_place(volume, age, oracle)?,
             Operation::CancelRestore(volume) => {
                 cluster.api.edit(volume, |volume: &mut Volume| volume.spec.restore = None);

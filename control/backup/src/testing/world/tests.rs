@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 
+use addax_api::backup::BackupState;
 use addax_api::system_backup::VolumeBackups::{Always, IfNotPresent};
 use addax_api::{Backup, BackupSpec};
 use proptest::collection::vec;
@@ -223,6 +224,40 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
         })
 }
 
+/// A history in which a volume loads a backup or a disk while the operator and the environment interfere.
+fn loading_history() -> impl Strategy<Value = Vec<Step>> {
+    let pace = || prop_oneof![Just(Settle), (0..28_u32).prop_map(Ticks)];
+    let begin = || select(&[RestoreInstantly(COPY, 0), RestoreInstantly(COPY, 0), Import(COPY)][..]);
+    let other = (0..4_usize).prop_flat_map(|index| {
+        select(vec![
+            Attach(COPY),
+            Attach(COPY),
+            Write(COPY, index, 1),
+            Write(COPY, index, 2),
+            Trim(COPY, index),
+            Detach(COPY),
+            FailOver(COPY),
+            StallSource(index > 0),
+            AbandonSource(COPY),
+            Delete(COPY),
+            BackUp(COPY, ""),
+            DeleteBackup(index),
+            Write(DATA, index, 1),
+            BackUp(DATA, "daily"),
+            Restart(index),
+            SaveObjects,
+            RollBack,
+            LoseStatus,
+            LoseObjects,
+        ])
+    });
+    (begin(), pace(), vec((prop_oneof![1 => begin(), 9 => other], pace()), 6..20)).prop_map(|(begin, pace, rest)| {
+        let first = [Create(DATA), Write(DATA, 1, 3), BackUp(DATA, "daily"), StallSource(true)];
+        let steps = first.into_iter().map(|operation| (operation, Settle)).chain([(begin, pace)]).chain(rest);
+        steps.map(|(operation, pace)| (0, operation, pace)).collect()
+    })
+}
+
 fn histories(mut runner: TestRunner) -> impl Iterator<Item = Vec<Step>> {
     let strategy = history();
     std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
@@ -259,9 +294,20 @@ fn reduce(mut history: Vec<Step>, message: &str) -> Vec<Step> {
 
 #[test]
 fn rules_29_to_31_volumes_and_backups_hold_what_was_promised() {
+    check_histories(history());
+}
+
+#[test]
+fn rules_29_and_30_loading_volumes_hold_what_was_promised() {
+    check_histories(loading_history());
+}
+
+fn check_histories(strategy: impl Strategy<Value = Vec<Step>>) {
     let config = contextualize_config(ProptestConfig::with_cases(CASES));
-    let cases = config.cases as usize;
-    for history in histories(TestRunner::new(config)).take(cases) {
+    let cases = config.cases;
+    let mut runner = TestRunner::new(config);
+    for _ in 0..cases {
+        let history = strategy.new_tree(&mut runner).unwrap().current();
         if let Some(message) = violation(&history) {
             let history = reduce(history, &message);
             println!("This history fails: {history:?}");
@@ -392,4 +438,72 @@ fn retention_keeps_a_failed_backup_that_is_complete_in_the_store_and_the_newest(
     }
     history.push((0, Wait(70), Settle));
     assert_eq!(run(&history).oracle.present().len(), 2);
+}
+
+/// Runs the operations after a host has written one block of a volume whose source is stalled. The faults do not stop.
+fn while_loading(begin: Operation, operations: &[Operation]) -> World {
+    let first = [StallSource(true), begin, Attach(COPY), Write(COPY, 1, 1)];
+    let mut world = World::new(false);
+    world.perform(&settled(&[&first[..], operations].concat()));
+    world
+}
+
+#[test]
+fn rule_30_a_load_continues_after_a_failover_and_after_every_loss_of_objects() {
+    for begin in [RestoreInstantly(COPY, 0), Import(COPY)] {
+        for fault in [FailOver(COPY), Restart(0), RollBack, LoseStatus, LoseObjects] {
+            let mut world = while_loading(begin, &[SaveObjects, Write(COPY, 2, 1), fault]);
+            let cluster = &world.clusters[0];
+            assert!(cluster.api.observed.volumes.get(COPY).unwrap().is_loading(), "{begin:?} {fault:?}");
+            assert_eq!(cluster.disks[COPY].missing_blocks(), [0, 3]);
+            world.live_through(&[]);
+            assert!(world.clusters[0].disks[COPY].facts.loaded.is_some());
+            world.live_through(&[(0, fault, Settle)]);
+            assert!(!world.clusters[0].api.observed.volumes.get(COPY).unwrap().is_loading());
+        }
+    }
+}
+
+#[test]
+fn the_deletion_of_the_source_and_of_its_target_waits_for_the_load() {
+    let mut world = while_loading(RestoreInstantly(COPY, 0), &[DeleteBackup(0)]);
+    assert_eq!(world.oracle.present().len(), 1);
+    world.live_through(&[]);
+    assert!(world.oracle.present().is_empty());
+
+    let mut world = while_loading(RestoreInstantly(COPY, 0), &[DeleteTarget]);
+    assert!(world.clusters[0].api.observed.targets.get(TARGET).is_some());
+    world.live_through(&[]);
+    assert!(world.clusters[0].api.observed.targets.is_empty() && world.clusters[0].disks[COPY].facts.loaded.is_some());
+}
+
+#[test]
+fn a_backup_and_a_system_backup_wait_for_the_load_however_long_it_takes() {
+    let mut world = while_loading(Import(COPY), &[BackUp(COPY, "daily"), BackUpSystem(Always), Skew(2), Wait(70)]);
+    let states = |world: &World| Vec::from_iter(world.clusters[0].api.observed.backups.of(COPY).map(Backup::state));
+    assert_eq!(states(&world), [BackupState::Pending; 2]);
+    world.live_through(&[]);
+    assert_eq!(states(&world), [BackupState::Completed; 2]);
+}
+
+#[test]
+fn abandoning_the_source_keeps_the_writes_and_does_not_affect_a_namesake() {
+    let world = while_loading(Import(COPY), &[AbandonSource(COPY)]);
+    let volume = world.clusters[0].api.observed.volumes.get(COPY).unwrap().clone();
+    assert!(matches!(world.clusters[0].disks[COPY].blocks, [0, 1..=255, 0, 0]));
+    assert!(volume.status.unwrap().restore.unwrap().abandoned_bytes > 0);
+
+    let mut world = while_loading(Import(COPY), &[Detach(COPY), Delete(COPY), Import(COPY)]);
+    let stale = "the UUID of the earlier volume".to_owned();
+    world.clusters[0].api.edit(COPY, |volume: &mut addax_api::Volume| volume.spec.abandon_source = stale);
+    world.live_through(&[(0, Wait(0), Settle)]);
+    assert_eq!(world.clusters[0].disks[COPY].blocks, super::loading::IMPORTED);
+}
+
+#[test]
+fn a_restore_in_place_waits_for_the_load() {
+    let mut world = while_loading(Import(COPY), &[Detach(COPY), RestoreInPlace(COPY, 0)]);
+    assert!(world.clusters[0].api.observed.volumes.get(COPY).unwrap().is_loading());
+    world.live_through(&[]);
+    assert!(world.oracle.reached.contains(&Reached::RestoredInPlace));
 }

@@ -4,7 +4,10 @@
 //! the store directly and need no cluster.
 
 mod image;
+mod key;
+pub mod loading;
 mod location;
+mod object_lock;
 mod offline;
 pub mod restore;
 pub mod system;
@@ -90,6 +93,15 @@ pub enum BackupCommand {
         nbd-client 127.0.0.1 /dev/nbd0 -N '' && mount -o ro,noload /dev/nbd0 /mnt"
     )]
     Serve(offline::ServeArgs),
+    /// Write a new random key for an encrypted backup target to a file, without a cluster.
+    #[command(
+        after_help = "Example: addax backup generate-key backup.key\n         addax backup-target create default \
+        s3://backups@us-east-1/ --credentials-from-env --key-file backup.key"
+    )]
+    GenerateKey {
+        /// Path of the file, which must not exist.
+        file: std::path::PathBuf,
+    },
     /// Manage the backups of backing images. The first backup of a volume stores its image automatically.
     #[command(subcommand, after_help = "Example: addax backup image ls")]
     Image(image::ImageCommand),
@@ -126,9 +138,12 @@ pub struct Filter {
     #[arg(long)]
     volume: Option<String>,
     /// Select only the backups in this target. With a URL, the command needs no cluster, and reads the credentials from
-    /// the AWS_* or AZBLOB_* environment variables.
+    /// the AWS_* or AZBLOB_* environment variables, and the key of an encrypted target from ADDAX_ENCRYPTION_KEY.
     #[arg(long, value_name = "NAME_OR_URL")]
     target: Option<String>,
+    /// Read the S3 bucket at the URL of --target as it was at this time, such as 2026-03-01T12:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = object_lock::parse_time)]
+    as_of: Option<jiff::Timestamp>,
 }
 
 impl Filter {
@@ -152,13 +167,21 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             cx.print(&HEADER, &[backup], |backup| row(backup, &shown))
         }
         BackupCommand::Image(command) => image::run(&options.connect().await?, command).await,
+        BackupCommand::GenerateKey { file } => key::generate(&file, options.output),
         BackupCommand::Export(args) => offline::export(options, args).await,
         BackupCommand::Serve(args) => offline::serve(args, options.output).await,
-        BackupCommand::Ls(Filter { volume, target: Some(url) }) if location::is_url(&url) => {
-            offline::list(&url, volume, options.output).await
+        BackupCommand::Ls(Filter { volume, target: Some(url), as_of }) if location::is_url(&url) => {
+            offline::list(&url, as_of, volume, options.output).await
         }
-        BackupCommand::Verify { name, filter: Filter { volume, target: Some(url) }, .. } if location::is_url(&url) => {
-            offline::verify(options, &url, volume, name).await
+        BackupCommand::Verify { name, filter: Filter { volume, target: Some(url), as_of }, .. }
+            if location::is_url(&url) =>
+        {
+            offline::verify(options, &url, as_of, volume, name).await
+        }
+        BackupCommand::Ls(filter) | BackupCommand::Verify { filter, .. } if filter.as_of.is_some() => {
+            bail!(
+                "--as-of needs the URL of a target in --target; in a cluster, use `addax backup-target create --as-of`"
+            )
         }
         BackupCommand::Ls(filter) => {
             let cx = options.connect().await?;
@@ -366,6 +389,7 @@ fn show(backup: Backup, name: &str, format: Format) -> Result<()> {
         ("snapshot:", status.snapshot),
         ("mode:", mode.to_owned()),
         ("completed:", time(status.completed_at.as_ref())),
+        ("locked until:", object_lock::describe(status.object_lock.as_ref())),
         ("backing image:", status.backing_image),
         ("labels:", labels.join(", ")),
         ("deletion policy:", backup.spec.deletion_policy.as_str().to_owned()),

@@ -16,12 +16,13 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
+use jiff::Timestamp;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 
-use super::{location, verify, wait};
+use super::{key, location, object_lock, verify, wait};
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 use crate::serve::on_signals;
@@ -36,7 +37,8 @@ const OFFSETS_SHOWN: usize = 20;
 /// Selects one backup in a store.
 #[derive(Debug, Args)]
 pub struct Stored {
-    /// URL of the backup target. The credentials are read from the AWS_* or AZBLOB_* environment variables.
+    /// URL of the backup target. The credentials are read from the AWS_* or AZBLOB_* environment variables, and
+    /// the key of an encrypted target from ADDAX_ENCRYPTION_KEY.
     #[arg(long, value_name = "URL")]
     target: String,
     /// Name of the volume in the target.
@@ -45,6 +47,12 @@ pub struct Stored {
     /// Name of the backup in the target.
     #[arg(long)]
     backup: String,
+    /// ID that the backup must have. With --as-of, it chooses among conflicting versions of the backup.
+    #[arg(long)]
+    id: Option<String>,
+    /// Read the S3 bucket as it was at this time, such as 2026-03-01T12:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = object_lock::parse_time)]
+    as_of: Option<Timestamp>,
 }
 
 #[derive(Debug, Args)]
@@ -71,19 +79,30 @@ pub struct ServeArgs {
     listen: String,
 }
 
-fn open(url: &str, read_only: bool) -> Result<Store> {
+fn open(url: &str, as_of: Option<Timestamp>, read_only: bool) -> Result<Store> {
     location::check(url)?;
     let store = Store::open(url, &location::credentials(url, |key| std::env::var(key).ok())?)?;
-    Ok(store.with_options(Options { read_only, ..Options::default() }))
+    let store = key::from_env()?.map_or_else(|| store.clone(), |key| store.with_key(key));
+    let store = store.with_options(Options { read_only, ..Options::default() });
+    let Some(time) = as_of else { return Ok(store) };
+    object_lock::require_s3("--as-of", url)?;
+    Ok(store.as_of(time))
 }
 
 impl Stored {
     async fn open(&self) -> Result<(Store, Image, Option<BackingImageFile>)> {
-        let Self { target, volume, backup } = self;
-        let store = open(target, true)?;
-        let image = store.image(volume, backup).await?;
+        let Self { target, volume, backup, id, as_of } = self;
+        let store = open(target, *as_of, true)?;
+        let image = match id {
+            Some(id) => store.identified_image(volume, backup, id).await,
+            None => store.image(volume, backup).await,
+        };
+        if matches!(image, Err(Error::NotFound(_))) {
+            key::require_for(&store).await?;
+        }
+        let image = image?;
         let below = match store.raw_backing_image_of(&image).await {
-            Err(error @ Error::Target(_)) => return Err(error.into()),
+            Err(error @ (Error::Target(_) | Error::Ambiguous { .. })) => return Err(error.into()),
             Err(error) => {
                 eprintln!("warning: the data of the backing image reads as zeroes: {error}");
                 None
@@ -115,7 +134,7 @@ struct Listed {
     volume: String,
     url: String,
     state: &'static str,
-    snapshot_created_at: Option<jiff::Timestamp>,
+    snapshot_created_at: Option<Timestamp>,
     volume_size: u64,
     size: u64,
     labels: addax_backup_store::Labels,
@@ -161,10 +180,13 @@ async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Lis
 }
 
 /// Lists the backups in the target at `url`. A backup that cannot be parsed is listed with its error.
-pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()> {
-    let store = open(url, true)?;
+pub async fn list(url: &str, as_of: Option<Timestamp>, only: Option<String>, format: Format) -> Result<()> {
+    let store = open(url, as_of, true)?;
     let lists = stream::iter(volumes(&store, only).await?).map(|volume| list_volume(&store, url, volume));
     let all: Vec<Listed> = lists.buffered(CONCURRENCY).try_concat().await?;
+    if all.is_empty() {
+        key::require_for(&store).await?;
+    }
     output::print(format, &["name", "volume", "state", "taken", "volume size", "data", "message"], &all, |listed| {
         let taken = listed.snapshot_created_at.map(|time| format!("{time:.0}")).unwrap_or_default();
         let message = match listed.backing_image.as_str() {
@@ -179,8 +201,14 @@ pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()>
 }
 
 /// Verifies backups in the target at `url`, and fails if any of them cannot be restored.
-pub async fn verify(options: &GlobalOptions, url: &str, only: Option<String>, name: Option<String>) -> Result<()> {
-    let store = open(url, false)?;
+pub async fn verify(
+    options: &GlobalOptions,
+    url: &str,
+    as_of: Option<Timestamp>,
+    only: Option<String>,
+    name: Option<String>,
+) -> Result<()> {
+    let store = open(url, as_of, false)?;
     let mut reports = Vec::new();
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let mut other_images =
@@ -225,6 +253,9 @@ pub async fn verify(options: &GlobalOptions, url: &str, only: Option<String>, na
         report.result.finished = true;
         report.result.progress = 100;
         reports.push(verify::Report { backing_image, ..report });
+    }
+    if reports.is_empty() {
+        key::require_for(&store).await?;
     }
     verify::conclude(&reports, options.output)
 }

@@ -14,7 +14,7 @@ use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
 use addax_backup_store::target::{BackupUrl, split_backup_url};
-use addax_plan::model::predicates::restore_obstacle;
+use addax_plan::model::predicates::{loading_obstacle, restore_obstacle};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use jiff::Timestamp;
@@ -22,7 +22,7 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::wait::{STALL_SECONDS, Step, WaitArgs, follow};
-use super::{location, problem, target};
+use super::{loading, location, problem, target};
 use crate::commands::{api, existing, list, merge_spec, names, prompt, request_id, volume, wait_until};
 use crate::context::Context;
 use crate::output::{self, time};
@@ -134,15 +134,15 @@ pub fn require_usable(volume: &Volume, action: &str) -> Result<()> {
     }
 }
 
-fn status(volume: &Volume) -> Option<&RestoreStatus> {
+pub(super) fn status(volume: &Volume) -> Option<&RestoreStatus> {
     volume.status.as_ref()?.restore.as_deref()
 }
 
-fn running<T>(status: &RestoreStatus) -> Step<T> {
+pub(super) fn running<T>(status: &RestoreStatus) -> Step<T> {
     Step::Running { percent: status.progress, count: status.downloaded_bytes, note: status.error.clone() }
 }
 
-/// Waits until a new volume has the contents of its backup. It may then be a standby volume.
+/// Waits until a new volume has the contents of its backup, or is loading its source. It may then be a standby volume.
 pub async fn wait_restored(cx: &Context, name: &str, limit: Duration) -> Result<()> {
     follow::<Volume, _>(cx, name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
@@ -152,6 +152,7 @@ pub async fn wait_restored(cx: &Context, name: &str, limit: Duration) -> Result<
                 "cannot restore volume {name}: {}. The volume is unusable; remove it with `addax volume rm {name}`",
                 output::printable(&status.error)
             ),
+            RestorePhase::Loading | RestorePhase::Restored if found.loads_source() => Ok(Step::Done(())),
             RestorePhase::Restored | RestorePhase::Standby if !status.restored_backup.is_empty() => Ok(Step::Done(())),
             _ if !status.rival_volume_uids.is_empty() => {
                 bail!("standby volume {name} has stopped: {}", output::printable(&status.error))
@@ -170,7 +171,7 @@ async fn wait_released(client: &Client, name: &str) {
     let waited = wait_until(&volumes, name, Duration::from_secs(10), "detached", |found| {
         let status = found?.status.as_ref()?;
         let is_settled = !status.maintenance && matches!(status.state, VolumeState::Detached | VolumeState::Attached);
-        (is_settled || found?.is_restoring()).then_some(())
+        (is_settled || found?.is_restoring() || found?.is_loading()).then_some(())
     });
     // The restore has ended in any case, so a timeout is not an error.
     waited.await.unwrap_or_default();
@@ -219,9 +220,9 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
     follow::<Volume, _>(cx, &name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let Some(status) = status(&found).filter(|status| status.id == id) else {
-            let is_requested = found.spec.restore.is_some_and(|request| request.id == id);
+            let is_requested = found.spec.restore.as_ref().is_some_and(|request| request.id == id);
             ensure!(is_requested, "the restore of volume {name} was cancelled or replaced");
-            return Ok(Step::waiting(""));
+            return Ok(Step::waiting(loading_obstacle(&found).unwrap_or_default()));
         };
         match status.phase {
             RestorePhase::Restored => Ok(Step::Done(())),
@@ -240,8 +241,8 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
 async fn cancel(cx: &Context, volume: &Volume, wait: &WaitArgs) -> Result<()> {
     let name = volume.name_any();
     ensure!(
-        volume.spec.from_backup.is_none() || status(volume).is_some_and(|status| status.initialized),
-        "volume {name} was created from a backup and has no earlier contents; remove it with `addax volume rm {name}`"
+        !volume.has_restore_source() || volume.is_loading() || status(volume).is_some_and(|status| status.initialized),
+        "volume {name} was created from a backup or an import, and has no earlier contents; remove it with `addax volume rm {name}`"
     );
     let request = volume.spec.restore.as_ref().map(|request| &request.id);
     let is_pending = request.is_some() && request != status(volume).map(|status| &status.id);
@@ -409,6 +410,7 @@ pub async fn describe(client: &Client, volume: &Volume) -> Vec<String> {
         let relation = if is_standby { "standby volume that follows the backups" } else { "created from a backup" };
         lines.push(format!("{relation} of volume {of} in target {backup_target}"));
     }
+    lines.extend(loading::describe(volume));
     if let Some(source) = volume.spec.standby_source.as_ref().filter(|_| volume.is_standby()) {
         lines.push(format!("followed volume UID: {}", source.volume_uid));
         if !source.ignored_volume_uids.is_empty() {

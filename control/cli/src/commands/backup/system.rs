@@ -68,6 +68,9 @@ pub enum SystemBackupCommand {
     Restore {
         /// Name of the system backup.
         name: String,
+        /// Return as soon as the volumes can be attached, and copy their backups in while hosts use them.
+        #[arg(long)]
+        instant: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -115,7 +118,7 @@ pub async fn run(cx: &Context, command: SystemBackupCommand) -> Result<()> {
             let conditions = |backup: SystemBackup| backup.status.unwrap_or_default().conditions;
             delete_stored(cx, &backups, wait.limit(), conditions).await
         }
-        SystemBackupCommand::Restore { name, wait } => restore(cx, &name, wait.limit()).await,
+        SystemBackupCommand::Restore { name, instant, wait } => restore(cx, &name, instant, wait.limit()).await,
     }
 }
 
@@ -164,7 +167,7 @@ async fn wait_created(cx: &Context, name: &str, limit: Duration) -> Result<Syste
     while_transferring(transferred, wait).await
 }
 
-async fn restore(cx: &Context, backup: &str, limit: Option<Duration>) -> Result<()> {
+async fn restore(cx: &Context, backup: &str, instant_restore: bool, limit: Option<Duration>) -> Result<()> {
     let stored = require(&cx.client, backup).await?.status.unwrap_or_default();
     ensure!(
         stored.state == BackupState::Completed,
@@ -174,7 +177,7 @@ async fn restore(cx: &Context, backup: &str, limit: Option<Duration>) -> Result<
     );
     let restores = api::<SystemRestore>(&cx.client);
     let name = generate_name("restore");
-    let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned() });
+    let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned(), instant_restore });
     let mut restore = restores.create(&PostParams::default(), &object).await.map_err(api_error)?;
     if let Some(limit) = limit {
         let transferred = async || {

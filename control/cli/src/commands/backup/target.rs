@@ -1,5 +1,5 @@
-//! `addax backup-target create|ls|show|set|sync|suspend|resume|rm`: updates BackupTarget objects and waits for the next
-//! listing.
+//! `addax backup-target create|ls|show|set|rotate-key|sync|suspend|resume|rm`: updates BackupTarget objects and waits
+//! for the next listing.
 //!
 //! *Failures.* A target whose listing fails is kept, so that `set` can correct it. No command here deletes stored data.
 
@@ -18,7 +18,9 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use super::key::{self, KeyOptions, RotateArgs};
 use super::location;
+use super::object_lock::{self, LockOptions};
 use super::wait::WaitArgs;
 use crate::commands::{api, api_error, given, list, patch_spec, reason_and_message, request_id, wait_until};
 use crate::context::Context;
@@ -65,6 +67,13 @@ pub enum TargetCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Replace the key of an encrypted target. No backup is uploaded again.
+    ///
+    /// The command rewrites the key file in the store, so this machine must be able to reach the target's URL. Both keys
+    /// work until it has finished, and an interrupted rotation can be repeated. The data key stays the same, so a
+    /// rotation does not exclude anybody who has already read the store with the old key.
+    #[command(after_help = "Example: addax backup-target rotate-key default --key-file new.key")]
+    RotateKey(RotateArgs),
     /// List the backups in a target now, instead of at the next poll.
     #[command(after_help = "Example: addax backup-target sync default\n\nExits with 1 if the target cannot be listed.")]
     Sync {
@@ -110,11 +119,18 @@ pub struct TargetOptions {
     #[arg(long = "secret", value_name = "NAME")]
     credential_secret: Option<String>,
     /// Store the credentials from the environment in the Secret NAME-credentials. S3 uses AWS_ACCESS_KEY_ID,
-    /// AWS_SECRET_ACCESS_KEY and optionally AWS_ENDPOINTS, AWS_CERT and VIRTUAL_HOSTED_STYLE. Azure uses
+    /// AWS_SECRET_ACCESS_KEY and optionally AWS_ENDPOINTS, AWS_CERT, VIRTUAL_HOSTED_STYLE,
+    /// AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_*. Azure uses
     /// AZBLOB_ACCOUNT_NAME, AZBLOB_ACCOUNT_KEY and optionally AZBLOB_ENDPOINT and AZBLOB_CERT.
     #[arg(long, conflicts_with = "credential_secret")]
     #[serde(skip)]
     credentials_from_env: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    key: KeyOptions,
+    #[command(flatten)]
+    #[serde(skip)]
+    lock: LockOptions,
     /// Interval between listings of the target, such as 30s. With 0, it is listed only on request. Defaults to 5m.
     #[arg(long = "poll-interval", value_name = "DURATION", value_parser = parse_interval)]
     poll_interval_seconds: Option<i64>,
@@ -184,6 +200,7 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
             fields.insert("suspend".to_owned(), Value::Null);
             (patch_spec(client, &name, fields).await?, wait)
         }
+        TargetCommand::RotateKey(args) => return print(cx, &[key::rotate(cx, args).await?]).await,
         TargetCommand::Ls => return print(cx, &list(client).await?).await,
         TargetCommand::Show { name } => return show(cx, &name).await,
         TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
@@ -204,10 +221,12 @@ impl TargetOptions {
     async fn apply(&self, client: &Client, target: &str, url: &str) -> Result<Map<String, Value>> {
         let secrets = api::<Secret>(client);
         let mut fields = given(self)?;
+        fields.extend(self.lock.fields(url)?);
         if let Some(name) = self.credential_secret.as_ref().filter(|name| !name.is_empty()) {
             let found = secrets.get_opt(name).await.map_err(api_error)?;
             ensure!(found.is_some(), "--secret {name}: there is no such Secret in {}", addax_api::NAMESPACE);
         }
+        fields.extend(self.key.secret(client).await?.map(|name| ("encryptionSecret".to_owned(), name.into())));
         if !self.credentials_from_env {
             return Ok(fields);
         }
@@ -316,7 +335,16 @@ async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
         let from = volume.spec.restore.as_ref().map(|request| &request.from).or(volume.spec.from_backup.as_ref());
         volume.is_restoring() && from.is_some_and(|from| from.backup_target == name)
     };
-    let users: Vec<String> = list::<Volume>(client).await?.iter().filter(needs).map(ResourceExt::name_any).collect();
+    let volumes = list::<Volume>(client).await?;
+    let reads = |volume: &&Volume| volume.spec.from_backup.as_ref().is_some_and(|from| from.backup_target == name);
+    if let Some(volume) = volumes.iter().filter(reads).find(|volume| volume.is_loading() && !volume.is_being_erased()) {
+        let volume = volume.name_any();
+        anyhow::bail!(
+            "volume {volume} is still loading a backup from backup target {name}; wait until `addax volume show {volume}` \
+             reports that the load has ended"
+        );
+    }
+    let users: Vec<String> = volumes.iter().filter(needs).map(ResourceExt::name_any).collect();
     ensure!(
         users.is_empty() || force,
         "backup target {name} is needed by these standby or restoring volumes: {}; activate or remove them, or pass \
@@ -358,12 +386,14 @@ async fn show(cx: &Context, name: &str) -> Result<()> {
     let spec = &target.spec;
     let unless_zero = |value: u32, unit: &str| if value == 0 { "none".to_owned() } else { format!("{value} {unit}") };
     println!(
-        "\nsecret:        {}\npoll interval: {}\ncompression:   {}\nlimit:         {}",
+        "\nsecret:        {}\nencryption:    {}\npoll interval: {}\ncompression:   {}\nlimit:         {}",
         if spec.credential_secret.is_empty() { "none" } else { &spec.credential_secret },
+        if spec.is_encrypted() { format!("key in Secret {}", spec.encryption_secret) } else { "none".to_owned() },
         unless_zero(spec.poll_interval_seconds, "s"),
         spec.compression.as_str(),
         unless_zero(spec.mib_per_second, "MiB/s"),
     );
+    object_lock::print_settings(spec);
     output::print_conditions(&target.status.unwrap_or_default().conditions);
     let mut volumes = list::<BackupVolume>(&cx.client).await?;
     volumes.retain(|volume| volume.spec.backup_target == name);

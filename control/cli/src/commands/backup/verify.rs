@@ -54,7 +54,7 @@ pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: 
             at.volume,
             at.backup_target
         );
-        filter = Filter { target: Some(at.backup_target), volume: Some(at.volume) };
+        filter = Filter { target: Some(at.backup_target), volume: Some(at.volume), as_of: None };
         backup = at.backup;
     }
     let mut volumes = select(&cx.client, &filter).await?;

@@ -140,6 +140,9 @@ pub(super) fn repair(holder: &Holder, state: MountState, is_serving: bool, may_m
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use addax_api::caches::HostCaches;
     use serde_json::json;
 
     use super::*;
@@ -151,6 +154,8 @@ mod tests {
     struct Machine {
         is_cut_off: bool,
         is_recorded: bool,
+        /// The handover in the record of the connection.
+        handover: u64,
         /// The number of writes to the volume that the mounted file system knows of.
         mount: Option<u64>,
         claim: Option<(Claim, Duration)>,
@@ -158,12 +163,24 @@ mod tests {
         request: Option<Vec<String>>,
     }
 
-    /// Hosts, the ticket, and an engine that applies the ticket's hosts with a delay.
+    /// The API objects, which an operator can restore.
+    #[derive(Clone, Default)]
+    struct Objects {
+        ticket: Vec<String>,
+        declared: BTreeMap<String, u64>,
+        /// The copy of the facts in the volume's status.
+        caches: HostCaches,
+    }
+
+    /// Hosts, the API objects, and an engine that applies them and reports its facts with a delay.
     #[derive(Default)]
     struct Model {
         machines: [Machine; 3],
-        ticket: Vec<String>,
-        admitted: Vec<String>,
+        objects: Objects,
+        backup: Objects,
+        allowed: Vec<String>,
+        /// The facts on the replicas.
+        caches: HostCaches,
         is_engine_down: bool,
         writes: u64,
         now: Duration,
@@ -172,7 +189,7 @@ mod tests {
 
     impl Model {
         fn holder(&self, index: usize) -> Holder {
-            let ticket = json!({"type": "api", "nodeID": "n", "parameters": {"allowedHosts": self.ticket}});
+            let ticket = json!({"type": "api", "nodeID": "n", "parameters": {"allowedHosts": self.objects.ticket}});
             let devices: serde_json::Map<_, _> =
                 HOSTS.iter().map(|host| ((*host).to_owned(), json!({"uuid": "u"}))).collect();
             let spec = serde_json::from_value(json!({"volume": "v", "tickets": {"cli": ticket}, "devices": devices}));
@@ -182,13 +199,14 @@ mod tests {
         fn is_serving(&self, index: usize) -> bool {
             !self.is_engine_down
                 && !self.machines[index].is_cut_off
-                && self.admitted.iter().any(|host| host == HOSTS[index])
+                && self.allowed.iter().any(|host| host == HOSTS[index])
+                && self.caches.outdated_by(HOSTS[index]) == 0
         }
 
         /// Lets a host take one step of its command, or else of its follower.
         fn step(&mut self, index: usize) {
             let holder = self.holder(index);
-            let other = HOSTS.iter().position(|host| self.ticket == [*host]);
+            let other = HOSTS.iter().position(|host| self.objects.ticket == [*host]);
             let presence = match other.is_some_and(|other| self.is_serving(other)) {
                 _ if self.is_engine_down => Presence::Unknown,
                 true => Presence::Connected,
@@ -197,10 +215,10 @@ mod tests {
             let is_serving = self.is_serving(index);
             let machine = &mut self.machines[index];
             if let Some(replaces) = machine.request.take() {
-                if replaces == self.ticket {
+                if replaces == self.objects.ticket {
                     machine.mount = None;
                     machine.is_recorded = true;
-                    self.ticket = vec![HOSTS[index].to_owned()];
+                    self.objects.ticket = vec![HOSTS[index].to_owned()];
                 }
             } else if let Some((mut claim, began)) = machine.claim.take() {
                 match claim.observe(holder, presence, self.now - began) {
@@ -216,8 +234,15 @@ mod tests {
                     Step::InUse { .. } | Step::NeedsForce { .. } | Step::Shared => {}
                 }
             } else if machine.is_recorded {
+                let reported = &self.objects.caches;
+                if reported.is_outdated(HOSTS[index], Some(machine.handover)) {
+                    machine.mount = None;
+                    machine.handover = reported.handover;
+                }
+                self.objects.declared.insert(HOSTS[index].to_owned(), machine.handover);
+                let may_mount = self.allowed == [HOSTS[index]] && reported.devices.contains_key(HOSTS[index]);
                 let state = if machine.mount.is_some() { MountState::Live } else { MountState::Absent };
-                match repair(&holder, state, is_serving, self.admitted == [HOSTS[index]]) {
+                match repair(&holder, state, is_serving, may_mount) {
                     Repair::RemoveDevice => machine.mount = None,
                     Repair::Mount => machine.mount = Some(self.writes),
                     Repair::Wait => {}
@@ -232,14 +257,25 @@ mod tests {
                 0..=3 => machine.claim = Some((Claim::new(action == 0), self.now)),
                 4 | 5 => machine.is_cut_off = !machine.is_cut_off,
                 // A reboot keeps only the record.
-                6 => *machine = Machine { is_recorded: machine.is_recorded, ..Machine::default() },
+                6 => {
+                    *machine =
+                        Machine { is_recorded: machine.is_recorded, handover: machine.handover, ..Machine::default() }
+                }
                 7 => self.is_engine_down = index == 0,
                 // An operator detaches the volume, or deletes it and reuses its name.
-                8 => self.ticket.clear(),
-                // An operator allows a further host, or restores an older ticket. The guide requires that host to have no mount.
-                9 if machine.mount.is_none() && !self.ticket.contains(&host) => self.ticket.push(host),
-                10 if machine.mount.is_none() => self.ticket = vec![host],
-                11..=20 => self.admitted.clone_from(&self.ticket),
+                8 => self.objects.ticket.clear(),
+                // An operator allows a further host or another one, whatever that host has mounted.
+                9 if !self.objects.ticket.contains(&host) => self.objects.ticket.push(host),
+                10 => self.objects.ticket = vec![host],
+                11..=20 => {
+                    self.allowed.clone_from(&self.objects.ticket);
+                    self.caches.allow(&self.allowed, &self.objects.declared, 1);
+                    if action > 12 {
+                        self.objects.caches.clone_from(&self.caches);
+                    }
+                }
+                41 => self.backup.clone_from(&self.objects),
+                42 => self.objects.clone_from(&self.backup),
                 21..=40 => self.now += TICK,
                 _ if !machine.is_cut_off => self.step(index),
                 _ => {}
@@ -251,6 +287,8 @@ mod tests {
     fn no_file_system_misses_a_write_of_another_host() {
         let mut takeovers = 0;
         let mut writes = 0;
+        let mut refusals = 0;
+        let mut returns = 0;
         for seed in 0..100_u64 {
             let mut random = seed;
             let mut below = |limit: u64| {
@@ -260,9 +298,12 @@ mod tests {
             let mut model = Model::default();
             for _ in 0..500 {
                 model.apply(below(80), below(3) as usize);
-                for index in 0..HOSTS.len() {
+                for (index, host) in HOSTS.into_iter().enumerate() {
+                    let is_outdated = model.machines[index].mount.is_some_and(|known| known != model.writes);
+                    refusals += u32::from(is_outdated && model.allowed.iter().any(|allowed| allowed == host));
                     if let Some(known) = model.machines[index].mount.filter(|_| model.is_serving(index)) {
                         assert_eq!(known, model.writes, "seed {seed}: host {index} writes with an outdated cache");
+                        returns += u32::from(model.machines[index].handover > 0);
                         model.writes += 1;
                         model.machines[index].mount = Some(model.writes);
                     }
@@ -271,7 +312,7 @@ mod tests {
             takeovers += model.takeovers;
             writes += model.writes;
         }
-        assert!(takeovers > 0 && writes > 0);
+        assert!(takeovers > 0 && writes > 0 && refusals > 0 && returns > 0);
     }
 
     #[test]

@@ -105,14 +105,20 @@ pub enum Problem {
     Rebuilding,
     DeletionPending,
     ExpansionBlocked,
+    LoadingBlocked,
     RestoreFailed,
     BackupFailed,
     JobFailed,
+    Loading,
 }
 
 impl Problem {
     fn severity(self) -> Severity {
-        if matches!(self, Self::Faulted | Self::RecoveryHold) { Severity::Critical } else { Severity::Warning }
+        match self {
+            Self::Faulted | Self::RecoveryHold => Severity::Critical,
+            Self::Loading => Severity::Ok,
+            _ => Severity::Warning,
+        }
     }
 
     /// Completes the sentence "The volume is ...".
@@ -129,6 +135,8 @@ impl Problem {
             Self::Rebuilding => "being rebuilt",
             Self::DeletionPending => "pending deletion",
             Self::ExpansionBlocked => "waiting for space to expand",
+            Self::LoadingBlocked => "waiting for data from a source that cannot be read",
+            Self::Loading => "still copying data from a backup or an imported disk",
             Self::RestoreFailed => "affected by a restore error",
             Self::BackupFailed => "affected by a failed backup",
             Self::JobFailed => "affected by a failed recurring job",
@@ -147,16 +155,16 @@ impl Problem {
             Self::Rebuilding => volume::CONDITION_REBUILDING,
             Self::DeletionPending => volume::CONDITION_DELETION_BLOCKED,
             Self::ExpansionBlocked => volume::CONDITION_EXPANDED,
-            Self::RestoreFailed => return Some(&status.restore.as_ref()?.error),
+            Self::LoadingBlocked | Self::RestoreFailed => return Some(&status.restore.as_ref()?.error),
             Self::BackupFailed => return Some(&status.last_backup.as_ref()?.error),
-            Self::JobFailed => return None,
+            Self::JobFailed | Self::Loading => return None,
         };
         Some(&condition::get(&status.conditions, type_)?.message)
     }
 
     fn next(self, name: &str) -> String {
         match self {
-            Self::Rebuilding => format!("Wait. `addax volume show {name}` shows the progress."),
+            Self::Rebuilding | Self::Loading => format!("Wait. `addax volume show {name}` shows the progress."),
             Self::DeletionPending => {
                 format!("Run `addax volume show {name}`. `addax volume keep {name}` keeps the data.")
             }
@@ -505,7 +513,9 @@ fn missing_nodes(observed: &Observed, volume: &Volume, places: &BTreeMap<String,
 /// The problems of a volume that a lost replica or engine does not explain.
 fn independent_problems(volume: &Volume, status: &VolumeStatus) -> impl Iterator<Item = Problem> + use<> {
     let reason = |type_| unmet(&status.conditions, type_).map(|found| found.reason.as_str());
+    let has_error = status.restore.as_ref().is_some_and(|restore| !restore.error.is_empty());
     let problems = [
+        (if has_error { Problem::LoadingBlocked } else { Problem::Loading }, volume.is_loading()),
         (Problem::Corrupted, reason(volume::CONDITION_INTACT).is_some()),
         (Problem::HostDenied, reason(volume::CONDITION_ACCESSIBLE).is_some()),
         (Problem::Unsupported, reason(volume::CONDITION_ENGINE_READY) == Some(volume::REASON_UNSUPPORTED)),
@@ -554,7 +564,7 @@ fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Ve
                 let details = why.map(|why| format!("{name}: {}", quote(why))).into_iter().collect();
                 Finding {
                     details,
-                    ..Finding::new(Severity::Warning, Cause::Volumes, "", String::new(), problem.next(&name))
+                    ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), problem.next(&name))
                 }
             };
             groups.entry(problem).or_insert_with(first).affects(problem, volume);

@@ -1,0 +1,374 @@
+//! The loader of one volume, which carries out the [`Schedule`] until the volume is loaded or its engine is stopped.
+//!
+//! One part keeps the source open, and the other fills the mirror. Each recovers without the other, and without a job.
+//!
+//! *Invariants.* Only a source with the identity in the facts is read. A fill write is never cancelled while the mirror
+//! is in use, so it cannot overtake a later one. Demands are subject to neither the bandwidth limit nor [`BACKGROUND`].
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_api::facts::{Loading, Refusal, VolumeFacts};
+use addax_api::restore::FAILED_RANGES_MAX;
+use addax_backup_store::{nbd, ranges};
+use addax_proto::backup_v1 as pb;
+use bytes::Bytes;
+use engine_rpc::gate::Demands;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::BLOCK_BYTES;
+use super::schedule::{Action, BlockFill, Class, Outcome, Schedule};
+use super::source::{Location, Origin, ReadError};
+use crate::backup::read::is_zero;
+use crate::engine::{Engines, Fill, Gate, LoadChange};
+use crate::error::AgentError;
+use crate::steps;
+
+/// Interval of the schedule's timers, of reports, and of the attempts to open the source or the mirror.
+const TICK: Duration = Duration::from_secs(1);
+/// The size of the pieces of a block that are skipped if they hold only zeroes, which keeps the volume thin.
+const HOLE_BYTES: usize = 64 << 10;
+
+/// Limits the background fills of all volumes on the node, and thereby their memory.
+static BACKGROUND: Semaphore = Semaphore::const_new(8);
+
+/// The state that a loader shares with the jobs that attach to it.
+pub(super) struct Loader {
+    pub volume: String,
+    pub source_id: String,
+    pub engines: Engines,
+    /// Where the source is, with the latest credentials. It is absent if the loader has only abandoned it.
+    pub location: watch::Sender<Option<Arc<Location>>>,
+    /// Cancelled once the facts record that the source is abandoned.
+    pub abandoned: CancellationToken,
+    pub report: watch::Sender<pb::JobUpdate>,
+    source: watch::Sender<Option<Arc<OpenSource>>>,
+}
+
+/// An origin whose identity was checked.
+struct OpenSource {
+    origin: Origin,
+    /// The result of a listing that took too long for `origin`.
+    late_extents: std::sync::OnceLock<Vec<Range<u64>>>,
+    /// Cancelled when the origin must be opened again, or is no longer used.
+    lost: CancellationToken,
+}
+
+/// The completion of something that the loader has started.
+enum Event {
+    Demands(Demands),
+    /// The background copy may start a fill.
+    Turn(Option<SemaphorePermit<'static>>),
+    Filled(BlockFill, Outcome, u64),
+    Flushed,
+    Recorded(Option<Box<VolumeFacts>>),
+    Announced,
+}
+
+type Pending<'a> = BoxFuture<'a, Result<Event, AgentError>>;
+
+impl Loader {
+    pub fn new(volume: &str, loading: &Loading, engines: Engines) -> Self {
+        let done_bytes = loading.loaded_ranges().iter().map(|range| range.end - range.start).sum();
+        let report = pb::JobUpdate { serving: true, total_bytes: loading.size_bytes, done_bytes, ..Default::default() };
+        Self {
+            volume: volume.to_owned(),
+            source_id: loading.source_id.clone(),
+            engines,
+            location: watch::Sender::new(None),
+            abandoned: CancellationToken::new(),
+            report: watch::Sender::new(report),
+            source: watch::Sender::new(None),
+        }
+    }
+
+    /// Runs until the facts no longer have this load, or the engine is gone. `origin` is the source if it is open already.
+    pub async fn run(&self, origin: Option<Origin>) {
+        let keep_open = async {
+            self.abandoned.run_until_cancelled(self.keep_open(origin)).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = keep_open => {}
+            () = self.keep_filling() => {}
+        }
+    }
+
+    async fn keep_open(&self, mut origin: Option<Origin>) {
+        let mut locations = self.location.subscribe();
+        loop {
+            let location = locations.borrow_and_update().clone();
+            let Some(location) = location else {
+                let _ = locations.changed().await;
+                continue;
+            };
+            let serve = async {
+                let opened = match origin.take() {
+                    Some(origin) => Ok(origin),
+                    None => location.open().await,
+                };
+                match opened {
+                    Ok(origin) if origin.id == self.source_id => self.serve(&location, origin).await,
+                    Ok(_) => self.set_error(Refusal::OtherSource.to_string()),
+                    Err(status) => self.set_error(status.message().to_owned()),
+                }
+                sleep(TICK).await;
+            };
+            let is_replaced = |new: &Option<Arc<Location>>| new.as_ref().is_some_and(|new| !new.equals(&location));
+            tokio::select! {
+                () = serve => {}
+                () = locations.wait_for(is_replaced).map(drop) => {}
+            }
+        }
+    }
+
+    /// Provides an origin to the fills until it is lost.
+    async fn serve(&self, location: &Location, origin: Origin) {
+        let source = Arc::new(OpenSource { origin, late_extents: Default::default(), lost: CancellationToken::new() });
+        // The connection must be closed before the next one, because a server may accept only one.
+        let _withdraw = Withdrawal(&self.source);
+        self.source.send_replace(Some(source.clone()));
+        self.set_error(String::new());
+        let work = async {
+            if let Location::Import(import) = location
+                && source.origin.extents.is_none()
+                && let Some(extents) = import.extents().await
+            {
+                source.late_extents.get_or_init(|| extents);
+                self.source.send_modify(|_| {});
+            }
+            source.origin.reader.protect().await;
+        };
+        source.lost.run_until_cancelled(work).await;
+    }
+
+    async fn keep_filling(&self) {
+        loop {
+            let outcome = match self.engines.fill(&self.volume, &self.source_id).await {
+                Ok(Some(fill)) => fill.gate.ended.clone().run_until_cancelled_owned(self.fill_mirror(fill)).await,
+                Ok(None) | Err(AgentError::NotFound { .. } | AgentError::Refused(_)) => return,
+                Err(error) => Some(Err(error)),
+            };
+            match outcome {
+                Some(Ok(())) => return,
+                Some(Err(error)) => tracing::warn!(volume = self.volume, %error, "cannot load the volume at present"),
+                None => {}
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Fills one mirror until the volume is loaded.
+    async fn fill_mirror(&self, Fill { loading, export, gate }: Fill) -> Result<(), AgentError> {
+        let connection = export.connect().await?;
+        steps::before("load_started");
+        let mut schedule = Schedule::new(&loading, BLOCK_BYTES);
+        let mut is_abandoned = loading.abandoned;
+        let mut sources = self.source.subscribe();
+        sources.mark_changed();
+        let mut ticks = tokio::time::interval_at(Instant::now() + TICK, TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let poll = |after| gate.demands(after).map(|found| found.map(Event::Demands)).boxed();
+        let mut pending: FuturesUnordered<Pending<'_>> = FuturesUnordered::new();
+        pending.push(poll(0));
+        let mut awaits_turn = false;
+        let mut next_turn = Instant::now();
+        let mut rate = self.rate();
+        let mut source: Option<Arc<OpenSource>> = None;
+        loop {
+            // The order applies the holes of a source before any block of it is read.
+            tokio::select! {
+                biased;
+                Ok(()) = sources.changed() => {
+                    let current = sources.borrow_and_update().clone();
+                    if let Some(open) = &current {
+                        if let Some(extents) = open.origin.extents.as_ref().or(open.late_extents.get()) {
+                            schedule.limit_to(extents);
+                        }
+                        schedule.retry();
+                    }
+                    source = current;
+                }
+                () = self.abandoned.cancelled(), if !is_abandoned => {
+                    // The token may stem from a deleted volume that had the same name and source.
+                    let facts = self.engines.change_load(&self.volume, LoadChange::None).await?;
+                    if !facts.loading.is_some_and(|loading| loading.abandoned) {
+                        return Ok(());
+                    }
+                    is_abandoned = true;
+                    schedule.abandon();
+                }
+                _ = ticks.tick() => {
+                    schedule.tick();
+                    self.publish(&schedule);
+                    if std::mem::replace(&mut rate, self.rate()) != rate {
+                        next_turn = Instant::now();
+                    }
+                }
+                Some(event) = pending.next() => match event? {
+                    Event::Demands(Demands { demands, next, .. }) => {
+                        demands.iter().for_each(|demand| schedule.demand(demand));
+                        pending.push(poll(next));
+                    }
+                    Event::Turn(permit) => {
+                        awaits_turn = false;
+                        if Instant::now() >= next_turn && let Some(fill) = schedule.next_background() {
+                            let filled = self.fill_block(&connection, source.clone(), fill);
+                            pending.push(filled.inspect(move |_| drop(permit)).boxed());
+                        }
+                    }
+                    Event::Filled(fill, outcome, transferred) => {
+                        schedule.filled(&fill, outcome);
+                        self.report.send_modify(|report| report.transferred_bytes += transferred);
+                        if rate > 0 && fill.class == Class::Background {
+                            let delay = Duration::from_secs_f64(transferred as f64 / rate as f64);
+                            next_turn = next_turn.max(Instant::now()) + delay;
+                        }
+                    }
+                    Event::Flushed => schedule.flushed(),
+                    Event::Recorded(Some(facts)) if facts.loading.is_none() => return Ok(()),
+                    Event::Recorded(facts) => schedule.recorded(facts.is_some()),
+                    Event::Announced => schedule.announced(),
+                },
+            }
+            while let Some(action) = schedule.next_action() {
+                pending.push(self.perform(action, &connection, &gate, source.clone()).boxed());
+            }
+            if !awaits_turn && schedule.has_background() {
+                awaits_turn = true;
+                pending.push(turn(next_turn).boxed());
+            }
+        }
+    }
+
+    async fn perform(
+        &self,
+        action: Action,
+        connection: &nbd::Client,
+        gate: &Gate,
+        source: Option<Arc<OpenSource>>,
+    ) -> Result<Event, AgentError> {
+        match action {
+            Action::Fill(fill) => self.fill_block(connection, source, fill).await,
+            Action::Flush => {
+                steps::before("load_flush");
+                connection.flush().await.map(|()| Event::Flushed).map_err(write_error)
+            }
+            Action::Record { ranges, missing_bytes, is_last } => {
+                steps::before("load_commit");
+                if is_last {
+                    steps::before("load_finish");
+                }
+                let change = LoadChange::Commit { ranges, missing_bytes, ended: gate.ended.clone() };
+                let facts = self.engines.change_load(&self.volume, change).await.inspect_err(|error| {
+                    tracing::warn!(volume = self.volume, %error, "cannot record the progress of the load yet");
+                });
+                Ok(Event::Recorded(facts.ok().map(Box::new)))
+            }
+            Action::Announce { readable, writable, failed } => {
+                if !writable.is_empty() {
+                    steps::before("load_open");
+                }
+                gate.update(&readable, &writable, &failed).await.map(|()| Event::Announced)
+            }
+        }
+    }
+
+    async fn fill_block(
+        &self,
+        connection: &nbd::Client,
+        source: Option<Arc<OpenSource>>,
+        fill: BlockFill,
+    ) -> Result<Event, AgentError> {
+        let Range { start, end } = fill.range;
+        if fill.is_zeroes {
+            steps::before("load_write");
+            connection.write_zeroes(start, end - start).await.map_err(write_error)?;
+            return Ok(Event::Filled(fill, Outcome::Written, 0));
+        }
+        let Some(source) = source else { return Ok(Event::Filled(fill, Outcome::Unreachable, 0)) };
+        let (data, transferred) = match source.lost.run_until_cancelled(source.origin.reader.read(start..end)).await {
+            Some(Ok(read)) => read,
+            None => return Ok(Event::Filled(fill, Outcome::Unreachable, 0)),
+            Some(Err(error)) => {
+                let outcome = if matches!(error, ReadError::Bad(_)) { Outcome::Bad } else { Outcome::Unreachable };
+                if matches!(error, ReadError::Lost(_)) {
+                    source.lost.cancel();
+                }
+                let (ReadError::Bad(text) | ReadError::Unreachable(text) | ReadError::Lost(text)) = error;
+                self.set_error(text);
+                return Ok(Event::Filled(fill, outcome, 0));
+            }
+        };
+        if self.report.borrow().failed_ranges.is_empty() {
+            self.set_error(String::new());
+        }
+        steps::before("load_write");
+        let data = Bytes::from(data);
+        if start >= source.origin.blank_from {
+            // An earlier attempt can have left only the same data or zeroes.
+            let pieces = data.chunks(HOLE_BYTES).zip((0..).step_by(HOLE_BYTES)).filter(|(piece, _)| !is_zero(piece));
+            let runs = ranges::normalize(pieces.map(|(piece, offset)| offset..offset + piece.len() as u64).collect());
+            for run in runs {
+                let piece = data.slice(run.start as usize..run.end as usize);
+                connection.write(start + run.start, piece).await.map_err(write_error)?;
+            }
+        } else if is_zero(&data) {
+            connection.write_zeroes(start, end - start).await.map_err(write_error)?;
+        } else {
+            connection.write(start, data).await.map_err(write_error)?;
+        }
+        Ok(Event::Filled(fill, Outcome::Written, transferred))
+    }
+
+    /// Returns the current limit on the background copy in bytes per second, or 0.
+    fn rate(&self) -> u64 {
+        self.location.borrow().as_ref().map_or(0, |location| location.bytes_per_second())
+    }
+
+    fn publish(&self, schedule: &Schedule) {
+        let failed = schedule.failed().take(FAILED_RANGES_MAX);
+        let failed = failed.map(|range| pb::ByteRange { offset: range.start, length: range.end - range.start });
+        self.report.send_modify(|report| {
+            report.done_bytes = report.total_bytes.saturating_sub(schedule.remaining_bytes());
+            report.failed_ranges = failed.collect();
+        });
+    }
+
+    fn set_error(&self, text: String) {
+        self.report.send_modify(|report| {
+            if report.source_error.is_empty() && !text.is_empty() {
+                tracing::warn!(volume = self.volume, error = text, "cannot read the source of the volume");
+            }
+            report.source_error = text;
+        });
+    }
+}
+
+/// Withdraws the open source when it is dropped, which also ends the reads from it.
+struct Withdrawal<'a>(&'a watch::Sender<Option<Arc<OpenSource>>>);
+
+impl Drop for Withdrawal<'_> {
+    fn drop(&mut self) {
+        if let Some(source) = self.0.send_replace(None) {
+            source.lost.cancel();
+        }
+    }
+}
+
+/// Waits until the background copy may start a fill, but ends a long delay early, because the limit may change.
+async fn turn(at: Instant) -> Result<Event, AgentError> {
+    sleep_until(at.min(Instant::now() + TICK)).await;
+    Ok(Event::Turn(BACKGROUND.acquire().await.ok()))
+}
+
+fn write_error(error: std::io::Error) -> AgentError {
+    AgentError::Unavailable(format!("cannot write to the mirror: {error}"))
+}

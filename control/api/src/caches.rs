@@ -1,0 +1,196 @@
+//! Tracks whose caches are outdated, as part of the facts on the replicas (irreversible facts, rule 30; ADR 55).
+//!
+//! A kernel reconnects its old device, and a virtual machine its socket, as soon as it can. Only the engine can prevent that.
+//!
+//! *Invariants.* A host that has declared a device, and is not allowed while another host is admitted, is not admitted again
+//! until it declares a handover that did not exist before. No older API object can hold that number. A socket with an owner
+//! that was served before the volume changed by other means accepts only processes that started later.
+//!
+//! *Bounds.* The oldest entries are forgotten beyond 128 hosts and 16 sockets.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::Volume;
+use crate::access::Frontend;
+use crate::types::is_default;
+
+const DEVICES_MAX: usize = 128;
+const SOCKETS_MAX: usize = 16;
+/// Each epoch has its own range of handovers, so that an engine never repeats one that its predecessor only reported.
+const HANDOVERS_PER_EPOCH: u64 = 1_000_000;
+
+/// The hosts and sockets that may have cached the volume's data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct HostCaches {
+    /// Number of the latest handover. It rises whenever a host in `devices` loses the volume to another host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub handover: u64,
+
+    /// Maps the NQN of each host that has used `addax connect` or `addax mount` to the handover that outdated its device,
+    /// or to 0 if its device is current.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<String, u64>,
+
+    /// The sockets with an owner on which the volume was served, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sockets: Vec<ServedSocket>,
+}
+
+/// An NBD or vhost-user socket during one boot of a machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ServedSocket {
+    /// Boot ID of the machine.
+    #[serde(default)]
+    pub boot: String,
+
+    /// Protocol of the socket.
+    #[serde(default)]
+    pub frontend: Frontend,
+
+    /// Whether the volume may have changed by other means since it was served on this socket.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outdated: bool,
+
+    /// Processes that started before this time, in milliseconds since the boot, are refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_peer_start_ms: Option<u64>,
+}
+
+impl HostCaches {
+    /// Returns the handover that outdated the host's device, or 0 if there is none.
+    pub fn outdated_by(&self, host: &str) -> u64 {
+        self.devices.get(host).copied().unwrap_or(0)
+    }
+
+    /// Whether the host may still have an outdated device, given the handover that it has `declared`.
+    pub fn is_outdated(&self, host: &str, declared: Option<u64>) -> bool {
+        self.outdated_by(host) > declared.unwrap_or(0)
+    }
+
+    /// Applies an allow-list in the engine of this `epoch`. `declared` has the handover of each host that declares a device.
+    pub fn allow(&mut self, allowed: &[String], declared: &BTreeMap<String, u64>, epoch: u64) {
+        for (host, handover) in declared {
+            let outdated_by = self.devices.entry(host.clone()).or_default();
+            if allowed.contains(host) && *handover >= *outdated_by {
+                *outdated_by = 0;
+            }
+        }
+        if allowed.iter().any(|host| self.outdated_by(host) == 0) {
+            let next = self.handover.saturating_add(1).max(epoch.saturating_mul(HANDOVERS_PER_EPOCH));
+            for (host, outdated_by) in &mut self.devices {
+                if *outdated_by == 0 && !allowed.contains(host) {
+                    *outdated_by = next;
+                    self.handover = next;
+                }
+            }
+        }
+        while self.devices.len() > DEVICES_MAX {
+            // A host that has disconnected cleanly declares no device, so it is forgotten first.
+            let absent = self.devices.iter().filter(|(host, _)| !allowed.contains(host));
+            let oldest = absent.min_by_key(|(host, outdated_by)| (declared.contains_key(*host), **outdated_by));
+            let Some(host) = oldest.map(|(host, _)| host.clone()) else { break };
+            self.devices.remove(&host);
+        }
+    }
+
+    /// Records that the volume changes by other means than the sockets on which it was served.
+    pub fn outdate_sockets(&mut self) {
+        self.sockets.iter_mut().for_each(|socket| socket.outdated = true);
+    }
+
+    /// Records that the volume is served on a socket with an owner, `now_ms` milliseconds after the machine's `boot`.
+    pub fn serve_socket(&mut self, boot: &str, frontend: Frontend, now_ms: u64) {
+        let index = self.sockets.iter().position(|socket| socket.boot == boot && socket.frontend == frontend);
+        let known = index.map(|index| self.sockets.remove(index));
+        let min_peer_start_ms =
+            known.and_then(|socket| if socket.outdated { Some(now_ms) } else { socket.min_peer_start_ms });
+        self.outdate_sockets();
+        self.sockets.push(ServedSocket { boot: boot.to_owned(), frontend, outdated: false, min_peer_start_ms });
+        self.sockets.drain(..self.sockets.len().saturating_sub(SOCKETS_MAX));
+    }
+
+    /// Returns the earliest start time of a client of the socket that is being served, if there is a limit.
+    pub fn min_peer_start_ms(&self) -> Option<u64> {
+        self.sockets.last().filter(|socket| !socket.outdated)?.min_peer_start_ms
+    }
+}
+
+impl Volume {
+    /// Whether the reported facts show that the host may still have a device from before another host had the volume.
+    pub fn has_outdated_device(&self, host: &str, declared: Option<u64>) -> bool {
+        self.facts().is_some_and(|facts| facts.caches.is_outdated(host, declared))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::facts::{Binding, PartialRestore, VolumeFacts};
+
+    /// Applies an allow-list, and returns the hosts that are admitted.
+    fn allow(caches: &mut HostCaches, allowed: &[&str], declared: &[(&str, u64)]) -> Vec<String> {
+        let mut allowed: Vec<_> = allowed.iter().map(|host| (*host).to_owned()).collect();
+        let declared = declared.iter().map(|(host, handover)| ((*host).to_owned(), *handover)).collect();
+        caches.allow(&allowed, &declared, 1);
+        allowed.retain(|host| caches.outdated_by(host) == 0);
+        allowed
+    }
+
+    #[test]
+    fn rule_30_a_replaced_host_returns_only_with_a_later_handover() {
+        let caches = &mut HostCaches::default();
+        assert_eq!(allow(caches, &["a"], &[("a", 0)]), ["a"]);
+        allow(caches, &[], &[("a", 0)]);
+        assert_eq!(allow(caches, &["a", "b"], &[("a", 0)]), ["a", "b"], "no other host had the volume");
+        assert_eq!(allow(caches, &["b"], &[("a", 0)]), ["b"]);
+        assert!(allow(caches, &["a"], &[("a", 0)]).is_empty() && allow(caches, &["a"], &[]).is_empty());
+
+        let first = [("a", caches.handover)];
+        assert_eq!(allow(caches, &["a"], &first), ["a"]);
+        assert_eq!(allow(caches, &["a"], &[("a", 0)]), ["a"], "older objects do not interrupt a current device");
+        assert_eq!(allow(caches, &["b"], &[]), ["b"], "a host that declares no device is not tracked");
+        assert!(allow(caches, &["a"], &first).is_empty());
+    }
+
+    #[test]
+    fn hosts_that_have_disconnected_cleanly_are_forgotten_first() {
+        let caches = &mut HostCaches::default();
+        allow(caches, &["lost"], &[("lost", 0)]);
+        for index in 0..2 * DEVICES_MAX {
+            let host = index.to_string();
+            allow(caches, &[&host], &[("lost", 0), (&host, 0)]);
+        }
+        assert!(caches.devices.len() == DEVICES_MAX && caches.is_outdated("lost", Some(0)));
+    }
+
+    #[test]
+    fn rule_30_a_socket_refuses_older_processes_after_any_other_change_of_the_volume() {
+        let changes: [fn(&mut VolumeFacts); 6] = [
+            |facts| facts.opened("", 2, "reverted"),
+            |facts| facts.begin_restore(&Binding::default(), PartialRestore::default()).unwrap_or_default(),
+            |facts| facts.forced_open("1"),
+            |facts| facts.deny_attached_hosts(&[]),
+            |facts| facts.caches.serve_socket("other", Frontend::Nbd, 25),
+            |facts| facts.caches.serve_socket("boot", Frontend::Vhost, 25),
+        ];
+        for (index, change) in changes.into_iter().enumerate() {
+            let serve = |facts: &mut VolumeFacts, boot: &str, now_ms: u64| {
+                facts.caches.serve_socket(boot, Frontend::Nbd, now_ms);
+                facts.caches.min_peer_start_ms()
+            };
+            let facts = &mut VolumeFacts::default();
+            assert_eq!(serve(facts, "boot", 10), None);
+            facts.opened("", 1, "");
+            assert_eq!(serve(facts, "boot", 20), None, "the volume was only reopened");
+            change(facts);
+            assert_eq!(serve(facts, "boot", 30), Some(30), "change {index}");
+            assert_eq!(serve(facts, "boot", 40), Some(30), "change {index}");
+            assert_eq!(serve(facts, "next boot", 5), None);
+        }
+    }
+}

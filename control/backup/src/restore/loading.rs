@@ -1,0 +1,301 @@
+//! Instant restores and imports, in which hosts use a volume while an agent copies its source in.
+//!
+//! *Steps.* Find the source and its size, attach the volume without hosts, record `incomplete`, and run the job. Once the
+//! job serves, or the facts record the load, the phase is `loading` and hosts are admitted. The job then follows the
+//! engine: each new engine gets a new job at once, because hosts wait for it.
+//!
+//! *Invariants.* The restore ticket exists only while no host requests the volume, so it never delays an attachment, a
+//! move or a failover. A loading volume needs no listing, and reads no backup except the one that its status names by
+//! ID (rule 29, identity).
+//!
+//! *Failures.* A load that has begun never fails, because the volume may hold the writes of hosts. It is retried until
+//! it completes or an operator abandons the source.
+
+use addax_api::Volume;
+use addax_api::history::sequence;
+use addax_api::restore::{BackupReference, ByteRange, FAILED_RANGES_MAX, ImportSource, RestorePhase};
+use addax_api::volume::{MAX_SIZE_BYTES, VolumeState};
+use addax_plan::model::action::Severity;
+use addax_plan::model::predicates::attachment_obstacle;
+use addax_proto::backup_v1::job::Task;
+use addax_proto::backup_v1::{BackupInfo, ImportVolumeTask, JobUpdate, LocalImage, RestoreTask};
+use tonic::Code;
+
+use super::select::select;
+use super::{Obstacle, PERMANENT, Pass, Start, no_target};
+use crate::history;
+use crate::job::{Job, State};
+use crate::observed::{name, uid};
+use crate::plan::{after, signed, time_of};
+
+/// Default sector size of an imported disk in bytes. A source does not report one, and Ceph, Longhorn and LVM use this.
+const IMPORT_SECTOR_SIZE: u32 = 512;
+/// Longest delay between two attempts, in seconds. It is short, because reads may be waiting.
+const RETRY_MAX_SECONDS: i64 = 4;
+
+/// The backup from which the volume loads, or is about to.
+pub fn loads_from(volume: &Volume) -> Option<&BackupReference> {
+    let status = volume.status.as_ref().and_then(|status| status.restore.as_deref());
+    let has_ended = status.is_some_and(|status| status.initialized || status.phase == RestorePhase::Failed);
+    let is_active = volume.is_loading() || (volume.spec.instant_restore && !has_ended);
+    volume.spec.from_backup.as_ref().filter(|_| is_active && !volume.is_being_erased())
+}
+
+impl<'a> Pass<'_, 'a> {
+    /// Advances a volume that does not admit hosts yet.
+    pub(super) fn begin_load(&mut self) -> Result<(), Obstacle> {
+        let spec = &self.old.spec;
+        let job = self.plan.job(&self.load_id());
+        if let Some(job) = job.filter(|job| job.failed_with(&PERMANENT)) {
+            return Err(Obstacle::Failed(job.error.clone()));
+        }
+        if self.status.incomplete {
+            // The job may be running while a restarted controller looks for the source again.
+            self.node = self.place();
+        }
+        match (&spec.from_backup, &spec.import_from) {
+            (Some(source), _) => {
+                let wanted = self.current(source).unwrap_or_else(|| source.clone());
+                let (info, began) = self.list(source, "restore")?;
+                let backup = select(info, &wanted);
+                if backup.is_err() || job.is_some_and(|job| job.failed_with(&[Code::NotFound])) {
+                    self.list_again(source, "restore", began);
+                }
+                let backup = backup?;
+                let backing_image = self.prepare(source, backup)?;
+                if !self.status.incomplete {
+                    self.declare(source, backup);
+                    self.status.restored = Some(history::identity(backup));
+                    self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
+                }
+                self.run_load(&source.backup_target, self.restore_task(source, backing_image))
+            }
+            (None, Some(source)) => {
+                let bytes = self.probe(source)?;
+                let size = self.set_geometry(bytes, IMPORT_SECTOR_SIZE);
+                self.attach_with_size(size)?;
+                if !std::mem::replace(&mut self.status.incomplete, true) {
+                    self.events.push((Severity::Normal, "RestoreStarted", format!("importing {}", source.url)));
+                }
+                self.run_load("", self.import_task(source, false))
+            }
+            (None, None) => Err(Obstacle::Failed("instantRestore requires fromBackup".to_owned())),
+        }
+    }
+
+    /// Advances a volume that admits hosts.
+    pub(super) fn load(&mut self) -> Result<(), Obstacle> {
+        let old = self.old;
+        let observed = self.plan.observed;
+        // A host that waits for a node which is down must not stop the load.
+        let has_host = self.tickets().filter(|ticket| ticket.type_.is_for_hosts()).any(|ticket| {
+            old.source_node().is_none_or(|node| node == ticket.node_id)
+                && (ticket.node_id == old.spec.node_id || observed.agent(&ticket.node_id).is_some())
+        });
+        self.node = self.place().filter(|_| !has_host);
+        if old.abandons_source() {
+            return self.run_load("", Task::AbandonSource(name(old).to_owned()));
+        }
+        match (&old.spec.from_backup, &old.spec.import_from) {
+            (Some(source), _) if !self.status.backup.is_empty() => {
+                observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
+                let backing_image = match self.backing_image(source, &BackupInfo::default()) {
+                    Err(Obstacle::Failed(why)) => Err(Obstacle::Waiting(why)),
+                    other => other,
+                }?;
+                self.run_load(&source.backup_target, self.restore_task(source, backing_image))
+            }
+            (_, Some(source)) if self.status.backup.is_empty() => {
+                if let Some(node) = old.source_node().filter(|node| observed.agent(node).is_none()) {
+                    return Err(no_source_node(node));
+                }
+                self.run_load("", self.import_task(source, false))
+            }
+            _ => Err(Obstacle::Waiting(
+                "the replicas are loading a source that the spec does not name; adopt the volume with its original \
+                 fromBackup or importFrom, or abandon the source"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    fn restore_task(&self, source: &BackupReference, backing_image: Option<LocalImage>) -> Task {
+        Task::Restore(RestoreTask {
+            volume: name(self.old).to_owned(),
+            stored_volume: source.volume.clone(),
+            backup: self.status.backup.clone(),
+            backup_id: self.status.backup_id.clone(),
+            backing_image,
+            instant: true,
+            ..RestoreTask::default()
+        })
+    }
+
+    fn import_task(&self, source: &ImportSource, probe: bool) -> Task {
+        Task::ImportVolume(ImportVolumeTask { volume: name(self.old).to_owned(), url: source.url.clone(), probe })
+    }
+
+    /// Returns the size of the source in bytes.
+    fn probe(&mut self, source: &ImportSource) -> Result<u64, Obstacle> {
+        let id = format!("probe/{}", uid(self.old));
+        let job = self.plan.job(&id);
+        match job {
+            Some(job) if job.state == State::Finished => {
+                let bytes = job.update.total_bytes;
+                let why = || format!("{} has {bytes} bytes, but a volume must have 1 to {MAX_SIZE_BYTES}", source.url);
+                return (1..=MAX_SIZE_BYTES)
+                    .contains(&signed(bytes))
+                    .then_some(bytes)
+                    .ok_or_else(|| Obstacle::Failed(why()));
+            }
+            Some(job) if job.failed_with(&PERMANENT) => return Err(Obstacle::Failed(job.error.clone())),
+            _ => {}
+        }
+        if self.is_load_due(job) {
+            let task = self.import_task(source, true);
+            match source.node_id.as_str() {
+                "" => {
+                    let has_started = self.plan.start_anywhere(&id, "", task);
+                    has_started.then_some(()).ok_or_else(|| Obstacle::Waiting("no node is ready".to_owned()))?;
+                }
+                node if self.plan.observed.agent(node).is_some() => self.plan.start(&id, "", node, task),
+                node => return Err(no_source_node(node)),
+            }
+        }
+        Err(job.filter(|job| !job.error.is_empty()).map_or(Obstacle::Busy, |job| Obstacle::Waiting(job.error.clone())))
+    }
+
+    /// The node whose engine has the volume open, if its agent is ready.
+    fn engine_node(&self) -> Option<&'a str> {
+        let status = self.old.status.as_ref().filter(|status| status.state == VolumeState::Attached)?;
+        self.plan.observed.agent(&status.current_node_id).map(|_| status.current_node_id.as_str())
+    }
+
+    /// The ID of the job for the present engine. It changes with the engine, so that no backoff delays the next job.
+    fn load_id(&self) -> String {
+        let old = self.old;
+        let node = self.engine_node().unwrap_or_default();
+        // The record has a new epoch before the engine is open, and the facts have it afterwards.
+        let recorded = self.config().map_or(0, |config| config.epoch);
+        let opened = old.facts().map_or(0, |facts| facts.epoch);
+        let purpose = if old.is_loading() && old.abandons_source() { "abandon" } else { "load" };
+        format!("{purpose}/{}/{node}/{recorded}/{opened}", uid(old))
+    }
+
+    /// Like [`crate::plan::Plan::is_due`], but with a shorter backoff.
+    fn is_load_due(&mut self, job: Option<&Job>) -> bool {
+        let Some(job) = job else { return true };
+        let State::Failed(failure) = &job.state else { return false };
+        let due = failure.retry_at.min(after(job.ended, RETRY_MAX_SECONDS));
+        if due > self.plan.now {
+            self.plan.wake_at(due);
+        }
+        due <= self.plan.now
+    }
+
+    /// Runs the job on the engine's node, and copies its progress to the status.
+    fn run_load(&mut self, target: &str, task: Task) -> Result<(), Obstacle> {
+        let Some(node) = self.engine_node() else {
+            // These obstacles are part of every attachment, so they cause no event.
+            self.status.error = attachment_obstacle(self.old).unwrap_or_default().to_owned();
+            return Err(Obstacle::Busy);
+        };
+        let id = self.load_id();
+        let job = self.plan.job(&id);
+        if self.is_load_due(job) {
+            self.start = Some(Start { id, target: target.to_owned(), node: node.to_owned(), task });
+        }
+        let Some(job) = job else { return Err(Obstacle::Busy) };
+        if job.state == State::Finished {
+            self.status.downloaded_bytes = self.status.downloaded_bytes.max(signed(job.update.transferred_bytes));
+            // `status.facts` may still show the load.
+            self.settle();
+            self.finish_load(job.update.abandoned_bytes);
+            return Ok(());
+        }
+        if job.update.serving {
+            self.admit_hosts(job.update.total_bytes);
+            self.report(job);
+        }
+        // A job also ends when its engine is closed, and the status shows that only a moment later.
+        let may_be_closing = job.failures == 1 && self.old.is_loading();
+        Err(match problem(&job.update, name(self.old)) {
+            _ if !job.error.is_empty() && may_be_closing => Obstacle::Busy,
+            _ if !job.error.is_empty() => Obstacle::Waiting(job.error.clone()),
+            Some(why) => Obstacle::Waiting(why),
+            None if job.update.serving => Obstacle::Progressing,
+            None => Obstacle::Busy,
+        })
+    }
+
+    /// Keeps the present restore ticket and job through this plan.
+    pub(super) fn keep_load(&mut self) {
+        self.node = self.ticket_node().cloned();
+        self.plan.job(&self.load_id());
+    }
+
+    fn report(&mut self, job: &Job) {
+        let update = &job.update;
+        self.status.progress = job.percent();
+        self.status.downloaded_bytes = signed(update.transferred_bytes);
+        self.status.remaining_bytes = signed(update.total_bytes.saturating_sub(update.done_bytes));
+        let failed = update.failed_ranges.iter().take(FAILED_RANGES_MAX);
+        self.status.failed_ranges =
+            failed.map(|range| ByteRange { offset: signed(range.offset), length: signed(range.length) }).collect();
+    }
+
+    /// Enters the phase `loading`, unless the status has it.
+    pub(super) fn admit_hosts(&mut self, source_bytes: u64) {
+        if self.status.phase == RestorePhase::Loading {
+            return;
+        }
+        self.status.phase = RestorePhase::Loading;
+        self.status.incomplete = false;
+        self.status.remaining_bytes = signed(source_bytes);
+        self.status.error.clear();
+        let message = "hosts can connect; the volume depends on its source until all data is copied";
+        self.events.push((Severity::Normal, "LoadingStarted", message.to_owned()));
+    }
+
+    /// Records that the volume no longer depends on its source.
+    pub(super) fn finish_load(&mut self, abandoned_bytes: u64) {
+        self.node = None;
+        self.status.restored_sequence =
+            self.config().map_or(0, |config| sequence(config.epoch, config.snapshots.version));
+        let status = &mut self.status;
+        status.phase = RestorePhase::Restored;
+        status.initialized = true;
+        status.incomplete = false;
+        status.progress = 100;
+        status.remaining_bytes = 0;
+        status.abandoned_bytes = signed(abandoned_bytes);
+        status.failed_ranges.clear();
+        status.error.clear();
+        if abandoned_bytes > 0 {
+            let message =
+                format!("the source was abandoned; {abandoned_bytes} bytes were not copied, and read as zeroes");
+            self.events.push((Severity::Warning, "SourceAbandoned", message));
+        } else {
+            status.restored_backup.clone_from(&status.backup);
+            let message = "all data is copied, and the volume no longer depends on its source";
+            self.events.push((Severity::Normal, "RestoreCompleted", message.to_owned()));
+        }
+    }
+}
+
+/// What keeps a running job from reading its source.
+fn problem(update: &JobUpdate, volume: &str) -> Option<String> {
+    if !update.source_error.is_empty() {
+        return Some(format!("cannot read the source: {}", addax_api::redact::text(&update.source_error)));
+    }
+    (!update.failed_ranges.is_empty()).then(|| {
+        format!(
+            "parts of the source are missing or corrupt, and reads of them fail; repair the source, or give those parts up \
+             with `addax volume abandon-source {volume}`"
+        )
+    })
+}
+
+fn no_source_node(node: &str) -> Obstacle {
+    Obstacle::Waiting(format!("node {node}, which has the source, is not ready; `addax node show {node}` says why"))
+}

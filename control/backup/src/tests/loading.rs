@@ -1,0 +1,81 @@
+//! Tests of the placement of a load's job and ticket in a cluster with two nodes.
+
+use addax_proto::backup_v1::{ByteRange, JobUpdate};
+
+use super::*;
+
+fn has_ticket(world: &World) -> bool {
+    world.observed.attachments.get("v").unwrap().spec.tickets.contains_key("restore")
+}
+
+fn report(world: &mut World, job: &Started, update: JobUpdate) {
+    world.job(job).unwrap().update = JobUpdate { serving: true, total_bytes: MIB, ..update };
+    world.settle();
+}
+
+/// Lets a new engine on the node serve a host's ticket.
+fn serve_host(world: &mut World, node: &str, epoch: u64) {
+    world.set("VolumeAttachment", "v", json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": node}}}}));
+    let status = json!({"maintenance": false, "currentNodeID": node, "config": {"epoch": epoch}});
+    world.set("Volume", "v", json!({"spec": {"nodeID": node}, "status": status}));
+}
+
+#[test]
+fn the_job_follows_the_engine_without_a_backoff_and_the_ticket_yields_to_hosts() {
+    let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": true}));
+    let first = world.begin_restore(&[stored("b1", 50)]);
+    assert!(world.volume().is_restoring());
+    report(&mut world, &first, JobUpdate::default());
+    assert!(world.volume().is_loading() && !world.volume().is_restoring() && has_ticket(&world));
+
+    let now = world.now();
+    world.job(&first).unwrap().fail(&Status::unavailable("the engine was closed"), now);
+    serve_host(&mut world, "n2", 2);
+    let second = world.started();
+    assert!(second.node == "n2" && second.task == first.task && !has_ticket(&world));
+
+    let failed_ranges = vec![ByteRange { offset: 0, length: 4096 }];
+    report(&mut world, &second, JobUpdate { failed_ranges, done_bytes: MIB / 2, ..JobUpdate::default() });
+    assert_eq!((world.restore().progress, world.restore().failed_ranges.len()), (50, 1));
+    for _ in 0..2 {
+        world.fail(&second, &Status::data_loss("the block map is corrupt"));
+        assert!(world.volume().is_loading() && world.started().node == "n2");
+    }
+
+    world.set("VolumeAttachment", "v", json!({"spec": {"tickets": {"cli": null}}}));
+    world.settle();
+    assert!(has_ticket(&world));
+    world.finish(&second, &[]);
+    assert_eq!((world.restore().phase, world.restore().restored_backup.as_str()), (RestorePhase::Restored, "b1"));
+    assert!(!has_ticket(&world) && world.restore().failed_ranges.is_empty());
+}
+
+#[test]
+fn an_import_takes_the_size_of_its_source_and_runs_on_the_node_of_its_file() {
+    let mut world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}}));
+    let probe = world.started();
+    assert!(probe.node == "n2" && matches!(&probe.task, Task::ImportVolume(task) if task.probe));
+    world.job(&probe).unwrap().update.total_bytes = MIB + 512;
+    world.finish(&probe, &[]);
+    assert!(world.serve_ticket());
+    world.assert_idle();
+    assert_eq!(world.volume().spec.size.unsigned_abs(), 2 * MIB);
+    world.set("Volume", "v", json!({"status": {"config": {"size": 2 * MIB}}}));
+    let job = world.started();
+    assert!(job.node == "n2" && matches!(&job.task, Task::ImportVolume(task) if !task.probe));
+
+    report(&mut world, &job, JobUpdate::default());
+    world.set("VolumeAttachment", "v", json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "n1"}}}}));
+    world.assert_idle();
+    assert!(has_ticket(&world));
+    world.set("Volume", "v", json!({"spec": {"abandonSource": "v"}}));
+    assert_eq!(world.started().task, Task::AbandonSource("v".to_owned()));
+}
+
+#[test]
+fn a_system_backup_carries_no_import_and_no_request_to_abandon_a_source() {
+    let world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}, "abandonSource": "v"}));
+    let document = crate::system::Document { volumes: vec![world.volume().clone()], ..Default::default() };
+    let spec = &document.sanitized().volumes[0].spec;
+    assert!(spec.import_from.is_none() && spec.abandon_source.is_empty());
+}

@@ -1,0 +1,77 @@
+//! Tests of the plans that record and extend object locks.
+
+use addax_api::object_lock::CONDITION_LOCKED;
+use addax_proto::backup_v1 as pb;
+
+use super::*;
+
+const PERIOD: i64 = 7200;
+
+fn world() -> World {
+    let mut world = World::new(json!({}));
+    let lock = json!({"mode": "compliance", "periodSeconds": PERIOD});
+    world.set("BackupTarget", "default", json!({"spec": {"objectLock": lock, "pollIntervalSeconds": 0}}));
+    world.list(&[]);
+    world
+}
+
+fn retain_until(world: &World, backup: &str) -> Option<i64> {
+    Some(world.backup(backup).status.as_ref()?.object_lock.as_ref()?.retain_until.0.as_second())
+}
+
+/// Makes a backup that is locked until a time. Returns the names of the backups that its job was allowed to trust.
+fn back_up(world: &mut World, name: &str, until: i64) -> Vec<String> {
+    let job = world.begin_backup(name);
+    let lock = pb::ObjectLock { compliance: true, until_unix_ms: until * 1000 };
+    world.job(&job).unwrap().update.object_lock = Some(lock);
+    world.complete_backup(&job);
+    let Task::Backup(task) = job.task else { panic!("{job:?}") };
+    task.known.into_iter().map(|known| known.name).collect()
+}
+
+/// Finishes the one job that was started, and returns the backup that it locked.
+fn extend(world: &mut World) -> pb::BackupToLock {
+    let job = world.started();
+    let Task::Lock(task) = &job.task else { panic!("{job:?}") };
+    world.job(&job).unwrap().update.object_lock = task.lock;
+    world.finish(&job, &[]);
+    task.backups[0].clone()
+}
+
+#[test]
+fn locks_are_extended_in_turn_even_for_hidden_backups_and_a_failure_is_reported() {
+    let mut world = world();
+    assert!(back_up(&mut world, "b1", 10800).is_empty());
+    assert_eq!(back_up(&mut world, "b2", 10800), ["b1"]);
+    world.list(&[stored("planted", 5)]);
+    assert_eq!(world.backup("b1").state(), BackupState::Unavailable);
+    world.second = 10800 - PERIOD / 2 - 1;
+    world.assert_idle();
+
+    world.second += 1;
+    let job = world.started();
+    world.fail(&job, &Status::data_loss("a block is missing"));
+    let is_failing = |world: &World| {
+        condition::get(&world.backup("b2").status.as_ref().unwrap().conditions, CONDITION_LOCKED).is_some()
+    };
+    assert!(is_failing(&world));
+    assert_eq!(extend(&mut world).backup.unwrap().name, "b1");
+    assert_eq!([retain_until(&world, "b1"), retain_until(&world, "b2")], [Some(18000), Some(10800)]);
+    world.assert_idle();
+
+    world.second += 900;
+    assert_eq!(extend(&mut world).others[0].name, "b1");
+    assert!(!is_failing(&world));
+    assert_eq!([retain_until(&world, "b2"), retain_until(&world, "planted")], [Some(18000), None]);
+    world.assert_idle();
+}
+
+#[test]
+fn a_listing_does_not_complete_a_failed_backup() {
+    let mut world = world();
+    let job = world.begin_backup("b1");
+    world.fail(&job, &Status::invalid_argument("the name is taken"));
+    let snapshot = world.backup("b1").status.clone().unwrap().snapshot_uuid;
+    world.list(&[BackupInfo { snapshot, ..stored("b1", 5) }]);
+    assert_eq!(world.backup("b1").state(), BackupState::Failed);
+}

@@ -1,0 +1,119 @@
+//! Volumes that serve hosts while their source is copied in: the source of `addax volume create --import`, `addax volume
+//! abandon-source`, and the progress that other commands show.
+//!
+//! *Invariant.* A source is abandoned only for the volume whose loss was listed, because the request carries its UUID.
+
+use addax_api::restore::ImportSource;
+use addax_api::volume::VolumeState;
+use addax_api::{Node, Volume};
+use anyhow::{Context as _, Result, bail, ensure};
+use kube::Client;
+use serde_json::json;
+
+use super::restore::{running, status};
+use super::wait::{Step, WaitArgs, follow};
+use crate::commands::{existing, merge_spec, prompt};
+use crate::context::Context;
+use crate::output;
+
+/// Returns the source for `--import URL` and `--import-node NODE`.
+///
+/// # Errors
+/// Fails if the URL is not supported, or if the node is missing, unknown or not needed.
+pub async fn import_source(client: &Client, url: String, node: Option<String>) -> Result<ImportSource> {
+    check_source(&url, node.is_some())?;
+    if let Some(node) = &node {
+        existing::<Node>(client, node).await?;
+    }
+    Ok(ImportSource { url, node_id: node.unwrap_or_default() })
+}
+
+fn check_source(url: &str, has_node: bool) -> Result<()> {
+    let is_local = ["file:///", "nbd+unix:///"].iter().any(|scheme| url.starts_with(scheme));
+    match (url.starts_with("nbd://"), is_local, has_node) {
+        (true, _, true) => bail!("--import-node applies only to a file or a Unix socket; every node connects to {url}"),
+        (_, true, false) => bail!("--import {url} requires --import-node, the node that has the file or the socket"),
+        (false, false, _) => bail!(
+            "--import {url}: must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or file:///PATH"
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Gives up the source of a loading volume, after listing what is lost.
+pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Result<()> {
+    let found = existing::<Volume>(&cx.client, name).await?;
+    let loading = status(&found).filter(|_| found.is_loading());
+    let loading = loading.with_context(|| format!("volume {name} is not loading, so it has no source to abandon"))?;
+    eprintln!(
+        "Volume {name} has not copied up to {} of its source. That data will be lost, and will read as zeroes.",
+        output::bytes(loading.remaining_bytes)
+    );
+    failed_ranges(&found).for_each(|line| eprintln!("  {line}"));
+    match loading.error.as_str() {
+        "" => eprintln!("The load reports no error, so it may still complete without any loss."),
+        error => eprintln!("The load is delayed: {}", output::printable(error)),
+    }
+    ensure!(yes || prompt("Type the name of the volume to continue: ")? == name, "{name}: the source is kept");
+    merge_spec::<Volume>(&cx.client, name, json!({ "abandonSource": found.uuid() })).await?;
+    let Some(limit) = wait.limit() else { return Ok(()) };
+    let lost = follow::<Volume, _>(cx, name, &format!("{name}: abandoning the source"), limit, |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        let status = status(&found).cloned().unwrap_or_default();
+        Ok(if found.is_loading() { running(&status) } else { Step::Done(status.abandoned_bytes) })
+    })
+    .await?;
+    if lost > 0 {
+        eprintln!("warning: {} of volume {name} read as zeroes; check its file system", output::bytes(lost));
+    }
+    Ok(())
+}
+
+/// Returns the state to show for a loading volume. It counts as detached while only the load has it open.
+pub fn state(volume: &Volume) -> Option<String> {
+    let progress = status(volume).filter(|_| volume.is_loading() && !volume.is_being_erased())?.progress;
+    let status = volume.status.as_ref()?;
+    let state = if status.maintenance { VolumeState::Detached } else { status.state };
+    Some(format!("{},loading ({progress} %)", state.as_str()))
+}
+
+fn failed_ranges(volume: &Volume) -> impl Iterator<Item = String> {
+    let ranges = status(volume).into_iter().flat_map(|status| &status.failed_ranges);
+    ranges.map(|range| format!("unreadable in the source: {} at offset {}", output::bytes(range.length), range.offset))
+}
+
+/// Returns the lines of `addax volume show` that describe an import, and the dependence on a source.
+pub fn describe(volume: &Volume) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(source) = &volume.spec.import_from {
+        let node = if source.node_id.is_empty() { String::new() } else { format!(" on node {}", source.node_id) };
+        lines.push(format!("imported from {}{node}", source.url));
+    }
+    let Some(status) = status(volume) else { return lines };
+    if volume.is_loading() {
+        let source =
+            if status.backup.is_empty() { "its source".to_owned() } else { format!("backup {}", status.backup) };
+        let remaining = output::bytes(status.remaining_bytes);
+        lines.push(format!("loading: {} %, {remaining} remain; the volume depends on {source}", status.progress));
+        lines.extend(failed_ranges(volume));
+    }
+    if status.abandoned_bytes > 0 {
+        let lost = output::bytes(status.abandoned_bytes);
+        lines.push(format!("warning: the source was abandoned, and {lost} were replaced with zeroes"));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exactly_the_local_sources_need_a_node() {
+        for (url, needs_node) in [("nbd://host/disk", false), ("file:///disk", true), ("nbd+unix:///?socket=/s", true)]
+        {
+            assert!(check_source(url, needs_node).is_ok() && check_source(url, !needs_node).is_err(), "{url}");
+        }
+        assert!(check_source("/dev/sda", true).is_err() && check_source("http://host/disk", false).is_err());
+    }
+}
