@@ -85,6 +85,14 @@ pub fn run(program: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
+/// Runs a shell script in a directory. Every command must succeed.
+#[track_caller]
+pub fn shell(directory: &Path, script: &str) {
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin\n{script}");
+    let output = Command::new("sh").args(["-ec", &script]).current_dir(directory).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
 /// A tmpfs that is unmounted when it is dropped.
 #[derive(Debug)]
 pub struct Tmpfs(tempfile::TempDir);

@@ -144,6 +144,8 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
 pub const LONGEST: &[&str] = &[
     "spdk::guest_pci",
     "faults::crash_table",
+    "faults::load_deaths",
+    "cluster::loading",
     "controllers::real",
     "controllers::etcd",
     "guest::guest_nvme",

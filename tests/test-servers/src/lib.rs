@@ -208,10 +208,24 @@ impl Minio {
         credentials
     }
 
+    /// Creates a bucket with object lock, and returns its target URL.
+    pub fn create_locked_bucket(&self, name: &str) -> String {
+        let headers = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", "x-amz-bucket-object-lock-enabled: true"];
+        run(self.signed("s3", name).args(["-X", "PUT"]).args(headers));
+        format!("s3://{name}@us-east-1/")
+    }
+
     /// Creates credentials that can only list and read, and that expire after an hour.
     pub fn read_only_credentials(&self) -> Credentials {
-        let policy = r#"Policy={"Version":"2012-10-17","Statement":[
-            {"Effect":"Allow","Action":["s3:GetObject","s3:ListBucket"],"Resource":["arn:aws:s3:::*"]}]}"#;
+        self.credentials_with(
+            r#"{"Version":"2012-10-17","Statement":[
+            {"Effect":"Allow","Action":["s3:GetObject","s3:ListBucket"],"Resource":["arn:aws:s3:::*"]}]}"#,
+        )
+    }
+
+    /// Creates credentials that have the permissions of a policy in JSON, and that expire after an hour.
+    pub fn credentials_with(&self, policy: &str) -> Credentials {
+        let policy = &format!("Policy={policy}");
         let request = ["--data", "Action=AssumeRole&Version=2011-06-15", "--data-urlencode", policy];
         let answer = run(self.signed("sts", "").args(request));
         let element = |name: &str| {

@@ -57,3 +57,40 @@ fn increments_restores_and_repairs_follow_the_history_of_a_volume() {
     assert_eq!(exported("second"), volume.digest());
     wait(|| cluster.rpc("node-1", "addax_nbd_get_exports", Value::Null).unwrap(), |exports| *exports == json!([]));
 }
+
+#[test]
+fn an_encrypted_target_needs_only_its_current_key() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let url = format!("vfs://{}", path("store"));
+    let attempt = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).map_err(|error| error.to_string());
+    let cli = |line: &str| attempt(line).unwrap();
+    let exported = |key: Option<&str>| {
+        let entry = key.map(|name| ("ADDAX_ENCRYPTION_KEY".to_owned(), fs::read_to_string(path(name)).unwrap()));
+        let environment = BTreeMap::from_iter(entry);
+        backup_digest(&cluster, (&url, &environment), "data", "first").map_err(|error| error.to_string())
+    };
+    fs::create_dir(path("store")).unwrap();
+    for name in ["old", "new"] {
+        cli(&format!("backup generate-key {}", path(name)));
+    }
+    attempt(&format!("backup generate-key {}", path("old"))).unwrap_err();
+    cli(&format!("backup-target create default {url} --key-file {}", path("old")));
+    let mut volume = KnownVolume::create(&cluster, "data", 4, &["--replicas", "1", "--isolation", "volume"]).unwrap();
+    volume.change(&cluster, &mut Random::seeded(), &[0, 3], &[]).unwrap();
+    cli("backup create data --name first");
+    let roots = Vec::from_iter(fs::read_dir(path("store")).unwrap().map(|entry| entry.unwrap().file_name()));
+    assert_eq!(roots, ["addax-encrypted"]);
+    assert_eq!(exported(Some("old")), Ok(volume.digest()));
+    assert!(exported(None).unwrap_err().contains("ADDAX_ENCRYPTION_KEY"));
+    let refusal = attempt(&format!("backup-target set default --key-file {}", path("new"))).unwrap_err();
+    assert!(refusal.contains("is wrong"), "{refusal}");
+    cli(&format!("backup-target set default --key-file {}", path("old")));
+
+    cli(&format!("backup-target rotate-key default --key-file {}", path("new")));
+    assert!(exported(Some("old")).unwrap_err().contains("is wrong"));
+    assert_eq!(exported(Some("new")), Ok(volume.digest()));
+    cli("volume create copy --from-backup first --replicas 1 --isolation volume --frontend nbd");
+    assert_eq!(volume_digest(&cluster, "copy").unwrap(), volume.digest());
+}

@@ -5,6 +5,7 @@
 
 mod backups;
 mod calls;
+mod instant_restore;
 mod linux;
 mod metadata;
 mod sanity;

@@ -20,7 +20,7 @@ use crate::calls::{Kubelet, MIB, Orchestrator, capability, inline, map, of_snaps
 use crate::sanity;
 
 /// Starts a node's plugin, at the socket of this name.
-fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
+pub fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
     let kubeconfig = of.cluster.dir().join("kubeconfig");
     let socket = of.directory.path().join(socket);
     // Leaked, because its runtime must not be dropped inside another runtime.

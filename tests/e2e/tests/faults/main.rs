@@ -13,6 +13,7 @@ mod etcd_store;
 mod fencing;
 mod force_open;
 mod frozen;
+mod load_deaths;
 mod manager_faults;
 mod plain_hosts;
 mod postgres;

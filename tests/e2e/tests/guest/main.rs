@@ -10,6 +10,7 @@ mod guest_control_plane;
 mod guest_engine;
 mod guest_frontends;
 mod guest_image;
+mod guest_instant_restore;
 mod guest_libvirt;
 mod guest_mount;
 mod guest_move;

@@ -64,7 +64,8 @@ fn a_backup_target_names_a_secret_only_if_it_has_one() {
         let text = helm(None, &format!("template addax ./deploy --set backupTarget.url=s3://b@r/{values}")).unwrap();
         text.split("\n---").find(|object| object.contains("\nkind: BackupTarget\n")).unwrap().to_owned()
     };
-    assert!(!render("").contains("credentialSecret"));
+    assert!(!render("").contains("Secret"));
+    assert!(render(",backupTarget.encryptionSecret=key").contains(r#""encryptionSecret":"key""#));
     assert!(render(",backupTarget.credentialSecret=keys").contains(r#""credentialSecret":"keys""#));
 }
 
