@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 
 use discover::Binary;
-use tiers::{LONGEST, REPEATED_ON_SPDK, Tier, classify};
+use tiers::{ALONE, LONGEST, REPEATED_ON_SPDK, Tier, classify};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
@@ -223,7 +223,9 @@ fn main() -> Result<ExitCode> {
     let total = jobs.len();
     let logs = target.join("test-logs");
     fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
-    let failures = run(jobs, args.jobs.get(), &logs);
+    let (alone, shared) = jobs.into_iter().partition(|job| ALONE.contains(&job.name.as_str()));
+    let mut failures = run(alone, 1, &logs);
+    failures.extend(run(shared, args.jobs.get(), &logs));
     for (name, error) in &failures {
         println!("\n==== {name}: {error:#}");
     }

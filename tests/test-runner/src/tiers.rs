@@ -140,6 +140,9 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "guest::guest_standby::",
 ];
 
+/// Jobs that compare throughput, and therefore run before all others with the machine to themselves.
+pub const ALONE: &[&str] = &["engine::load"];
+
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[
     "spdk::guest_pci",

@@ -19,6 +19,8 @@ use e2e::engine::Engine;
 use e2e::load::Load;
 use e2e::objects::wait;
 use e2e::spdk::free_port;
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
 use nvme_test_host::{Host, Names, Queue};
 use serde_json::json;
 
@@ -89,9 +91,32 @@ fn fair_share(alone: u64, others: u64) -> u64 {
     alone.saturating_sub(others).max(alone / 2)
 }
 
+/// Keeps this thread and the hosts that it starts off CPU 0, where a host would halve the engine's throughput in some runs.
+struct OffEngineCpu(CpuSet);
+
+impl OffEngineCpu {
+    const THIS_THREAD: Pid = Pid::from_raw(0);
+
+    fn new() -> Self {
+        let before = sched_getaffinity(Self::THIS_THREAD).unwrap();
+        let mut others = before;
+        others.unset(0).unwrap();
+        // This fails on a machine with one CPU, where all runs share it alike.
+        let _ = sched_setaffinity(Self::THIS_THREAD, &others);
+        Self(before)
+    }
+}
+
+impl Drop for OffEngineCpu {
+    fn drop(&mut self) {
+        sched_setaffinity(Self::THIS_THREAD, &self.0).unwrap();
+    }
+}
+
 /// Checks that a volume keeps its share of I/O while a load on the volume `slow` disturbs the engine, either in one
 /// attempt or over all attempts.
 fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, disturb: impl Fn() -> D) {
+    let _pinned = OffEngineCpu::new();
     let mut all_shares = 0;
     let mut all_disturbed = 0;
     for _ in 0..ATTEMPTS {
