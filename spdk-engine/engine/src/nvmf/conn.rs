@@ -36,6 +36,9 @@ pub const STALL_S: u8 = 60;
 pub const STALL_UNDER_PRESSURE_S: u8 = 5;
 /// Delay before commands retry a failed buffer allocation.
 const BUFFER_RETRY_NS: Nanos = NANOS_PER_MS / 10;
+/// That delay doubles up to this limit while no command gets a buffer. Otherwise, the retries of a few stalled queues
+/// would take a large part of the reactor's time from other volumes.
+const BUFFER_RETRY_MAX_NS: Nanos = 5 * NANOS_PER_MS;
 
 /// The executor of a connection's commands.
 pub trait Owner {
@@ -59,6 +62,7 @@ pub struct Conn {
     flush_queued: Cell<bool>,
     terminating: Cell<bool>,
     retry_armed: Cell<bool>,
+    retry_delay: Cell<Nanos>,
     stall_armed: Cell<bool>,
     /// Seconds for which the socket has been full.
     full_s: Cell<u8>,
@@ -97,6 +101,7 @@ impl Conn {
             flush_queued: Cell::new(false),
             terminating: Cell::new(false),
             retry_armed: Cell::new(false),
+            retry_delay: Cell::new(BUFFER_RETRY_NS),
             stall_armed: Cell::new(false),
             full_s: Cell::new(0),
             local,
@@ -299,7 +304,7 @@ impl Conn {
         if starved && !self.retry_armed.replace(true) {
             let conn = Rc::downgrade(self);
             core.after(
-                BUFFER_RETRY_NS,
+                self.retry_delay.get(),
                 Rc::new(move |core| conn.upgrade().into_iter().for_each(|c| c.retry_buffers(core))),
             );
         }
@@ -339,7 +344,8 @@ impl Conn {
     fn retry_buffers(self: &Rc<Self>, core: &Core) {
         self.retry_armed.set(false);
         self.refresh_loading();
-        self.session.borrow_mut().retry_buffers();
+        let is_stalled = self.session.borrow_mut().retry_buffers_after_delay();
+        self.retry_delay.update(|delay| if is_stalled { BUFFER_RETRY_MAX_NS.min(2 * delay) } else { BUFFER_RETRY_NS });
         // Work per iteration is bounded and the socket may not become readable again, so the remainder needs an
         // explicit poll.
         if self.pump(core) == Polled::Worked

@@ -204,6 +204,8 @@ pub struct Session {
     /// See [`Self::set_loading`].
     is_loading: bool,
     debt: QuotaUsage,
+    /// Whether a waiting command has got a buffer since the last delayed retry.
+    has_progressed: bool,
     /// Bytes received after a fault.
     ignored: usize,
     queue: Queue,
@@ -237,6 +239,7 @@ impl Session {
             uses_pool: true,
             is_loading: false,
             debt: QuotaUsage::default(),
+            has_progressed: false,
             ignored: 0,
             queue: Queue::None,
             flow_control: true,
@@ -269,6 +272,7 @@ impl Session {
             uses_pool: false,
             is_loading: false,
             debt: QuotaUsage::default(),
+            has_progressed: false,
             ignored: 0,
             queue: Queue::None,
             flow_control: true,
@@ -708,7 +712,14 @@ impl Session {
             self.slots.give(index, buf.into_slice(), is_large);
             self.has_buffer(index);
         }
+        self.has_progressed |= any;
         any
+    }
+
+    /// Like [`Self::retry_buffers`], but returns whether commands wait and none has got a buffer since the previous call.
+    pub fn retry_buffers_after_delay(&mut self) -> bool {
+        self.retry_buffers();
+        !std::mem::take(&mut self.has_progressed) && self.is_starved()
     }
 
     /// Continues a command that has its buffer: dispatches it, or requests its data with an R2T.

@@ -76,7 +76,8 @@ fn the_queues_of_a_stalled_controller_leave_buffers_for_others() {
         (session, started)
     };
     let stalled = HeldBuffers::default();
-    let (queues, started): (Vec<Session>, Vec<usize>) = (0..6).map(|_| fill_queue(&stalled)).unzip();
+    let (mut queues, started): (Vec<Session>, Vec<usize>) = (0..6).map(|_| fill_queue(&stalled)).unzip();
+    assert_eq!([0, 0, 2, 2].map(|index| queues[index].retry_buffers_after_delay()), [false, false, false, true]);
     assert_eq!(started, [8, 8, 1, 1, 1, 1]);
     assert_eq!(fill_queue(&HeldBuffers::default()).1, 7);
     drop(queues);
