@@ -23,7 +23,7 @@ spelled! {
         /// Users with the permission `s3:BypassGovernanceRetention`.
         #[default]
         Governance = "governance",
-        /// Nobody, not even the owner of the bucket.
+        /// No user, not even the owner of the bucket.
         Compliance = "compliance",
     }
 }

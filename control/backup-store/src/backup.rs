@@ -167,7 +167,7 @@ impl Store {
         let file = pool.take(data.len());
         let cipher = self.cipher(key).await?;
         let key = key.to_owned();
-        // One step does both, while the file is still in the processor's cache.
+        // One step does both, while the file is still in the CPU cache.
         let encode = move || {
             let file = match (block::encode(method, &data, file), cipher) {
                 (Ok(file), Some(cipher)) => cipher.seal(&key, file),

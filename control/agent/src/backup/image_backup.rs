@@ -46,7 +46,7 @@ impl Job<'_> {
             self.store.backup_backing_image(&image.name, &image.identity, image.sector_size, &source, &self.transfer);
         let info = Box::pin(upload).await.map_err(store_error)?;
         steps::before("image_backup_committed");
-        // Whoever has the credentials can store other contents under the image's identity.
+        // Anyone who has the credentials can store other contents under the image's identity.
         let claim = (image.uuid.clone(), info.checksum.clone());
         let is_confirmed = info.checksum == image.identity || locked(&self.client.confirmed_images).contains(&claim);
         if self.store.object_lock().is_some() && !is_confirmed {

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError};
 
-/// Deadline of a call for statistics, whose callers can do without the result.
+/// Deadline of a call for statistics, whose result is optional.
 const STATISTICS_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Per-volume mirror options.

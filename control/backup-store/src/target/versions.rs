@@ -1,7 +1,7 @@
 //! Versions of objects, their locks, and views of a target that show earlier versions.
 //!
 //! A bucket with object lock never replaces data. A write adds a version, and a deletion adds a delete marker, which
-//! hides the versions before it. Whoever has the permission can remove a marker or an unlocked version.
+//! hides the versions before it. Anyone who has the permission can remove a marker or an unlocked version.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{Listing, Object, Target, TargetError};
 pub enum LockMode {
     /// Users with the permission `s3:BypassGovernanceRetention`.
     Governance,
-    /// Nobody.
+    /// No user.
     Compliance,
 }
 

@@ -279,7 +279,7 @@ async fn run(steps: Vec<Step>, is_encrypted: bool, is_append_only: bool) {
                     Attack::OverwriteBlock(_) | Attack::HideBlock(_) if blocks.is_empty() => {}
                     Attack::OverwriteBlock(index) => {
                         world.bucket.purge();
-                        world.bucket.add(index.get::<String>(&blocks), Some(b"planted"), None, now());
+                        world.bucket.add(index.get::<String>(&blocks), Some(b"foreign"), None, now());
                     }
                     Attack::HideBlock(index) => world.bucket.add(index.get::<String>(&blocks), None, None, now()),
                     Attack::ForgeBackup(index) => {
@@ -333,7 +333,7 @@ async fn blocks_that_were_replaced_after_their_lock_expired_are_uploaded_again()
     world.back_up().await;
     sleep(Duration::from_secs(48 * HOUR)).await;
     for key in world.bucket.keys(".blk") {
-        world.bucket.add(&key, Some(b"planted"), None, now());
+        world.bucket.add(&key, Some(b"foreign"), None, now());
     }
     world.bucket.expire();
     let lost = world.agent().lock_backup(VOLUME, &world.backups[0].known, &[], &Transfer::default()).await;

@@ -43,7 +43,7 @@ fn locks_are_extended_in_turn_even_for_hidden_backups_and_a_failure_is_reported(
     let mut world = world();
     assert!(back_up(&mut world, "b1", 10800).is_empty());
     assert_eq!(back_up(&mut world, "b2", 10800), ["b1"]);
-    world.list(&[stored("planted", 5)]);
+    world.list(&[stored("foreign", 5)]);
     assert_eq!(world.backup("b1").state(), BackupState::Unavailable);
     world.second = 10800 - PERIOD / 2 - 1;
     world.assert_idle();
@@ -62,7 +62,7 @@ fn locks_are_extended_in_turn_even_for_hidden_backups_and_a_failure_is_reported(
     world.second += 900;
     assert_eq!(extend(&mut world).others[0].name, "b1");
     assert!(!is_failing(&world));
-    assert_eq!([retain_until(&world, "b2"), retain_until(&world, "planted")], [Some(18000), None]);
+    assert_eq!([retain_until(&world, "b2"), retain_until(&world, "foreign")], [Some(18000), None]);
     world.assert_idle();
 }
 
