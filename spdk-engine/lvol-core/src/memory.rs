@@ -20,6 +20,8 @@ pub struct MemoryDevice {
     unmap: bool,
     unmap_zeroes: bool,
     waits: bool,
+    is_sparse: bool,
+    running_unmaps: Cell<u64>,
     gone: Cell<bool>,
     counts: Cell<Counts>,
 }
@@ -33,6 +35,8 @@ pub struct Counts {
     pub writes: u64,
     /// Unmaps.
     pub unmaps: u64,
+    /// Unmaps that began while another one was running.
+    pub overlapping_unmaps: u64,
     /// Flushes.
     pub flushes: u64,
 }
@@ -48,6 +52,8 @@ impl MemoryDevice {
             unmap: true,
             unmap_zeroes: true,
             waits: false,
+            is_sparse: false,
+            running_unmaps: Cell::new(0),
             gone: Cell::new(false),
             counts: Cell::default(),
         }
@@ -81,6 +87,12 @@ impl MemoryDevice {
     /// Yields before each request, as a real device does.
     pub fn with_waits(mut self) -> Self {
         self.waits = true;
+        self
+    }
+
+    /// Reports that the device is a sparse file.
+    pub fn with_sparse_file(mut self) -> Self {
+        self.is_sparse = true;
         self
     }
 
@@ -120,6 +132,8 @@ impl MemoryDevice {
             unmap: self.unmap,
             unmap_zeroes: self.unmap_zeroes,
             waits: self.waits,
+            is_sparse: self.is_sparse,
+            running_unmaps: Cell::new(0),
             gone: Cell::new(false),
             counts: Cell::default(),
         }
@@ -194,6 +208,10 @@ impl Device for MemoryDevice {
         self.write_cache
     }
 
+    fn is_sparse(&self) -> bool {
+        self.is_sparse
+    }
+
     fn can_unmap(&self) -> bool {
         self.unmap
     }
@@ -242,7 +260,11 @@ impl Device for MemoryDevice {
 
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()> {
         Box::pin(async move {
-            self.check(offset, len).await?;
+            let others = self.running_unmaps.replace(self.running_unmaps.get() + 1);
+            self.count(|c| c.overlapping_unmaps += u64::from(others > 0));
+            let checked = self.check(offset, len).await;
+            self.running_unmaps.set(self.running_unmaps.get() - 1);
+            checked?;
             if !self.unmap {
                 return Err(DeviceError::Io);
             }

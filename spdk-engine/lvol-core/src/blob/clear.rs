@@ -37,7 +37,8 @@ impl Inner {
                 Ok::<_, Error>(())
             }
         });
-        let _ = all(IN_FLIGHT, jobs).await;
+        // A file system punches one hole at a time, and the I/O of hosts would queue behind all that are waiting.
+        let _ = all(if self.device.is_sparse() { 1 } else { IN_FLIGHT }, jobs).await;
         let failed = failed.into_inner();
         let mut state = self.state.borrow_mut();
         for (first, count) in runs {

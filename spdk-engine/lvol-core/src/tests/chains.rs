@@ -195,3 +195,24 @@ fn a_shallow_copy_has_the_volumes_own_clusters_alone() {
         assert_eq!(s2.shallow_copy(&small, &|_| ()).await.unwrap_err().errno(), 22);
     });
 }
+
+#[test]
+fn a_deletion_punches_one_hole_at_a_time_only_in_a_file() {
+    for is_file in [true, false] {
+        run(async {
+            let device = MemoryDevice::new(SIZE).with_waits();
+            let device = Rc::new(if is_file { device.with_sparse_file() } else { device });
+            let store = format(&device).await;
+            let deleted = create(&store, "deleted", 4, true).await;
+            let kept = create(&store, "kept", 4, true).await;
+            for cluster in 0..4 {
+                deleted.write(cluster * CLUSTER, &[1; 512]).await.unwrap();
+                kept.write(cluster * CLUSTER, &[2; 512]).await.unwrap();
+            }
+            let before = device.counts();
+            deleted.delete().await.unwrap();
+            assert!(device.counts().unmaps > before.unmaps + 1);
+            assert_eq!(device.counts().overlapping_unmaps == before.overlapping_unmaps, is_file);
+        });
+    }
+}

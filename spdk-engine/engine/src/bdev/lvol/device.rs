@@ -2,6 +2,7 @@
 //!
 //! *Invariants.* Metadata uses small buffers, one per request. Clusters are copied in chunks of [`PIECE_BYTES`], at
 //! most [`COPIES_MAX`] concurrently per device, so memory use is bounded regardless of how many clusters are copied.
+//! Holes in a file are punched in short steps (see [`Punch`]).
 //!
 //! *Failures.* A request fails only after all its child I/Os have completed, so none can reach the disk later. NVMe
 //! statuses map to lvstore errors: Capacity Exceeded to *no space*, any failure after [`BaseDevice::set_gone`] to
@@ -23,6 +24,7 @@ use nvme_wire::Status;
 use crate::bdev::registry::Entry;
 use crate::bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
 /// Maximum size of one request in bytes. Every device accepts it, and it fits in a pool buffer.
 const PIECE_BYTES: u64 = 128 << 10;
@@ -34,6 +36,44 @@ const COPIES_MAX: usize = 16;
 const PIECES_MAX: usize = 8;
 /// Maximum range of one unmap or write-zeroes request in bytes, which bounds how long the request takes.
 const RANGE_BYTES: u64 = 1 << 30;
+
+/// The smallest step of a [`Punch`] in bytes.
+const HOLE_BYTES: u64 = 1 << 20;
+/// Maximum number of steps of a [`Punch`], so that a whole disk is cleared in bounded time.
+const HOLE_STEPS_MAX: u64 = 4096;
+/// Ratio of the largest step of a [`Punch`] to its smallest. It bounds the first step into a fragmented part of a file.
+const HOLE_GROWTH_MAX: u64 = 16;
+/// Time for which a step of a [`Punch`] should delay other I/O at most.
+const HOLE_TIME: Nanos = 100 * NANOS_PER_MS;
+
+/// Sizes the steps in which a range of a file is deallocated.
+///
+/// A file system locks the whole file while it punches a hole, which stops the I/O of every replica on the disk. The time
+/// depends on the number of extents, which is unknown, and reaches seconds for a few MiB of random writes. The steps
+/// therefore start small, and grow only while they are quick.
+struct Punch {
+    /// Size of the next step.
+    bytes: u64,
+    least_bytes: u64,
+    /// Duration of the quickest step. On a disk where every step is slow, small steps would only prolong the delays.
+    quickest: Nanos,
+}
+
+impl Punch {
+    fn new(len: u64) -> Self {
+        let bytes = (len / HOLE_STEPS_MAX).next_multiple_of(HOLE_BYTES).clamp(HOLE_BYTES, RANGE_BYTES);
+        Self { bytes, least_bytes: bytes, quickest: Nanos::MAX }
+    }
+
+    /// Takes note of the duration of a step.
+    fn took(&mut self, time: Nanos) {
+        self.quickest = self.quickest.min(time);
+        let is_quick = time < HOLE_TIME.max(self.quickest.saturating_mul(2));
+        let most_bytes = RANGE_BYTES.min(self.least_bytes * HOLE_GROWTH_MAX);
+        let bytes = if is_quick { self.bytes * 2 } else { (self.bytes / 2).next_multiple_of(HOLE_BYTES) };
+        self.bytes = bytes.clamp(self.least_bytes, most_bytes);
+    }
+}
 
 /// A bdev as seen by an lvstore on this core.
 pub struct BaseDevice {
@@ -117,10 +157,13 @@ impl BaseDevice {
 
     /// Performs an unmap or write-zeroes as sequential requests.
     async fn ranges(&self, op: IoOp, offset: u64, len: u64) -> Result<(), DeviceError> {
+        let mut punch = Punch::new(len);
         let mut done = 0;
         while done < len {
-            let now = (len - done).min(RANGE_BYTES);
+            let now = (len - done).min(if self.chan.is_sparse() { punch.bytes } else { RANGE_BYTES });
+            let start = self.core.now();
             self.io(op, offset + done, now, Bufs::new()).await?;
+            punch.took(self.core.now().saturating_sub(start));
             done += now;
         }
         Ok(())
@@ -341,6 +384,43 @@ impl Drop for Permit<'_> {
             if next.send(()).is_ok() {
                 break;
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the durations of the steps for a range, given the duration of a step by its offset and size in MiB.
+    fn steps(mebibytes: u64, time: impl Fn(u64, u64) -> Nanos) -> Vec<Nanos> {
+        let mut punch = Punch::new(mebibytes << 20);
+        let mut times = Vec::new();
+        let mut done = 0;
+        while done < mebibytes {
+            assert!(punch.bytes.is_multiple_of(HOLE_BYTES) && punch.bytes <= RANGE_BYTES);
+            let size = (punch.bytes >> 20).min(mebibytes - done);
+            times.push(time(done, size));
+            punch.took(time(done, size));
+            done += size;
+        }
+        times
+    }
+
+    #[test]
+    fn a_fragmented_file_is_locked_only_briefly() {
+        let fragmented = steps(4096, |_, size| size * 150 * NANOS_PER_MS);
+        assert_eq!(fragmented.into_iter().max(), Some(300 * NANOS_PER_MS));
+        let second_half = steps(4096, |offset, size| if offset < 2048 { 0 } else { size * 150 * NANOS_PER_MS });
+        assert_eq!(second_half.into_iter().filter(|time| *time > 150 * NANOS_PER_MS).count(), 4);
+    }
+
+    #[test]
+    fn contiguous_and_empty_ranges_take_few_steps_even_on_a_slow_disk() {
+        for time in [0, 500 * NANOS_PER_MS] {
+            assert_eq!(steps(1, |_, _| time).len(), 1);
+            assert!(steps(4096, |_, _| time).len() <= 260);
+            assert!(steps(100_000, |_, _| time).len() <= 260);
         }
     }
 }
