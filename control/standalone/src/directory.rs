@@ -41,7 +41,7 @@ const OWN_PATHS: &[&str] = &[
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.#}",
     "nodes/@/agent/{disks,engines,image}.{a,b}{,.new}",
     "nodes/@/agent/{reserved-space,clean-stop,kept-boot-id}",
-    "nodes/@/agent/{boot,images,isolated,replicas}{,/*}",
+    "nodes/@/agent/{boot,images,imports,isolated,replicas}{,/*}",
 ];
 
 /// Waits until no other `up` or `down` uses `dir`, and locks it until the result is dropped. `None` if it does not exist.

@@ -12,7 +12,8 @@ use tempfile::TempDir;
 /// The directory and its server.
 ///
 /// For a file whose name begins with `stalling`, the server sends half of the data and then waits for the client to
-/// disconnect. A client can therefore obtain such a file only by resuming its download.
+/// disconnect. A client can therefore obtain such a file only by resuming its download. For a file whose name begins
+/// with `redirect`, the server redirects to the URL in the file.
 #[derive(Debug)]
 pub struct ImageFiles {
     directory: TempDir,
@@ -36,6 +37,11 @@ impl ImageFiles {
             }
         });
         Ok(Self { directory, address })
+    }
+
+    /// Returns the address of the server.
+    pub fn address(&self) -> SocketAddr {
+        self.address
     }
 
     /// Returns the path of a file.
@@ -82,6 +88,10 @@ fn respond(mut stream: &TcpStream, root: &Path) -> Result<()> {
     let Ok(data) = fs::read(root.join(name)) else {
         return Ok(stream.write_all(b"HTTP/1.1 404 Not Found\r\n\r\n")?);
     };
+    if name.starts_with("redirect") {
+        let location = String::from_utf8(data)?;
+        return Ok(write!(stream, "HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n")?);
+    }
     let range = request.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-'));
     let start = range.unwrap_or("0").parse::<usize>()?;
     let size = data.len();

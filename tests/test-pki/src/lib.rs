@@ -16,6 +16,11 @@ impl Ca {
         CertifiedIssuer::self_signed(params, KeyPair::generate()?).map(Self)
     }
 
+    /// Returns the certificate of the CA.
+    pub fn pem(&self) -> String {
+        self.0.pem()
+    }
+
     /// Issues a certificate for a new key.
     pub fn issue(&self, params: &CertificateParams) -> Result<TlsConfig, Error> {
         let key = KeyPair::generate()?;

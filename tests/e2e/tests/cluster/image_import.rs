@@ -10,6 +10,9 @@ use e2e::image_files::ImageFiles;
 use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
 use serde_json::json;
+use test_pki::Ca;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
 
 fn cli(cluster: &LocalCluster, line: &str) -> anyhow::Result<String> {
     cluster.cli(&line.split_whitespace().collect::<Vec<_>>())
@@ -124,4 +127,68 @@ fn invalid_images_leave_nothing_behind_and_a_valid_upload_is_imported() {
     assert_contents(&cluster, &files, "upload", "raw");
     assert!(cli(&cluster, "backing-image delete upload --yes").unwrap_err().to_string().contains("is in use"));
     wait(|| temporary_directories(&cluster), Vec::is_empty);
+}
+
+/// Serves `files` over HTTPS on loopback, with a certificate that `ca` issues for `name`. Returns the server's URL.
+fn serve_https(runtime: &Runtime, files: &ImageFiles, ca: &Ca, name: &str) -> String {
+    let mut tls = ca.issue(&rcgen::CertificateParams::new([name.to_owned()]).unwrap()).unwrap();
+    tls.require_client_certificate = false;
+    tls.ca_pem.clear();
+    let acceptor = tls.acceptor().unwrap();
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    let backend = files.address();
+    runtime.spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let handshake = acceptor.accept(stream);
+            tokio::spawn(async move {
+                let mut client = handshake.await?;
+                tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(backend).await?).await
+            });
+        }
+    });
+    url
+}
+
+#[test]
+fn an_https_download_needs_a_trusted_certificate_and_never_falls_back_to_http() {
+    let runtime = Runtime::new().unwrap();
+    let files = ImageFiles::serve().unwrap();
+    files.shell("mkdir trusted; seq 300000 | head -c 1M >disk").unwrap();
+    let ca = Ca::generate().unwrap();
+    fs::write(files.path("trusted/ca.crt"), ca.pem()).unwrap();
+    let trusted = serve_https(&runtime, &files, &ca, "127.0.0.1");
+    let misnamed = serve_https(&runtime, &files, &ca, "other.example");
+    let unknown = serve_https(&runtime, &files, &Ca::generate().unwrap(), "127.0.0.1");
+    fs::write(files.path("redirect-https"), format!("{trusted}/disk")).unwrap();
+    fs::write(files.path("redirect-http"), files.url("disk")).unwrap();
+
+    let mut cluster = LocalCluster::plan(1, &[]).unwrap();
+    cluster.set_variable("SSL_CERT_DIR", &format!("/etc/ssl/certs:{}", files.path("trusted").display()));
+    cluster.up_again().unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    let create = |name: &str, url: &str, option: &str| {
+        cli(&cluster, &format!("backing-image create {name} --url {url} --allow-local-addresses --copies 1 {option}"))
+    };
+
+    create("secure", &format!("{trusted}/redirect-https"), "--timeout 60").unwrap();
+    assert_contents(&cluster, &files, "secure", "raw");
+
+    let error = create("downgraded", &format!("{trusted}/redirect-http"), "--timeout 60").unwrap_err().to_string();
+    assert!(error.contains("has failed") && error.contains("does not use HTTPS"), "{error}");
+
+    for (name, server, expected) in [
+        ("unknown", unknown, "not issued by a CA that the node trusts"),
+        ("misnamed", misnamed, "certificate is for another name"),
+    ] {
+        create(name, &format!("{server}/disk"), "--no-wait").unwrap();
+        let status = wait(
+            || objects.get(&format!("backingimages/{name}"))["status"].take(),
+            |status| status["message"].as_str().is_some_and(|message| message.contains(expected)),
+        );
+        assert!(status["state"] != "ready" && status["state"] != "failed", "{status}");
+    }
+
+    cluster.cli(&["down", "--delete", "--yes"]).unwrap();
+    assert!(!cluster.dir().join("nodes").exists(), "the directory of imports was kept");
 }

@@ -6,12 +6,14 @@
 //! - A download resumes only if the server confirms that the file is unchanged, and the node has not restarted since.
 //! - Errors omit the path, query and credentials of a URL, which can contain secrets.
 
+use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use addax_backup_store::Progress;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, LOCATION, RANGE};
 use reqwest::{Response, StatusCode, Url};
+use rustls::CertificateError;
 use tokio::fs;
 use tokio::time::timeout;
 use tonic::Status;
@@ -104,13 +106,45 @@ fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
+/// Returns the error that `error` wraps. The `source` of an I/O error would skip it.
+fn wrapped<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(inner) => Some(inner),
+        None => error.source(),
+    }
+}
+
+/// Describes a failed request. A rejected certificate is retried too, because the node's CAs or the server may change.
 fn failed(server: &str, error: reqwest::Error) -> Status {
     let error = error.without_url();
-    let mut cause: &dyn std::error::Error = &error;
-    while let Some(source) = cause.source() {
-        cause = source;
+    let mut cause: &(dyn Error + 'static) = &error;
+    while let Some(inner) = wrapped(cause) {
+        cause = inner;
     }
-    Status::unavailable(format!("cannot download from {server}: {cause}"))
+    let reason = match cause.downcast_ref() {
+        Some(rustls::Error::InvalidCertificate(problem)) => explain(problem),
+        _ => cause.to_string(),
+    };
+    Status::unavailable(format!("cannot download from {server}: {reason}"))
+}
+
+/// Says why a server's certificate was rejected, and what to do about it.
+fn explain(problem: &CertificateError) -> String {
+    match problem {
+        // The signature is bad if a trusted CA only has the same name as the issuer.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "the server's certificate was not issued by a CA that the node trusts; add the CA to the node's \
+             certificates, or to a directory in the agent's SSL_CERT_DIR"
+                .to_owned()
+        }
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!("the server's certificate is for another name ({problem}); correct the URL or the certificate")
+        }
+        _ => format!(
+            "the server's certificate is invalid ({problem}); the server needs a current certificate that is not \
+             itself a CA certificate"
+        ),
+    }
 }
 
 /// Sends a request and follows its redirects. `resume` has the offset and the validator of a partial download.
@@ -125,10 +159,18 @@ async fn get(mut url: Url, is_denied: fn(IpAddr) -> bool, resume: Option<(u64, &
         let Some(location) = header(&response, LOCATION).filter(|_| response.status().is_redirection()) else {
             return Ok(response);
         };
-        let next = url.join(location).ok().filter(|next| [url.scheme(), "https"].contains(&next.scheme()));
-        url = next.ok_or_else(|| {
+        let next = url.join(location).ok().filter(|next| ["http", "https"].contains(&next.scheme()));
+        let next = next.ok_or_else(|| {
             Status::invalid_argument(format!("{server} redirects to an invalid or insecure URL; use the final URL"))
         })?;
+        if url.scheme() == "https" && next.scheme() == "http" {
+            return Err(Status::invalid_argument(format!(
+                "{server} redirects to {}, which does not use HTTPS; use another server, or the final URL together \
+                 with a checksum",
+                origin(&next)
+            )));
+        }
+        url = next;
     }
     Err(Status::invalid_argument(format!("the URL has more than {REDIRECTS_MAX} redirects; use the final URL")))
 }
