@@ -37,6 +37,7 @@ pub mod upgrade;
 
 use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -234,6 +235,9 @@ async fn launch(
         control_plane::register(&client, layout, cluster).await?;
     }
     lower_free_space_threshold(&client).await?;
+    for node in &cluster.nodes {
+        check_not_copied(&client, layout, &node.name).await?;
+    }
     for (node, down_reason) in cluster.nodes.iter().zip(down_reasons) {
         progress.set_message(format!("starting node {}", node.name));
         if let Some(reason) = down_reason {
@@ -312,6 +316,28 @@ fn check_store(layout: &Layout, cluster: &Cluster) {
             eprintln!("note: first import this disk with `addax disk import NODE NAME --file {}`", path.display());
         }
     }
+}
+
+/// Fails if the directory is a copy whose node would open the disk of the original, because disk paths are absolute.
+async fn check_not_copied(client: &Client, layout: &Layout, name: &str) -> Result<()> {
+    let own = layout.disk_file(name);
+    let relative = own.strip_prefix(layout.dir())?;
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let node = api::<Node>(client).get_opt(name).await?;
+    for (disk, spec) in node.iter().flat_map(|node| &node.spec.disks).filter(|(_, spec)| spec.create) {
+        let path = Path::new(&spec.path);
+        let is_other_file = identity(path).zip(identity(&own)).is_some_and(|(used, own)| used != own);
+        ensure!(
+            !(is_other_file && path.ends_with(relative)),
+            "{dir} is a copy of another cluster directory, and {name} would write to the original's disk {path}; to use \
+             the copy, rename the original directory, run `addax up` again, and then run `addax disk set-path {name} {disk} \
+             --file {own}` and the same for every other node; otherwise run `addax down --dir {dir}`",
+            dir = layout.dir().display(),
+            path = path.display(),
+            own = own.display()
+        );
+    }
+    Ok(())
 }
 
 /// Clears the Ready condition that a stopped manager or agent left behind. Only running ones can set it again.
