@@ -1,6 +1,7 @@
 # `make help` lists the targets. CONTRIBUTING.md describes the test tiers.
 CARGO ?= cargo
 MDBOOK ?= mdbook
+LYCHEE ?= lychee
 TIER ?= fast
 JOBS ?= 3
 SECONDS ?= 60
@@ -18,8 +19,15 @@ RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e
 SPDK = $(CARGO) build --locked --profile $(PROFILE) --package addax-spdk --features link
 OPTIMIZED = $(TARGET)/$(PROFILE)
 
-.PHONY: help setup build ui spdk programs images images-spdk deb deb-spdk generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
-	bench bench-control bench-backup lint fmt docs
+TRIPLE_amd64 = x86_64-unknown-linux-gnu
+TRIPLE_arm64 = aarch64-unknown-linux-gnu
+TRIPLE = $(if $(ARCH),$(or $(TRIPLE_$(ARCH)),$(error ARCH=$(ARCH) is not supported; use amd64 or arm64)),$(shell rustc --print host-tuple))
+# Other machines build for arm64 with the Debian packages that `deploy/release.sh --packages` lists.
+CROSS_arm64 = $(if $(filter aarch64,$(shell uname -m)),,CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+	AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_LIB_DIR=/usr/lib/aarch64-linux-gnu AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_INCLUDE_DIR=/usr/include)
+
+.PHONY: help setup build ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
+	sim fuzz coverage soak bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -27,10 +35,10 @@ help: ## List the targets
 setup: ## Install the tools that the slower test tiers need (Debian; needs root)
 	tests/setup.sh
 
-build: ## Build the three binaries into target/release (PROFILE=profiling keeps debug information; STATIC=1 links statically)
+build: ## Build the three binaries into target/release (PROFILE=profiling keeps debug information; STATIC=1 links statically, for ARCH=amd64 or arm64)
 ifdef STATIC
-	OPENSSL_STATIC=1 RUSTFLAGS='-C target-feature=+crt-static' \
-		$(RELEASE) --target $$(rustc --print host-tuple) --bin addax --bin addax-engine
+	$(CROSS_$(ARCH)) OPENSSL_STATIC=1 RUSTFLAGS='-C target-feature=+crt-static' \
+		$(RELEASE) --target $(TRIPLE) --bin addax --bin addax-engine --bin addax-perf
 else
 	$(RELEASE) --bin addax --bin addax-engine --bin addax-perf
 endif
@@ -49,7 +57,7 @@ programs: ## Build all binaries into target/debug
 
 images: ## Build the two container images as REGISTRY=localhost/NAME:VERSION with BUILDER=podman, docker or buildah
 	for image in addax addax-node; do \
-		$(BUILDER) build -f deploy/images/Containerfile --target $$image -t $(REGISTRY)/$$image:$(VERSION) . || exit 1; done
+		$(BUILDER) build $(BUILDER_ARGS) -f deploy/images/Containerfile --target $$image -t $(REGISTRY)/$$image:$(VERSION) . || exit 1; done
 
 deb: build ui ## Build the Debian package into target/debian
 	deploy/debian/package.sh $(OPTIMIZED) $(TARGET)/debian
@@ -61,6 +69,9 @@ images-spdk: build ui spdk ## Build the container image addax-spdk from SPDK_DIR
 
 deb-spdk: deb spdk ## Build the Debian packages addax and, from SPDK_DIR, addax-spdk into target/debian
 	deploy/debian/package-spdk.sh $(OPTIMIZED) $(TARGET)/debian "$(SPDK_DIR)"
+
+release: ## Build all files of a release into target/dist (ARCHES='amd64 arm64'; SPDK_DIR adds addax-spdk)
+	deploy/release.sh
 
 generated: programs ## Regenerate docs/reference and the generated parts of deploy/
 	ADDAX_RECORD=1 $(CARGO) test --workspace --test release generated::
@@ -77,7 +88,7 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 	@mkdir -p $(TARGET)
 	$(DEBUG) $(addprefix --bin ,addax addax-engine addax-perf test-runner) --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
-	$(if $(filter all guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
+	$(if $(filter all guest-extended guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
 	$(if $(filter all browser kubelet,$(TIER)),$(MAKE) ui)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
@@ -86,6 +97,15 @@ test-all: setup ## Run every tier except the manual one
 	command -v chromium || apt-get install -y -qq --no-install-recommends chromium
 	test -d /usr/lib/postgresql || apt-get install -y -qq --no-install-recommends postgresql
 	$(MAKE) test TIER=all
+
+# The emulator has no io_uring. The other skipped modules search thousands of crash points, which takes too long under emulation.
+ARM64_CRATES = addax-engine addax-hugepages blobstore-format engine-rpc engine-tls lvol-core mirror-core nvme-auth nvme-wire
+ARM64_NEEDS_RING = reactor::uring:: nvmf::tests:: bdev::nvme::tests:: $(addprefix bdev::lvol::tests::,calls:: data:: life:: storm::)
+ARM64_TOO_SLOW = bdev::lvol::tests::seeded:: bdev::raid::tests::crash::
+test-arm64: ## Run the data plane's unit tests for arm64 under qemu-aarch64-static (needs the packages of `make release`)
+	$(CROSS_arm64) CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=qemu-aarch64-static \
+		$(CARGO) test --locked --no-fail-fast --target $(TRIPLE_arm64) --lib $(ARM64_CRATES:%=--package %) -- \
+		$(addprefix --skip ,$(ARM64_NEEDS_RING) $(ARM64_TOO_SLOW) $(SKIP)) $(FILTER)
 
 guest: setup ## Run the tests with a real Linux kernel as the host
 	$(MAKE) test TIER='guest guest-extended'
@@ -170,6 +190,7 @@ fmt: ## Format the sources
 	$(CARGO) fmt --all
 
 # Rustdoc reuses the dependencies that Clippy has checked. Selecting the examples makes Cargo use the same features as `make lint`.
-docs: ## Build the book into target/book (needs mdbook) and the API documentation of the libraries into target/clippy/doc
+docs: ## Check the links of all Markdown files, and build the book into target/book and the API documentation into target/clippy/doc (needs lychee and mdbook)
+	$(LYCHEE) --offline --include-fragments --no-progress --extensions md --exclude-path '(^|/)(target|node_modules)/' .
 	$(MDBOOK) build docs -d $(TARGET)/book
 	$(CARGO) doc --workspace --no-deps --lib --examples --target-dir $(TARGET)/clippy

@@ -28,9 +28,9 @@ body:
       value: |
         - Addax (`addax --version`, and the commit if you built it):
         - Data plane (`addax-engine`, or `addax-spdk` and its SPDK version):
-        - Installation (Helm chart, manifests, Debian package or local cluster):
+        - Installation (Helm chart, manifests, Debian package, archive or source):
         - Kubernetes, if used (`kubectl version`):
-        - Distribution and kernel of the nodes and hosts (`uname -r`):
+        - Distribution, kernel and architecture of the nodes and hosts (`uname -rm`):
     validations:
       required: true
   - type: textarea

@@ -4,6 +4,8 @@ import { defineConfig } from "vite";
 export default defineConfig({
   build: {
     chunkSizeWarningLimit: 800,
+    // The bundle contains other people's packages, whose licenses require their notices.
+    license: { fileName: "licenses.md" },
     reportCompressedSize: false,
     rollupOptions: {
       // The "use client" directives of the component library matter only for server-side rendering.

@@ -42,6 +42,9 @@ if [ -d "$programs/ui" ]; then
 	cp -r "$programs/ui" "$root/usr/share/addax"
 	chmod -R a+rX "$root/usr/share/addax"
 fi
+[ ! -d "$programs/third-party" ] || cp -r "$programs/third-party" "$root/usr/share/doc/addax"
+# Vulnerability scanners need the Debian release to which the package records belong.
+install -D -m 644 /etc/os-release "$root/etc/os-release"
 # Backup targets on public clouds need the CA certificates. The bundle is generated, so no package lists it.
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
 install -D -m 644 /usr/share/doc/ca-certificates/copyright "$root/usr/share/doc/ca-certificates/copyright"
