@@ -327,6 +327,11 @@ spec:
                     items:
                       type: string
                     type: array
+                  awaitsLoad:
+                    description: |-
+                      Whether the Volume requests an instant restore or live import that has not begun. No host is admitted while this
+                      is set. Only an engine that reopens an unwritten volume sets it.
+                    type: boolean
                   backup:
                     description: |-
                       Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
@@ -503,6 +508,13 @@ spec:
                       The latest revert or restore in place, unless a host has followed. Repeating it
                       loses nothing.
                     type: string
+                  requiredFeatures:
+                    description: |-
+                      Features that an agent must implement to serve the volume correctly. An agent that does not know one of them
+                      refuses to open the volume.
+                    items:
+                      type: string
+                    type: array
                   sealed:
                     description: |-
                       Whether `spec.fromBackup` may never write to the volume again, because a host was admitted, or a load or a

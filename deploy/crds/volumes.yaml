@@ -1023,6 +1023,11 @@ spec:
                     items:
                       type: string
                     type: array
+                  awaitsLoad:
+                    description: |-
+                      Whether the Volume requests an instant restore or live import that has not begun. No host is admitted while this
+                      is set. Only an engine that reopens an unwritten volume sets it.
+                    type: boolean
                   backup:
                     description: |-
                       Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
@@ -1199,6 +1204,13 @@ spec:
                       The latest revert or restore in place, unless a host has followed. Repeating it
                       loses nothing.
                     type: string
+                  requiredFeatures:
+                    description: |-
+                      Features that an agent must implement to serve the volume correctly. An agent that does not know one of them
+                      refuses to open the volume.
+                    items:
+                      type: string
+                    type: array
                   sealed:
                     description: |-
                       Whether `spec.fromBackup` may never write to the volume again, because a host was admitted, or a load or a
@@ -1810,9 +1822,9 @@ spec:
                 nullable: true
                 properties:
                   abandonedBytes:
-                    description: >-
-                      Bytes that were replaced with zeroes, because `spec.abandonSource` gave up the
-                      source before they were copied.
+                    description: |-
+                      Upper bound of the bytes that read as zeroes, because `spec.abandonSource` gave up the source before they were
+                      copied.
                     format: int64
                     type: integer
                   accepted:

@@ -6,7 +6,8 @@
 //!
 //! *Invariants.* A sealed volume stays sealed. No host is admitted while a restore is partly applied. A request that
 //! a host or another request has followed is never carried out again. A load begins only on an unwritten volume, and
-//! a unit that is loaded stays loaded (ADR 73).
+//! a unit that is loaded stays loaded (ADR 73). Facts that this release cannot fully obey are refused, and never count
+//! as absent.
 
 use std::ops::Range;
 
@@ -14,6 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::caches::HostCaches;
 use crate::types::is_default;
@@ -27,6 +29,8 @@ const FORCED_OPEN: &str = "forceOpen/";
 pub const UNIT_BYTES_MIN: u64 = 2 << 20;
 /// Maximum number of units of a load. Their bitmap takes 22 KB of the replica label.
 const UNITS_MAX: u64 = 1 << 17;
+/// The entries of `requiredFeatures` that this release implements. The facts of release 0.1.0 need no entry.
+const KNOWN_FEATURES: [&str; 0] = [];
 
 /// Facts about a volume that every in-sync replica stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -88,6 +92,11 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<PartialRestore>,
 
+    /// Whether the Volume requests an instant restore or live import that has not begun. No host is admitted while this
+    /// is set. Only an engine that reopens an unwritten volume sets it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub awaits_load: bool,
+
     /// The instant restore or live import that has begun and has not completed. Hosts are admitted, but snapshots,
     /// reverts and restores in place are refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -104,6 +113,29 @@ pub struct VolumeFacts {
     /// Up to 100 earlier reverts, restores in place and forced opens, oldest first. They are never carried out again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_requests: Vec<String>,
+
+    /// Features that an agent must implement to serve the volume correctly. An agent that does not know one of them
+    /// refuses to open the volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub required_features: Vec<String>,
+
+    /// The optional facts of later releases, which are written back unchanged. They are absent from every status.
+    #[serde(flatten)]
+    #[schemars(skip)]
+    pub unknown: Map<String, Value>,
+}
+
+/// What the API objects say about a load that has not completed. They may be older or newer than the facts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExpectedLoad {
+    /// The load that `status.facts` shows.
+    pub loading: Option<Loading>,
+    /// Whether the status shows that the load has begun, or that the replicas have lost their facts.
+    pub may_have_begun: bool,
+    /// Whether `status.facts` shows that a host was admitted.
+    pub had_host: bool,
+    /// Whether an operator has given up the source.
+    pub is_abandoned: bool,
 }
 
 /// A restore that has begun to write to a volume.
@@ -298,12 +330,67 @@ pub enum Refusal {
     /// The source differs from the one with which the load began.
     #[error("the source is not the one that the volume began to load; provide the original or set spec.abandonSource")]
     OtherSource,
+    /// A host would read an empty volume in place of the source.
+    #[error("the volume has not begun to load its source; detach it, so that the load can begin")]
+    AwaitsLoad,
+    /// Neither the loaded data nor the writes of hosts can be told from missing data.
+    #[error(
+        "the replicas have lost the record of which data was loaded from the source, so the volume is not served; load \
+         the source into a new volume, or run `addax volume abandon-source` to keep the writes of hosts and accept zeroes \
+         for the data that was not loaded"
+    )]
+    LostLoad,
+    /// The facts were written by a later release, and must not be ignored.
+    #[error("the volume requires the feature {0:?}, which this release does not have; upgrade Addax on this node")]
+    UnknownFeature(String),
+    /// The facts are present, but cannot be parsed.
+    #[error(
+        "the facts on a replica cannot be read ({0}); if a later release has served the volume, upgrade Addax on this \
+         node, and otherwise remove that replica"
+    )]
+    Unreadable(String),
+}
+
+/// Checks that this release implements all of the features.
+fn check_features<'a>(mut features: impl Iterator<Item = &'a str>) -> Result<(), Refusal> {
+    let unknown = features.find(|feature| !KNOWN_FEATURES.contains(feature));
+    unknown.map_or(Ok(()), |feature| Err(Refusal::UnknownFeature(feature.to_owned())))
 }
 
 impl VolumeFacts {
-    /// Parses the JSON form. Returns `None` if the text is empty or malformed.
+    /// Parses the JSON form for a report. Returns `None` if the text is empty or malformed. Whatever serves a volume must
+    /// use [`Self::read`].
     pub fn parse(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
+    }
+
+    /// Parses facts that will be acted on. Returns `None` only if the text is empty.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownFeature`] or [`Refusal::Unreadable`].
+    pub fn read(text: &str) -> Result<Option<Self>, Refusal> {
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let unreadable = |error: serde_json::Error| Refusal::Unreadable(error.to_string());
+        let value: Value = serde_json::from_str(text).map_err(unreadable)?;
+        // The features come first, because they may have changed the type of any other field.
+        check_features(value["requiredFeatures"].as_array().into_iter().flatten().filter_map(Value::as_str))?;
+        serde_json::from_value(value).map(Some).map_err(unreadable)
+    }
+
+    /// Checks that this release implements the features that the facts require.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownFeature`] with the first one that it lacks.
+    pub fn check_features(&self) -> Result<(), Refusal> {
+        check_features(self.required_features.iter().map(String::as_str))
+    }
+
+    /// Whether these are the empty facts that a used replica reports after it has lost its own. No engine records them,
+    /// because epochs start at 1.
+    pub fn are_lost(&self) -> bool {
+        self.epoch == 0
     }
 
     /// Returns the JSON form.
@@ -319,9 +406,10 @@ impl VolumeFacts {
         (self.epoch, self.sequence, self.loading.as_ref().map_or(0, |loading| loading.progress.count))
     }
 
-    /// Returns the facts without the progress of a load, as a status shows them.
+    /// Returns the facts without the progress of a load and without unknown facts, as a status shows them.
     #[must_use]
     pub fn summary(mut self) -> Self {
+        self.unknown.clear();
         if let Some(loading) = &mut self.loading {
             loading.progress = LoadProgress::default();
         }
@@ -366,6 +454,38 @@ impl VolumeFacts {
         }
     }
 
+    /// Makes sure that facts which show no load do not let an engine serve a volume that must be loaded. The facts are
+    /// those of the replicas, before [`Self::opened`]. `lineage` and `size_bytes` are those of the membership record.
+    ///
+    /// # Errors
+    /// [`Refusal::LostLoad`] if a host may have written to the volume, and the source is not abandoned.
+    pub fn expect_load(&mut self, expected: &ExpectedLoad, lineage: &str, size_bytes: u64) -> Result<(), Refusal> {
+        if !self.is_unwritten() {
+            return Ok(());
+        }
+        let may_hold_writes = match self.epoch {
+            0 => expected.may_have_begun,
+            // A replica that was forced open has missed the hosts together with their writes.
+            _ => expected.had_host && self.lineage == lineage,
+        };
+        if !may_hold_writes {
+            // A status can show a load that an engine began, but did not live to record.
+            self.loading.clone_from(&expected.loading);
+            self.sealed = self.loading.is_some();
+            self.awaits_load = self.loading.is_none();
+            return Ok(());
+        }
+        if !expected.is_abandoned {
+            return Err(Refusal::LostLoad);
+        }
+        // Any unit may hold a host's data, so none is filled with zeroes, and all count as missing.
+        let loading = expected.loading.clone().unwrap_or(Loading { size_bytes, ..Loading::default() });
+        self.loaded =
+            Some(Loaded { backup: loading.backup, source_id: loading.source_id, missing_bytes: loading.size_bytes });
+        self.sealed = true;
+        Ok(())
+    }
+
     /// Records that the request with this ID has forced the volume open.
     pub fn forced_open(&mut self, id: &str) {
         self.remember(&format!("{FORCED_OPEN}{id}"));
@@ -391,9 +511,12 @@ impl VolumeFacts {
     /// Records that hosts are admitted in the current epoch.
     ///
     /// # Errors
-    /// [`Refusal::Partial`] while a restore is partly applied.
+    /// [`Refusal::Partial`] while a restore is partly applied, and [`Refusal::AwaitsLoad`] before a requested load.
     pub fn admit_hosts(&mut self) -> Result<(), Refusal> {
         self.check_complete()?;
+        if self.awaits_load {
+            return Err(Refusal::AwaitsLoad);
+        }
         self.sealed = true;
         self.host_epoch = self.epoch;
         self.forget_backup();
@@ -458,6 +581,7 @@ impl VolumeFacts {
                 self.loading =
                     Some(Loading { backup, source_id: source_id.to_owned(), size_bytes, ..Loading::default() });
                 self.sealed = true;
+                self.awaits_load = false;
                 Ok(())
             }
             _ => Err(Refusal::Sealed),
@@ -584,6 +708,21 @@ impl Volume {
     pub fn facts_after_restore(&self) -> Option<&VolumeFacts> {
         let settled = self.status.as_ref()?.restore.as_ref().map_or(0, |restore| restore.settled_epoch);
         self.facts().filter(|facts| facts.epoch > settled)
+    }
+
+    /// Returns the load that the spec requests or the status shows, unless the status shows that it has ended.
+    pub fn expected_load(&self) -> Option<ExpectedLoad> {
+        if self.facts().is_some_and(|facts| facts.loaded.is_some()) {
+            return None;
+        }
+        let loading = self.facts_after_restore().and_then(|facts| facts.loading.clone());
+        let has_begun = loading.is_some() || self.is_loading();
+        (has_begun || self.has_unfinished_load()).then(|| ExpectedLoad {
+            loading,
+            may_have_begun: has_begun || self.facts().is_some_and(VolumeFacts::are_lost),
+            had_host: self.facts().is_some_and(|facts| facts.host_epoch > 0),
+            is_abandoned: self.abandons_source(),
+        })
     }
 
     /// Checks a request against the reported facts. The agent repeats the check against the replicas.
@@ -721,6 +860,83 @@ mod tests {
         [&mut missed, &mut stale, &mut unlabeled].into_iter().for_each(|facts| facts.inherit(&latest));
         assert_eq!([missed, stale].map(|facts| facts.loading.unwrap().progress.count), [0, 1]);
         assert!(unlabeled.sealed && unlabeled.loading.is_none());
+    }
+
+    /// Returns an instant restore whose status has this phase and these facts.
+    fn instant(phase: &str, facts: Option<&VolumeFacts>, is_abandoned: bool) -> Volume {
+        let volume = serde_json::json!({
+            "apiVersion": "addax.io/v1alpha1",
+            "kind": "Volume",
+            "metadata": {"name": "v", "uid": "uid"},
+            "spec": {"size": 1 << 30, "instantRestore": true, "abandonSource": if is_abandoned { "uid" } else { "" }},
+        });
+        let mut volume: Volume = serde_json::from_value(volume).unwrap();
+        let restore = serde_json::json!({"phase": phase, "initialized": phase == "restored"});
+        let status = volume.status.get_or_insert_default();
+        status.restore = serde_json::from_value(restore).unwrap();
+        status.facts = facts.cloned().map(|facts| Box::new(facts.summary()));
+        volume
+    }
+
+    /// Each stage of a load is combined with the API objects of each stage, and with lost facts.
+    #[test]
+    fn rule_30_a_load_is_never_served_ungated_or_repeated_over_a_host_whatever_was_lost() {
+        const SIZE: u64 = 2 * UNIT_BYTES_MIN;
+        let mut begun = open(1);
+        begun.begin_load("b1", "id", SIZE).unwrap();
+        let mut used = begun.clone();
+        used.admit_hosts().unwrap();
+        let mut loaded = used.clone();
+        loaded.commit_load(std::slice::from_ref(&(0..SIZE)), 0);
+        let stages = [open(1), begun, used, loaded];
+        let lost = VolumeFacts::default();
+        let reopen = |stored: &VolumeFacts, volume: &Volume| {
+            let mut facts = stored.clone();
+            volume.expected_load().map_or(Ok(()), |load| facts.expect_load(&load, "l", SIZE)).map(|()| facts)
+        };
+
+        // The first engines may fail before they record anything.
+        let mut first = reopen(&lost, &instant("restoring", None, false)).unwrap();
+        assert_eq!(first.admit_hosts(), Err(Refusal::AwaitsLoad));
+        first.begin_load("b1", "id", SIZE).unwrap();
+        first.admit_hosts().unwrap();
+
+        for phase in ["restoring", "loading"] {
+            for reported in stages[..3].iter().chain([&lost]) {
+                let volume = instant(phase, Some(reported), false);
+                for stored in &stages[1..] {
+                    assert_eq!(reopen(stored, &volume).as_ref(), Ok(stored));
+                }
+                match reopen(&stages[0], &volume) {
+                    Ok(mut facts) => {
+                        assert!(reported.host_epoch == 0 && (facts.admit_hosts().is_err() || facts.loading.is_some()));
+                    }
+                    Err(refusal) => assert!(refusal == Refusal::LostLoad && reported.host_epoch > 0),
+                }
+                if phase == "loading" || *reported != stages[0] {
+                    assert_eq!(reopen(&lost, &volume), Err(Refusal::LostLoad));
+                    let mut kept = reopen(&lost, &instant(phase, Some(reported), true)).unwrap();
+                    assert_eq!(kept.begin_load("b2", "other", SIZE), Err(Refusal::Sealed));
+                    kept.admit_hosts().unwrap();
+                    assert!(kept.loading.is_none() && kept.loaded.unwrap().missing_bytes == SIZE);
+                }
+            }
+        }
+        assert_eq!(instant("loading", Some(&stages[3]), false).expected_load(), None);
+        assert_eq!(instant("restored", None, false).expected_load(), None);
+    }
+
+    #[test]
+    fn facts_of_a_later_release_are_kept_if_optional_and_refused_otherwise() {
+        let mut facts = VolumeFacts::read(r#"{"epoch":3,"later":{"a":[1]}}"#).unwrap().unwrap();
+        facts.admit_hosts().unwrap();
+        assert!(facts.to_json().contains(r#""later":{"a":[1]}"#) && !facts.summary().to_json().contains("later"));
+        let required = r#"{"epoch":"3.1","requiredFeatures":["tiering"]}"#;
+        assert_eq!(VolumeFacts::read(required), Err(Refusal::UnknownFeature("tiering".to_owned())));
+        for text in ["{", "7", r#"{"loading":true}"#, r#"{"requiredFeatures":[1]}"#] {
+            assert!(matches!(VolumeFacts::read(text), Err(Refusal::Unreadable(_))), "{text}");
+        }
+        assert_eq!(VolumeFacts::read(""), Ok(None));
     }
 
     #[test]

@@ -185,7 +185,8 @@ pub struct RestoreStatus {
     #[schemars(length(max = 16))]
     pub failed_ranges: Vec<ByteRange>,
 
-    /// Bytes that were replaced with zeroes, because `spec.abandonSource` gave up the source before they were copied.
+    /// Upper bound of the bytes that read as zeroes, because `spec.abandonSource` gave up the source before they were
+    /// copied.
     #[serde(default, skip_serializing_if = "is_default")]
     pub abandoned_bytes: i64,
 
@@ -256,6 +257,12 @@ impl Volume {
     /// Whether the spec asks to admit hosts while the source is copied in.
     pub fn loads_source(&self) -> bool {
         self.spec.instant_restore || self.spec.import_from.is_some()
+    }
+
+    /// Whether the spec asks for a load, and the status does not show that it has ended successfully.
+    pub fn has_unfinished_load(&self) -> bool {
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        self.loads_source() && !status.is_some_and(|status| status.initialized)
     }
 
     /// Whether hosts can use the volume while it still depends on its source.

@@ -36,8 +36,9 @@ pub(crate) enum LoadChange {
     Begin { backup: String, source_id: String, size_bytes: u64 },
     /// Gives the source up.
     Abandon,
-    /// Records flushed units. It is refused once the mirror, whose [`Gate::ended`] is given, has ended.
-    Commit { ranges: Vec<Range<u64>>, missing_bytes: u64, ended: CancellationToken },
+    /// Records flushed units. It is refused once the mirror, whose [`Gate::ended`] is given, has ended. Only a
+    /// commit that ends the load or holds a host's write (`is_awaited`) removes a replica that does not store it.
+    Commit { ranges: Vec<Range<u64>>, missing_bytes: u64, is_awaited: bool, ended: CancellationToken },
 }
 
 /// A loader's access to an open mirror.
@@ -84,7 +85,8 @@ impl Gate {
 }
 
 impl Engines {
-    /// Changes the facts of a load, and returns them once they are durable on the replicas.
+    /// Changes the facts of a load, and returns them once they are durable on the replicas. The progress that
+    /// [`LoadChange::None`] returns may not be durable yet.
     pub(crate) async fn change_load(&self, volume: &str, change: LoadChange) -> Result<VolumeFacts, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::ChangeLoad { change, reply }).await

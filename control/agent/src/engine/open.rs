@@ -156,8 +156,8 @@ pub(super) enum OpenFailure {
 struct Known {
     /// For each in-sync replica, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
-    /// The facts on the in-sync replicas that were fenced.
-    facts: Vec<VolumeFacts>,
+    /// The facts on the in-sync replicas that were fenced, as JSON.
+    facts: Vec<String>,
     planes: BTreeMap<String, String>,
 }
 
@@ -431,7 +431,7 @@ async fn promote_and_attach(
     let instance = boot_id_of(&promoted);
     let idle_ns = promoted.idle_ns;
     if members.iter().any(|name| name == replica) {
-        lock(known).facts.extend(VolumeFacts::parse(&promoted.facts));
+        lock(known).facts.push(promoted.facts.clone());
     }
     let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &attempt.peers).await;
@@ -490,9 +490,9 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         lineage: config.lineage.as_str().to_owned(),
         keys: desired.leg_keys.clone(),
     };
-    let facts = match super::facts::of_epoch(&desired, config) {
+    let facts = match super::facts::of_epoch(&desired, config).map_err(AgentError::from)? {
         Some(facts) => facts,
-        None => super::facts::merge(&*attempt.membership_store, &desired.volume, config, known.facts.clone()).await?,
+        None => super::facts::merge(&*attempt.membership_store, &desired.volume, config, &known.facts).await?,
     };
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),

@@ -251,7 +251,17 @@ fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordErr
     };
     let record = status.config.as_ref().map(record_to_config).transpose();
     let record = record.map_err(|error| unreadable(error.to_string()))?;
-    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined, facts: status.facts })
+    // Only these fields of the spec are parsed, so that a value from a later release in another one prevents no open.
+    let spec = &object.data["spec"];
+    let spec = json!({
+        "size": 1 << 20,
+        "instantRestore": spec["instantRestore"] == true || spec["importFrom"].is_object(),
+        "abandonSource": spec["abandonSource"].as_str().unwrap_or_default(),
+        "adoption": spec["adoption"],
+    });
+    let spec = serde_json::from_value(spec).map_err(|error| unreadable(error.to_string()))?;
+    let load = Volume { metadata: object.metadata.clone(), spec, status: Some(status.clone()) }.expected_load();
+    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined, facts: status.facts, load })
 }
 
 /// Preserves the order of sets that do not change, because the API server compares them as lists.

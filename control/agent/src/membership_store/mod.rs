@@ -90,6 +90,8 @@ pub struct History {
     pub quarantined: Vec<QuarantinedReplica>,
     /// The copy of the facts in the Volume's status.
     pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
+    /// The load that the Volume requests or shows, unless it has ended.
+    pub load: Option<addax_api::facts::ExpectedLoad>,
 }
 
 /// The result of a recovery.

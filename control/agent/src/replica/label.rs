@@ -35,6 +35,12 @@ fn admission(record: &ReplicaRecord) -> String {
     format!("{} {} {} {host}", record.disk, record.lvstore, record.uuid)
 }
 
+/// Returns the facts in a label that is not a valid record.
+fn facts_in(label: &str) -> Option<Box<serde_json::Value>> {
+    let mut label: serde_json::Value = serde_json::from_str(label).ok()?;
+    Some(Box::new(label.get_mut("facts")?.take()))
+}
+
 impl Owner {
     /// Reads the cached record.
     pub(super) async fn load(&mut self) {
@@ -83,16 +89,18 @@ impl Owner {
             Some(meta) => restore::was_opened(disk, meta).await?,
             None => false,
         };
-        let label = match meta {
+        let text = match meta {
             Some(meta) => client.addax_lvol_get_label(&meta.uuid).await?,
             None => String::new(),
         };
-        let label = Some(label).filter(|text| !text.is_empty());
+        let label = Some(&text).filter(|text| !text.is_empty());
         let label = label.and_then(|text| state::parse_record(&self.name, text.as_bytes()));
         let cached = self.record.as_ref().filter(|record| record.lvstore == disk.store);
         let mut record = match restore::choose(cached, label.as_ref(), &lvols, was_opened) {
             Some(record) => record.clone(),
             None => match restore::derive(disk, &self.name, label.as_ref().or(cached), &lvols, was_opened).await? {
+                // The lvols cannot show the facts, so they are kept even if the rest of the label is unreadable.
+                Some(record) if label.is_none() => ReplicaRecord { facts: facts_in(&text).or(record.facts), ..record },
                 Some(record) => record,
                 None => return Ok(None),
             },

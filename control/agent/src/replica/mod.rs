@@ -382,7 +382,7 @@ impl Replicas {
     /// # Errors
     /// [`AgentError::Superseded`] for any other engine.
     pub async fn record_facts(&self, name: &str, instance: String, facts: &str) -> Result<(), AgentError> {
-        let parsed = Some(facts).filter(|text| text.len() <= FACTS_BYTES_MAX).and_then(VolumeFacts::parse);
+        let parsed = if facts.len() <= FACTS_BYTES_MAX { VolumeFacts::read(facts)? } else { None };
         let facts = parsed.map(Box::new).ok_or_else(|| {
             let allowed = format!("a JSON object of at most {FACTS_BYTES_MAX} bytes is required");
             invalid("facts", &format!("{} bytes", facts.len()), allowed)

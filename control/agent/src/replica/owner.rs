@@ -497,8 +497,8 @@ impl Owner {
         let record = self.known_record()?.clone();
         self.check_owner(&record, facts.epoch, instance)?;
         // A call that timed out may arrive after a later one.
-        if record.facts.as_ref().is_none_or(|old| old.epoch != facts.epoch || old.version() <= facts.version()) {
-            self.save(ReplicaRecord { facts: Some(facts), ..record }).await?;
+        if record.facts_version().is_none_or(|old| old.0 != facts.epoch || old <= facts.version()) {
+            self.save(ReplicaRecord { facts: Some(Box::new(serde_json::json!(facts))), ..record }).await?;
             self.tell();
         }
         Ok(())
@@ -1012,7 +1012,7 @@ impl Owner {
             flatten: self.flatten_progress(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
-            facts: record.and_then(ReplicaRecord::reported_facts).map(|facts| facts.to_json()).unwrap_or_default(),
+            facts: record.and_then(ReplicaRecord::reported_facts).unwrap_or_default(),
             idle_ns: 0,
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }

@@ -171,7 +171,8 @@ pub(super) async fn derive(
         heads: heads.into_iter().map(spare).collect(),
         head_unconfirmed: true,
         description: description.to_json(),
-        facts: outdated.and_then(|old| old.facts.clone()),
+        // Empty facts tell the next engine that facts were lost, which differs from never having had any.
+        facts: outdated.and_then(|old| old.facts.clone()).or_else(|| was_used.then(|| Box::new(serde_json::json!({})))),
         retained: outdated.map(|old| old.retained.clone()).unwrap_or_default(),
         sequence: outdated.map_or(0, |old| old.sequence),
         ..ReplicaRecord::default()

@@ -3,17 +3,35 @@
 //! *Invariant.* The agent formats a path, runs a binary or opens a backup target only if the API declares it. A stolen
 //! or forged certificate therefore does not give root on the node.
 
+use addax_api::backup_target::BackupTargetSpec;
 use addax_api::restore::RestoreStatus;
 use addax_api::{BackupTarget, EngineImage, NAMESPACE, Node, Snapshot, Volume};
 use addax_proto::engine_v1 as pb;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::AgentError;
 use crate::membership_store::READ_DEADLINE;
 use crate::replica::Holder;
+
+/// A [`BackupTarget`] that keeps the fields of its spec which this release does not know.
+#[derive(Clone, Debug, Deserialize, Resource)]
+#[resource(inherit = BackupTarget)]
+struct Target {
+    metadata: ObjectMeta,
+    spec: TargetSpec,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct TargetSpec {
+    #[serde(flatten)]
+    known: BackupTargetSpec,
+    #[serde(flatten)]
+    unknown: serde_json::Map<String, serde_json::Value>,
+}
 
 /// What the API declares for one node.
 #[derive(Clone)]
@@ -73,18 +91,28 @@ impl Declarations {
     }
 
     /// Fails unless the BackupTarget has the requested URL and is not suspended. Returns whether the target is read-only.
+    ///
+    /// It also fails if the spec has a field of a later release, because that field may protect the backups.
     pub(crate) async fn require_backup_target(
         &self,
         name: &str,
         url: &str,
         is_encrypted: bool,
     ) -> Result<bool, AgentError> {
-        let declares = |target: &BackupTarget| {
-            target.spec.url == url && target.spec.is_encrypted() == is_encrypted && !target.spec.suspend
+        let declares = |Target { spec, .. }: &Target| {
+            let spec = &spec.known;
+            spec.url == url && spec.is_encrypted() == is_encrypted && !spec.suspend
         };
         let encryption = if is_encrypted { " with encryption" } else { "" };
         let declared = format!("the URL {}{encryption}", addax_api::redact::url(url));
-        Ok(self.require(name, &declared, declares).await?.spec.read_only)
+        let spec = self.require(name, &declared, declares).await?.spec;
+        match spec.unknown.keys().next() {
+            None => Ok(spec.known.read_only),
+            Some(field) => Err(AgentError::Unavailable(format!(
+                "BackupTarget {name:?} sets spec.{field}, which this release does not know; upgrade Addax on node {}",
+                self.node
+            ))),
+        }
     }
 
     /// Fails unless the Volume's status announces an incomplete restore of that backup. Returns that status.

@@ -310,9 +310,10 @@ pub struct ReplicaRecord {
     /// The description of its volume as JSON; see [`addax_api::description`].
     #[serde(default)]
     pub description: String,
-    /// The facts about its volume that an engine last recorded (irreversible facts, rule 30).
+    /// The facts about its volume that an engine last recorded (irreversible facts, rule 30). They are untyped, so that
+    /// facts which this release cannot read neither invalidate the record nor change when it is rewritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub facts: Option<Box<VolumeFacts>>,
+    pub facts: Option<Box<serde_json::Value>>,
     /// The lvol that it was adopted from.
     #[serde(default)]
     pub foreign: Option<ForeignLvol>,
@@ -353,11 +354,18 @@ impl ReplicaRecord {
         VolumeDescription::parse(&self.description).spec.is_some_and(|spec| spec.standby.is_some())
     }
 
-    /// The recorded facts, with the failed requests in the description as past requests.
-    pub fn reported_facts(&self) -> Option<VolumeFacts> {
-        let mut facts = *self.facts.clone()?;
+    /// The version of the recorded facts, if this release can parse them.
+    pub fn facts_version(&self) -> Option<(u64, u64, u64)> {
+        VolumeFacts::deserialize(self.facts.as_deref()?).ok().map(|facts| facts.version())
+    }
+
+    /// The recorded facts as JSON, with the failed requests in the description as past requests. Facts that this release
+    /// refuses are reported unchanged, so that the engine's agent can decide.
+    pub fn reported_facts(&self) -> Option<String> {
+        let stored = self.facts.as_ref()?.to_string();
+        let Ok(Some(mut facts)) = VolumeFacts::read(&stored) else { return Some(stored) };
         VolumeDescription::parse(&self.description).failed_requests.iter().for_each(|request| facts.remember(request));
-        Some(facts)
+        Some(facts.to_json())
     }
 
     /// The JSON form.

@@ -61,6 +61,11 @@ impl MemoryStore {
         self.lock().placements.insert(replica.to_owned(), (node.to_owned(), disk.to_owned()));
     }
 
+    /// Sets what the Volume says about a load.
+    pub fn expect_load(&self, volume: &str, load: Option<addax_api::facts::ExpectedLoad>) {
+        self.lock().told.entry(volume.to_owned()).or_default().load = load;
+    }
+
     /// Returns the current record.
     pub fn get(&self, volume: &str) -> Option<Config> {
         self.lock().records.get(volume).map(|(_, config)| config.clone())

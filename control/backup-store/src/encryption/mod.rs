@@ -7,6 +7,7 @@
 //! - A store with a user key reads and writes nothing outside its root, and accepts no unsealed object.
 //! - The key file is written only under the exclusive lock of the root. It is created only while the store has no
 //!   sealed object, and a rewrite keeps the data key.
+//! - A store without a key begins no backup on a target that has a key file.
 //! - A failure to obtain the data key is [`Error::Key`], and never counts as damage to an object.
 
 mod cipher;
@@ -68,6 +69,13 @@ pub enum KeyError {
         /// The key of the object.
         object: String,
     },
+    /// The target holds an encrypted store, and a backup would be written without a key.
+    #[error(
+        "the backup target holds encrypted backups ({} exists), so unencrypted ones are refused; use a target with the \
+         encryption key, or another URL",
+        KEY_FILE
+    )]
+    KeyRequired,
     /// The operating system provides no random numbers.
     #[error("cannot encrypt, because the operating system provides no random numbers")]
     NoRandomness,
@@ -290,9 +298,16 @@ impl Store {
     }
 
     /// Prepares an encrypted store for a new backup: creates the data key of a blank store, and checks that the key is
-    /// that of the existing objects.
+    /// that of the existing objects. An unencrypted store fails if the target has a key file.
     pub(crate) async fn prepare_key(&self) -> Result<()> {
-        let Some(keys) = &self.keys else { return Ok(()) };
+        let Some(keys) = &self.keys else {
+            return match self.lacks_key().await {
+                Ok(true) => Err(KeyError::KeyRequired.into()),
+                // Credentials that are limited to the unencrypted root have not created a key file.
+                Ok(false) | Err(Error::Target(TargetError::Denied(_))) => Ok(()),
+                Err(error) => Err(error),
+            };
+        };
         if self.is_blank().await? {
             // NFS and some S3 servers have no conditional write, so the lock is the primary protection.
             self.with_key_lock(async {

@@ -105,9 +105,13 @@ async fn the_target_reveals_neither_data_nor_a_hash_of_it() -> Result<()> {
     assert_eq!(revealed(&target, &open(&target, 1)).await?, [""; 0]);
     assert!(target.requests().iter().all(|(_, key)| key.starts_with("addax-encrypted")));
 
-    // An unencrypted store in the same target, such as Longhorn's, cannot remove anything.
+    // An unencrypted store in the same target, such as Longhorn's, cannot remove anything, and adds no plain text.
     let before = target.keys("");
-    backup(&store(&target), "b1", &MemoryVolume::new(content("a"))).await?;
+    let refused = backup(&store(&target), "b1", &MemoryVolume::new(content("a"))).await;
+    assert!(matches!(refused, Err(Error::Key(KeyError::KeyRequired))));
+    let refused = store(&target).put_system_backup(&system_backup(), b"document").await;
+    assert!(matches!(refused, Err(Error::Key(KeyError::KeyRequired))));
+    assert_eq!(target.keys(""), before);
     store(&target).delete_volume(VOLUME).await?;
     assert_eq!(target.keys(""), before);
     assert!(store(&target).lacks_key().await?);

@@ -273,7 +273,7 @@ impl<'a> Pass<'_, 'a> {
         status.error.clear();
         if abandoned_bytes > 0 {
             let message =
-                format!("the source was abandoned; {abandoned_bytes} bytes were not copied, and read as zeroes");
+                format!("the source was abandoned; up to {abandoned_bytes} bytes were not copied, and read as zeroes");
             self.events.push((Severity::Warning, "SourceAbandoned", message));
         } else {
             status.restored_backup.clone_from(&status.backup);

@@ -175,7 +175,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         epoch: engine.epoch,
         engine_incarnation: engine.engine_incarnation,
         stale_record: engine.stale_record,
-        facts: VolumeFacts::parse(&engine.facts).map(Box::new),
+        facts: VolumeFacts::parse(&engine.facts).map(|facts| Box::new(facts.summary())),
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,

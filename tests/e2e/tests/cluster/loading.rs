@@ -167,6 +167,42 @@ fn snapshots_backups_and_the_deletion_of_the_source_wait(rig: &Rig<'_>) {
     }
 }
 
+#[test]
+fn rule_30_a_load_whose_facts_are_lost_is_not_served_until_its_source_is_abandoned() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let rig = Rig::new(&cluster);
+    rig.create_backup("source", SIZE, &DATA);
+    restore(&rig, "lost", 1);
+    let mut host = rig.host("lost", &DATA);
+    host.round(22).unwrap();
+    host.flush().unwrap();
+    rig.cli("volume detach lost --yes");
+    rig.assert_loading("lost");
+
+    rig.log("the label loses its facts");
+    let agent = || cluster.processes_of_role("node-1", "agent");
+    LocalCluster::signal(&agent(), Signal::SIGKILL).unwrap();
+    wait(agent, Vec::is_empty);
+    let lvols = cluster.rpc("node-1", "bdev_lvol_get_lvols", Value::Null).unwrap();
+    let is_meta = |name: &str| name.starts_with("lost-") && name.ends_with("-meta");
+    let meta = &lvols.as_array().unwrap().iter().find(|lvol| is_meta(lvol["name"].as_str().unwrap())).unwrap()["uuid"];
+    let label = cluster.rpc("node-1", "addax_lvol_get_label", json!({"lvol_name": meta})).unwrap();
+    let mut label: Value = serde_json::from_str(label.as_str().unwrap()).unwrap();
+    label.as_object_mut().unwrap().remove("facts").unwrap();
+    cluster.rpc("node-1", "addax_lvol_set_label", json!({"lvol_name": meta, "label": label.to_string()})).unwrap();
+    cluster.kill_node("node-1").unwrap();
+    cluster.start_node("node-1").unwrap();
+    let is_refused = |volume: &Value| volume["status"].to_string().contains("lost the record of which data was loaded");
+    cluster.wait("lost", "refused", is_refused).unwrap();
+
+    rig.cli("volume abandon-source lost --yes --timeout 90");
+    assert_eq!(rig.wait_phase("lost", "restored")["abandonedBytes"], 24 * BLOCK_BYTES);
+    host.reconnect(rig.connect("lost", "--node node-1"));
+    host.expect_zeroes(blocks(8..10));
+    host.read(blocks(8..10)).unwrap();
+    host.read(blocks(22..23)).unwrap();
+}
+
 /// The only replica from before the rebuild is lost with its node, so the rebuilt ones must know what is loaded.
 #[test]
 fn rule_30_writes_and_trims_survive_a_rebuild_and_a_failover_during_the_load() {

@@ -261,12 +261,14 @@ impl Loader {
                 steps::before("load_flush");
                 connection.flush().await.map(|()| Event::Flushed).map_err(write_error)
             }
-            Action::Record { ranges, missing_bytes, is_last } => {
+            Action::Record { ranges, missing_bytes, is_last, is_awaited } => {
                 steps::before("load_commit");
                 if is_last {
                     steps::before("load_finish");
                 }
-                let change = LoadChange::Commit { ranges, missing_bytes, ended: gate.ended.clone() };
+                // The last commit releases the source, which a replica without it would need after a failover.
+                let is_awaited = is_awaited || is_last;
+                let change = LoadChange::Commit { ranges, missing_bytes, is_awaited, ended: gate.ended.clone() };
                 let facts = self.engines.change_load(&self.volume, change).await.inspect_err(|error| {
                     tracing::warn!(volume = self.volume, %error, "cannot record the progress of the load yet");
                 });

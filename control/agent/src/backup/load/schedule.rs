@@ -68,8 +68,9 @@ pub(super) enum Action {
     Fill(BlockFill),
     /// Flushes the mirror. Answered with [`Schedule::flushed`].
     Flush,
-    /// Records units in the facts. Answered with [`Schedule::recorded`].
-    Record { ranges: Vec<Range<u64>>, missing_bytes: u64, is_last: bool },
+    /// Records units in the facts. Answered with [`Schedule::recorded`]. `is_awaited` is set if a host's write is held for
+    /// this commit or for the next one.
+    Record { ranges: Vec<Range<u64>>, missing_bytes: u64, is_last: bool, is_awaited: bool },
     /// Updates the gate, in the order of the fields. Answered with [`Schedule::announced`].
     Announce { readable: Vec<Range<u64>>, writable: Vec<Range<u64>>, failed: Vec<Range<u64>> },
 }
@@ -335,8 +336,7 @@ impl Schedule {
     fn next_commit(&mut self) -> Option<Action> {
         match self.stage {
             Stage::Idle if !self.complete.is_empty() => {
-                let is_awaited = || self.awaited.iter().any(|units| self.complete.overlaps(&units));
-                if !(self.is_commit_due || self.unfilled.is_empty() || is_awaited()) {
+                if !(self.is_commit_due || self.unfilled.is_empty() || self.is_commit_awaited()) {
                     return None;
                 }
                 self.is_commit_due = false;
@@ -349,10 +349,17 @@ impl Schedule {
                 let missing = self.batch.iter().flat_map(|range| self.missing.within(range));
                 let missing_bytes = missing.map(|part| part.end - part.start).sum();
                 let is_last = self.unfilled.is_empty() && self.complete.is_empty();
-                Some(Action::Record { ranges: self.batch.clone(), missing_bytes, is_last })
+                let is_awaited = self.is_commit_awaited();
+                Some(Action::Record { ranges: self.batch.clone(), missing_bytes, is_last, is_awaited })
             }
             _ => None,
         }
+    }
+
+    /// Whether a host waits to write to a unit that lacks only its commit.
+    fn is_commit_awaited(&self) -> bool {
+        self.batch.iter().any(|units| self.awaited.overlaps(units))
+            || self.awaited.iter().any(|units| self.complete.overlaps(&units))
     }
 
     fn next_fill(&mut self) -> Option<BlockFill> {

@@ -414,6 +414,37 @@ fn a_read_starts_while_the_background_copy_uses_all_its_slots() {
 }
 
 #[test]
+fn a_failing_commit_is_awaited_only_once_a_write_is_held_for_it_or_for_the_next_one() {
+    fn retry(schedule: &mut Schedule) -> bool {
+        loop {
+            match schedule.next_action() {
+                Some(Action::Record { is_awaited, .. }) => {
+                    schedule.recorded(false);
+                    return is_awaited;
+                }
+                Some(Action::Flush) => schedule.flushed(),
+                Some(_) => {}
+                None => schedule.tick(),
+            }
+        }
+    }
+    let demand = |unit, kind| Demand { offset: unit * UNIT_BYTES_MIN, length: 512, kind };
+    for unit in [0, 1] {
+        let mut schedule = World::new(1).schedule;
+        // Unit 0 is in the failing commit, unit 1 waits for the next one, and unit 2 waits for the source.
+        for holes in [1, 2] {
+            schedule.limit_to(std::slice::from_ref(&(holes * UNIT_BYTES_MIN..SIZE)));
+            assert!(!retry(&mut schedule));
+        }
+        schedule.demand(&demand(unit, DemandKind::Read));
+        schedule.demand(&demand(2, DemandKind::Write));
+        assert!(!retry(&mut schedule));
+        schedule.demand(&demand(unit, DemandKind::Write));
+        assert!(retry(&mut schedule), "unit {unit}");
+    }
+}
+
+#[test]
 fn ranges_match_a_set_of_bytes() {
     let mut rng = Rng::with_seed(1);
     let mut ranges = Ranges::default();

@@ -7,7 +7,8 @@
 //!   the owner completes the change before it admits a host.
 //!
 //! *Failures.* The change is retried. A replica whose agent has not confirmed it for [`EJECT_AFTER`] is removed from
-//! the mirror if the in-sync set may shrink, as it would be during an open.
+//! the mirror if the in-sync set may shrink, as it would be during an open. The progress of a load is exempt while no
+//! host waits for it: the loader retries it, and the gate holds the writes to its units until then.
 
 use std::time::Duration;
 
@@ -24,6 +25,15 @@ use crate::state::DesiredEngine;
 
 /// Time for which a replica may fail to store the facts before the volume continues without it.
 const EJECT_AFTER: Duration = Duration::from_secs(3);
+
+/// Whether a change to the facts justifies the removal of a replica that does not store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// A host or a request waits for the change, so the owner retries it and may remove the replica.
+    Awaited,
+    /// Only the background copy of a load waits, and it retries the change itself.
+    Background,
+}
 
 /// Reads the clock by which the kernel reports the start time of a process.
 fn milliseconds_since_boot() -> Result<u64, AgentError> {
@@ -72,9 +82,24 @@ impl Owner {
         &mut self,
         change: impl FnOnce(&mut VolumeFacts) -> Result<(), Refusal>,
     ) -> Result<(), AgentError> {
-        if !matches!(self.phase, Phase::Open(_)) {
-            return Err(self.not_open());
-        }
+        self.record_facts_with(Urgency::Awaited, change).await
+    }
+
+    /// Whether something waits for facts that the replicas have not confirmed.
+    pub(super) fn has_awaited_facts(&self) -> bool {
+        !self.desired.facts_recorded
+            && matches!(&self.phase, Phase::Open(open) if open.facts_urgency == Urgency::Awaited)
+    }
+
+    /// Like [`Self::record_facts`]. An earlier change that is still awaited makes this one awaited, too.
+    pub(super) async fn record_facts_with(
+        &mut self,
+        urgency: Urgency,
+        change: impl FnOnce(&mut VolumeFacts) -> Result<(), Refusal>,
+    ) -> Result<(), AgentError> {
+        let urgency = if self.has_awaited_facts() { Urgency::Awaited } else { urgency };
+        let Phase::Open(open) = &mut self.phase else { return Err(self.not_open()) };
+        open.facts_urgency = urgency;
         let mut facts = self.desired.facts.clone();
         let verdict = change(&mut facts);
         if facts != self.desired.facts {
@@ -84,7 +109,11 @@ impl Owner {
             self.desired = desired;
         }
         if !self.desired.facts_recorded {
-            self.write_facts().await.inspect_err(|_| self.schedule_repair())?;
+            let written = self.write_facts().await;
+            if written.is_err() && urgency == Urgency::Awaited {
+                self.schedule_repair();
+            }
+            written?;
             self.desired.facts_recorded = true;
             if let Err(error) = self.requests.put(&self.desired).await {
                 // A restarted agent writes the same facts again.
@@ -117,8 +146,9 @@ impl Owner {
             open.facts_failing_since = None;
             return Ok(());
         };
-        let since = *open.facts_failing_since.get_or_insert_with(Instant::now);
-        if is_on_in_sync_replica && since.elapsed() >= EJECT_AFTER && !matches!(error, AgentError::Superseded(_)) {
+        let is_overdue = open.facts_urgency == Urgency::Awaited
+            && open.facts_failing_since.get_or_insert_with(Instant::now).elapsed() >= EJECT_AFTER;
+        if is_on_in_sync_replica && is_overdue && !matches!(error, AgentError::Superseded(_)) {
             tracing::warn!(volume = %self.desired.volume, replica, %error, "removing a replica that does not store the facts");
             open.device.client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await?;
         }

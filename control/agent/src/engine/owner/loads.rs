@@ -9,6 +9,7 @@
 
 use addax_api::facts::{Refusal, VolumeFacts};
 
+use super::facts::Urgency;
 use super::{Open, Owner, Phase};
 use crate::backup::JobExport;
 use crate::engine::{Fill, Gate, LoadChange, invalid};
@@ -19,7 +20,9 @@ impl Owner {
     pub(super) async fn change_load(&mut self, change: LoadChange) -> Result<VolumeFacts, AgentError> {
         self.serving()?;
         match change {
-            LoadChange::None => self.record_facts(|_| Ok(())).await?,
+            // A job must be able to attach while a commit of the background copy waits for a replica.
+            LoadChange::None if self.desired.facts.loading.is_some() && !self.has_awaited_facts() => {}
+            LoadChange::None => self.record_facts_with(Urgency::Background, |_| Ok(())).await?,
             LoadChange::Begin { backup, source_id, size_bytes } => {
                 let size_bytes = size_bytes.next_multiple_of(BLOCK_SIZE.into());
                 if self.desired.facts.is_unwritten() {
@@ -35,8 +38,9 @@ impl Owner {
                 .await?;
             }
             LoadChange::Commit { ended, .. } if ended.is_cancelled() => return Err(self.not_open()),
-            LoadChange::Commit { ranges, missing_bytes, .. } => {
-                self.record_facts(|facts| {
+            LoadChange::Commit { ranges, missing_bytes, is_awaited, .. } => {
+                let urgency = if is_awaited { Urgency::Awaited } else { Urgency::Background };
+                self.record_facts_with(urgency, |facts| {
                     facts.commit_load(&ranges, missing_bytes);
                     Ok(())
                 })
@@ -50,6 +54,9 @@ impl Owner {
     }
 
     pub(super) async fn fill(&mut self, source_id: &str) -> Result<Option<Fill>, AgentError> {
+        // Until a loader runs, nothing shows whether a host waits for the recorded units.
+        self.serving()?;
+        self.record_facts(|_| Ok(())).await?;
         let Some(loading) = self.change_load(LoadChange::None).await?.loading else { return Ok(None) };
         if loading.source_id != source_id {
             return Err(Refusal::OtherSource.into());

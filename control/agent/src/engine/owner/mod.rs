@@ -157,7 +157,9 @@ struct Open {
     departures: Vec<Departure>,
     /// Queries to the agents of replicas that are not connected.
     lookups: lookups::Lookups,
-    /// Since when a replica has failed to store the facts.
+    /// The urgency of the facts that the replicas have not confirmed.
+    facts_urgency: facts::Urgency,
+    /// Since when a replica has failed to store awaited facts.
     facts_failing_since: Option<Instant>,
     /// Why the volume is not exported yet.
     unexported: Option<String>,

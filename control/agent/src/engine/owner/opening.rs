@@ -335,6 +335,7 @@ impl Owner {
             cutoff: super::cutoff::Cutoff::default(),
             departures: Vec::new(),
             lookups: super::lookups::Lookups::default(),
+            facts_urgency: super::facts::Urgency::Awaited,
             facts_failing_since: None,
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),

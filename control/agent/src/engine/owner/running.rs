@@ -126,7 +126,7 @@ impl Owner {
     fn needs_repair(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
         open.unexported.is_some()
-            || (!self.desired.facts_recorded && !open.closing)
+            || (self.has_awaited_facts() && !open.closing)
             || self.unsent_replica_count().is_some()
             || open.verdicts.differs(self.desired.movable)
             || !self.lost_legs().is_empty()
@@ -192,7 +192,7 @@ impl Owner {
 
     pub(super) async fn repair(&mut self) {
         self.repair_at = None;
-        if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || !self.desired.facts_recorded) {
+        if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || self.has_awaited_facts()) {
             self.export().await;
         }
         self.settle_replica_count().await;

@@ -1,6 +1,6 @@
 //! The facts that the replicas store (rule 30).
 
-use addax_api::facts::Refusal;
+use addax_api::facts::{ExpectedLoad, Refusal};
 
 use super::*;
 
@@ -61,7 +61,12 @@ async fn rule_30_a_partial_restore_is_not_served_even_if_only_one_replica_record
 async fn rule_30_a_loading_volume_is_gated_on_any_node_and_refuses_snapshots() {
     const UNIT: u64 = addax_api::facts::UNIT_BYTES_MIN;
     let cluster = cluster(2).await;
-    let commit = |range| LoadChange::Commit { ranges: vec![range], missing_bytes: 0, ended: CancellationToken::new() };
+    let commit = |range| LoadChange::Commit {
+        ranges: vec![range],
+        missing_bytes: 0,
+        is_awaited: false,
+        ended: CancellationToken::new(),
+    };
     let engines = cluster.open_without_hosts(0).await;
     let begin = |size_bytes| LoadChange::Begin { backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes };
     assert!(matches!(engines.change_load("v", begin(SIZE + 1)).await, Err(AgentError::Invalid { .. })));
@@ -89,6 +94,30 @@ async fn rule_30_a_loading_volume_is_gated_on_any_node_and_refuses_snapshots() {
 }
 
 #[tokio::test]
+async fn rule_30_an_open_refuses_a_load_without_facts_and_the_facts_of_a_later_release() {
+    let cluster = cluster(1).await;
+    cluster.open_without_hosts(0).await.stop("v").await.unwrap();
+    let store = &cluster.membership_store;
+    let mut record = store.get("v").unwrap();
+    record.epoch.0 += 1;
+    let merge = async |copies: &[&str]| {
+        let copies: Vec<_> = copies.iter().map(|copy| (*copy).to_owned()).collect();
+        crate::engine::facts::merge(store, "v", &record, &copies).await
+    };
+    let unwritten = cluster.facts(0).to_json();
+    let later = merge(&[&unwritten, r#"{"requiredFeatures":["tiering"]}"#]).await;
+    assert_eq!(later, Err(Refusal::UnknownFeature("tiering".to_owned()).into()));
+    assert!(matches!(merge(&[&unwritten, "{"]).await, Err(AgentError::Refused(Refusal::Unreadable(_)))));
+    merge(&["{}"]).await.unwrap().admit_hosts().unwrap();
+
+    store.expect_load("v", Some(ExpectedLoad::default()));
+    assert!(merge(&[""]).await.unwrap().awaits_load && merge(&["{}", &unwritten]).await.unwrap().awaits_load);
+    assert_eq!(merge(&["", "{}"]).await, Err(Refusal::LostLoad.into()));
+    store.expect_load("v", Some(ExpectedLoad { is_abandoned: true, ..ExpectedLoad::default() }));
+    assert_eq!(merge(&["{}"]).await.unwrap().loaded.unwrap().missing_bytes, SIZE);
+}
+
+#[tokio::test]
 async fn rule_30_a_rebuild_target_receives_the_facts_and_an_old_engine_cannot_change_them() {
     let cluster = cluster(2).await;
     cluster.membership_store.put("v", record(&NAMES[..1]));
@@ -110,4 +139,55 @@ async fn rule_30_a_host_waits_until_a_replica_without_an_agent_has_been_removed(
     cluster.nodes[0].plane.wait_until("removed", |state| !state.called("remove_leg").is_empty()).await;
     cluster.nodes[0].running().await;
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
+}
+
+/// Begins a load of one unit, and stops the agent of the second replica.
+async fn loading_without_an_agent() -> Cluster {
+    let cluster = cluster(2).await;
+    let engines = cluster.open_without_hosts(0).await;
+    let begin = LoadChange::Begin { backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes: SIZE };
+    engines.change_load("v", begin).await.unwrap();
+    cluster.nodes[1].shutdown.cancel();
+    cluster
+}
+
+async fn commit_all(node: &Node, is_awaited: bool) -> Result<VolumeFacts, AgentError> {
+    let ranges = std::iter::once(0..SIZE).collect();
+    let commit = LoadChange::Commit { ranges, missing_bytes: 0, is_awaited, ended: CancellationToken::new() };
+    node.services.engines.change_load("v", commit).await
+}
+
+#[tokio::test]
+async fn rule_30_a_background_commit_waits_for_an_agent_and_removes_no_replica() {
+    let mut cluster = loading_without_an_agent().await;
+    commit_all(&cluster.nodes[0], false).await.unwrap_err();
+    // This exceeds the time after which an awaited change removes the replica.
+    tokio::time::sleep(Duration::from_millis(3200)).await;
+    commit_all(&cluster.nodes[0], false).await.unwrap_err();
+    cluster.nodes[0].services.engines.change_load("v", LoadChange::None).await.unwrap_err();
+    assert!(cluster.nodes[0].plane.state.lock().unwrap().called("gate_open").is_empty());
+    cluster.nodes[0].running().await;
+
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[1].restart_agent(&membership_store).await;
+    let retry = async {
+        while commit_all(&cluster.nodes[0], false).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), retry).await.unwrap();
+    assert!(cluster.facts(1).loaded.is_some());
+    let state = cluster.nodes[0].plane.state.lock().unwrap();
+    assert!(state.called("remove_leg").is_empty() && !state.called("gate_open").is_empty());
+}
+
+#[tokio::test]
+async fn rule_30_a_held_write_waits_until_a_replica_without_the_commit_has_been_removed() {
+    let cluster = loading_without_an_agent().await;
+    let node = &cluster.nodes[0];
+    commit_all(node, false).await.unwrap_err();
+    commit_all(node, true).await.unwrap_err();
+    assert!(node.plane.state.lock().unwrap().called("gate_open").is_empty());
+    node.plane.wait_until("released", |state| !state.called("gate_open").is_empty()).await;
+    assert!(!node.plane.state.lock().unwrap().called("remove_leg").is_empty());
 }

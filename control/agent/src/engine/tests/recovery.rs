@@ -91,8 +91,8 @@ async fn rule_30_a_forced_open_changes_the_generation_and_is_not_repeated_withou
     cluster.nodes[0].kill_plane();
     cluster.ask(1, cluster.force("f1", "v-r-1")).await.unwrap();
     let record = cluster.membership_store.get("v").unwrap();
-    let stored = VolumeFacts::parse(&cluster.nodes[1].services.hub.replica(NAMES[1]).unwrap().facts).unwrap();
-    let facts = crate::engine::facts::merge(&cluster.membership_store, "v", &record, vec![stored]).await.unwrap();
+    let stored = cluster.nodes[1].services.hub.replica(NAMES[1]).unwrap().facts;
+    let facts = crate::engine::facts::merge(&cluster.membership_store, "v", &record, &[stored]).await.unwrap();
     assert!(facts.sealed && facts.generation > 0);
     assert!(facts.check_forced_open("f1").is_err() && facts.check_forced_open("f2").is_ok());
 }

@@ -319,3 +319,19 @@ async fn rule_30_a_replica_reports_the_failed_requests_of_its_description() {
     let reported = node.replicas.promote(R, promotion(4, "e4")).await.unwrap().facts;
     assert_eq!(addax_api::facts::VolumeFacts::parse(&reported).unwrap().past_requests, ["revert/r1"]);
 }
+
+#[tokio::test]
+async fn rule_30_facts_that_are_unreadable_or_lost_are_not_reported_as_absent() {
+    let later = serde_json::json!({"epoch": "3.1", "requiredFeatures": ["tiering"]});
+    let (mut node, _) = Node::used().await;
+    let mut label = serde_json::json!(record_of(&node));
+    label["facts"] = later.clone();
+    let readable = label.to_string();
+    label["sequence"] = "of another type".into();
+    let cases = [(readable, later.to_string()), (label.to_string(), later.to_string())];
+    for (label, facts) in cases.into_iter().chain([(String::new(), r#"{"epoch":0}"#.to_owned())]) {
+        node.with_store(|store| store.lvols.get_mut("v-r-1-meta").unwrap().label.clone_from(&label));
+        node.restart(&MemoryStore::default(), lose_state).await;
+        assert_eq!(node.running().await.facts, facts);
+    }
+}

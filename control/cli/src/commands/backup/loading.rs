@@ -43,11 +43,12 @@ fn check_source(url: &str, has_node: bool) -> Result<()> {
 /// Gives up the source of a loading volume, after listing what is lost.
 pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Result<()> {
     let found = existing::<Volume>(&cx.client, name).await?;
-    let loading = status(&found).filter(|_| found.is_loading());
+    let may_have_begun = found.is_loading() || found.expected_load().is_some_and(|load| load.may_have_begun);
+    let loading = status(&found).filter(|_| may_have_begun);
     let loading = loading.with_context(|| format!("volume {name} is not loading, so it has no source to abandon"))?;
     eprintln!(
         "Volume {name} has not copied up to {} of its source. That data will be lost, and will read as zeroes.",
-        output::bytes(loading.remaining_bytes)
+        output::bytes(if found.is_loading() { loading.remaining_bytes } else { found.spec.size })
     );
     failed_ranges(&found).for_each(|line| eprintln!("  {line}"));
     match loading.error.as_str() {
@@ -60,11 +61,12 @@ pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Re
     let lost = follow::<Volume, _>(cx, name, &format!("{name}: abandoning the source"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let status = status(&found).cloned().unwrap_or_default();
-        Ok(if found.is_loading() { running(&status) } else { Step::Done(status.abandoned_bytes) })
+        let is_running = found.is_loading() || found.has_unfinished_load();
+        Ok(if is_running { running(&status) } else { Step::Done(status.abandoned_bytes) })
     })
     .await?;
     if lost > 0 {
-        eprintln!("warning: {} of volume {name} read as zeroes; check its file system", output::bytes(lost));
+        eprintln!("warning: up to {} of volume {name} read as zeroes; check its file system", output::bytes(lost));
     }
     Ok(())
 }
