@@ -1,11 +1,30 @@
 # shellcheck shell=bash
 # Shared functions for the scripts that run against the cluster of tests/e2e/tests/guest/kubelet.rs.
-set -euo pipefail
+set -Eeuo pipefail
 export ADDAX_KUBECONFIG=$KUBECONFIG
 
 step() { echo "=== $SECONDS s: $*"; }
 
-nodes=${ADDAX_KUBELET_NODES:-1}
+# Ends the script, and prints the reason and the calls that led to it.
+fail() {
+	local depth=0 line function file
+	echo "=== $SECONDS s: FAILED: $*" >&2
+	while read -r line function file < <(caller $depth); do
+		echo "    at $file:$line in $function: $(sed -n "${line}s/^\s*//p" "$file")" >&2
+		depth=$((depth + 1))
+	done
+	exit 1
+}
+trap 'case $BASH_SUBSHELL in 0) fail "a command ended with status $?" ;; esac' ERR
+
+# is WHAT FOUND EXPECTED
+is() { [ "$2" = "$3" ] || fail "$1 is '$2' instead of '$3'"; }
+
+nodes=${NODES:?}
+version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
+# shellcheck disable=SC2034  # for the scripts
+chart=$WORK/release/addax-$version.tgz
+[ -z "${ADDAX_RELEASE:-}" ] || PATH=$WORK/release/addax-$version-linux-amd64/bin:$PATH
 
 # on_node COMMAND [NODE]: runs a shell command on a node, by default on node-1.
 on_node() {
@@ -19,7 +38,7 @@ on_node() {
 eventually() {
 	local until=$((SECONDS + 900))
 	until "$@"; do
-		((SECONDS < until)) || { echo "never: $*" >&2 && return 1; }
+		((SECONDS < until)) || fail "this did not succeed within 900 s: $*"
 		sleep 2
 	done
 }
@@ -30,17 +49,30 @@ follow() {
 	"$root/tests/follow.sh" "$root/$1" "${@:2}"
 }
 
-# Installs the chart with settings for slow nodes, and a replica on each of them.
+# Installs the chart as the guide does, but with settings for slow nodes, and a replica on each of them. The arguments are
+# more options of Helm.
 install() {
-	step install
-	kubectl wait --for=condition=Ready --timeout=10m nodes --all
-	kubectl apply -f deploy/namespace.yaml
-	helm install addax ./deploy -n addax-system --wait --timeout 20m --set csi.controllerReplicas=1 \
-		--set "settings.default-replica-count=$nodes",settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30 "$@"
+	for number in $(seq "$nodes"); do
+		for what in create condition=Ready; do kubectl wait --for=$what --timeout=10m "node/node-$number"; done
+	done
+	(
+		export HELM_OPTIONS="--timeout 20m --set csi.controllerReplicas=1,settings.default-replica-count=$nodes
+			--set settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30 $*"
+		# shellcheck disable=SC2086,SC2317,SC2329  # The guide's shell calls this function, which splits the options.
+		helm() { command helm "$@" $HELM_OPTIONS; }
+		export -f helm
+		unset REGISTRY
+		cd "$WORK/release"
+		follow docs/guide/install.md 'Install the chart'
+	)
 	for number in $(seq "$nodes"); do
 		for what in create condition=Schedulable; do kubectl -n addax-system wait --for=$what --timeout=10m "nodes.addax.io/node-$number"; done
 	done
 }
+
+# Installs the build from which a script upgrades. While all pods restart on an emulated CPU, the default share is too small for
+# the cluster controller to meet its deadlines.
+install_previous() { install --set image.tag=previous,clusterController.resources.requests.cpu=300m "$@"; }
 
 apply() { { echo --- && tr -d '\t'; } | kubectl apply -f -; }
 await() { kubectl wait --timeout=15m --for="$1" "${@:2}"; }
@@ -59,8 +91,15 @@ all_is_gone() {
 }
 
 report() {
-	kubectl get pods,pvc,pv,volumeattachments.storage.k8s.io,volumes.addax.io -A
+	set +e
+	trap - ERR
+	step "the state of the cluster"
+	kubectl get nodes,pods,pvc,pv,volumeattachments.storage.k8s.io -A -o wide
+	kubectl -n addax-system get nodes.addax.io,volumes.addax.io,replicas.addax.io,sharemanagers,poddisruptionbudgets,leases
+	kubectl -n addax-system get nodes.addax.io,volumes.addax.io -o \
+		'jsonpath={range .items[*]}{.metadata.name}{"\n"}{range .status.conditions[*]}  {.type}={.status} {.message}{"\n"}{end}{end}'
 	kubectl get events -A --field-selector type=Warning --sort-by .lastTimestamp | grep -v ClusterDNS | tail -n 30
-	kubectl -n addax-system logs -l app.kubernetes.io/part-of=addax --all-containers --prefix --tail 15
+	for pod in $(kubectl get pods -o name); do timeout 60 kubectl logs "$pod" --prefix --tail 5; done
+	timeout 300 kubectl -n addax-system logs -l app.kubernetes.io/part-of=addax --all-containers --prefix --ignore-errors --tail 15
 }
 trap '[ $? = 0 ] || report' EXIT

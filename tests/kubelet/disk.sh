@@ -1,11 +1,25 @@
 #!/bin/bash
 # Builds $WORK/disk, the root file system of a guest node: the usual guest system plus containerd, a kubelet, kube-proxy and
-# all images, because there is no registry. The Addax images are built by the last stages of the Containerfile from the
-# binaries under test.
+# all images, because there is no registry. It also fills $WORK/release, the directory in which the scripts follow the
+# installation guide. The Addax images and the chart are those in $ADDAX_RELEASE. Without that variable, the last stages of the
+# Containerfile build the images from the binaries under test.
 set -euo pipefail
 # The image builder leaks mounts, so use a separate mount namespace. Downloads need the host's network (tests/apart.sh).
 [ -n "${IS_APART:-}" ] || IS_APART=1 exec nsenter --net="${ADDAX_HOST_NETNS:-/proc/self/ns/net}" unshare --mount "$0"
 root=$WORK/root
+version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
+
+mkdir "$WORK/release"
+ln -s "$PWD/deploy" "$WORK/release"
+if [ -n "${ADDAX_RELEASE:-}" ]; then
+	[ -f "$ADDAX_RELEASE/SHA256SUMS" ] || { echo "ADDAX_RELEASE: $ADDAX_RELEASE has no SHA256SUMS; run \`make release\`" >&2 && exit 1; }
+	ln -s "$(realpath "$ADDAX_RELEASE")"/* "$WORK/release"
+	for section in 'Release files' 'From the archive'; do
+		env -C "$WORK/release" "$PWD/tests/follow.sh" "$PWD/docs/guide/install.md" "$section"
+	done
+else
+	helm package deploy -d "$WORK/release" >/dev/null
+fi
 
 for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils \
 	nft:nftables sysctl:procps curl:curl; do
@@ -50,24 +64,16 @@ image() {
 	printf 'FROM scratch\nCOPY . /\n%s\n' "$3" >"$WORK/Containerfile"
 	"${builder[@]}" build -q --isolation chroot -f "$WORK/Containerfile" -t "$1" "$2" >/dev/null
 }
-deploy/images/roots.sh "$PROGRAMS" "$WORK/ours/roots"
-version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
-previous=ours
-if [ -n "${ADDAX_KUBELET_PREVIOUS:-}" ]; then
-	previous=previous
-	deploy/images/roots.sh "$ADDAX_KUBELET_PREVIOUS" "$WORK/previous/roots"
-fi
-# addax_image NAME TAG BUILD
-addax_image() {
-	names+=("localhost/$1:$2")
-	"${builder[@]}" build -q --isolation chroot --build-context build="$WORK/$3" --target "$1" -t "${names[-1]}" deploy/images >/dev/null
+# addax_images TAG BINARY_DIR
+addax_images() {
+	deploy/images/roots.sh "$2" "$WORK/build-$1/roots"
+	for name in addax addax-node; do
+		names+=("localhost/$name:$1")
+		"${builder[@]}" build -q --isolation chroot --build-context build="$WORK/build-$1" --target $name -t "${names[-1]}" deploy/images >/dev/null
+	done
 }
-for name in addax addax-node; do
-	addax_image $name "$version" ours
-	addax_image $name previous $previous
-done
-# With this tag, the cluster controller runs but the agent's image cannot be pulled.
-addax_image addax incomplete ours
+[ -n "${ADDAX_RELEASE:-}" ] || addax_images "$version" "$PROGRAMS"
+[ -z "${ADDAX_KUBELET_PREVIOUS:-}" ] || addax_images previous "$ADDAX_KUBELET_PREVIOUS"
 while read -r name; do
 	names+=("$name") program=$(basename "${name%:*}")
 	install -D "$SIDECARS/$program" "$WORK/$program/$program"
@@ -113,10 +119,17 @@ EOF
 	-a "$WORK/containerd.sock" 2>"$WORK/containerd.log" &
 containerd=$!
 trap 'kill $containerd' EXIT
+images() { "$WORK/debian/usr/bin/ctr" -a "$WORK/containerd.sock" -n k8s.io images "$@" >/dev/null; }
 for name in "${names[@]}"; do
 	"${builder[@]}" push -q -D "$name" "oci-archive:$WORK/image.tar:$name"
-	"$WORK/debian/usr/bin/ctr" -a "$WORK/containerd.sock" -n k8s.io images import "$WORK/image.tar" >/dev/null
+	images import "$WORK/image.tar"
 done
+for name in addax addax-node; do
+	[ -z "${ADDAX_RELEASE:-}" ] || images import "$WORK/release/$name-$version-image-amd64.tar"
+	[ -n "${ADDAX_KUBELET_PREVIOUS:-}" ] || images tag "localhost/$name":{"$version",previous}
+done
+# With this tag, the cluster controller runs but the agent's image cannot be pulled.
+images tag localhost/addax:{"$version",incomplete}
 trap - EXIT
 kill $containerd && wait $containerd
 cat >"$root/etc/containerd/config.toml" <<EOF

@@ -43,8 +43,7 @@ was_killed() { wait "$killer"; }
 
 # Installs the previous build and upgrades it while a pod writes. This part takes the place of `install`.
 upgrade() {
-	# While all pods restart on the emulated CPU, the default share is too small for the cluster controller to meet its deadlines.
-	install --set image.tag=previous,clusterController.resources.requests.cpu=300m
+	install_previous
 	claim writer addax
 	# The pod fails on the first I/O error. It numbers its records, so that a lost one is detected.
 	echo "{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {terminationGracePeriodSeconds: 0, restartPolicy: Never,
@@ -57,20 +56,20 @@ upgrade() {
 	old=$(agent metadata.uid)
 
 	step "an upgrade to an image that cannot be pulled"
-	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=incomplete
+	helm upgrade addax "$chart" -n addax-system --reuse-values --set image.tag=incomplete
 	eventually rollout_reports 'cannot run the new image'
 	is_writing
 	[ "$(agent metadata.uid)" = "$old" ]
 
 	step "an upgrade to the build under test"
-	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=
+	helm upgrade addax "$chart" -n addax-system --reuse-values --set image.tag=
 	addax post-upgrade --timeout 900
 	[ "$(agent metadata.uid)" != "$old" ]
-	[ "$(agent 'spec.containers[0].image')" = "localhost/addax-node:$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)" ]
+	[ "$(agent 'spec.containers[0].image')" = "localhost/addax-node:$version" ]
 	is_writing
 
 	step "an upgrade whose agent pod cannot start, and its rollback"
-	helm upgrade addax ./deploy -n addax-system --reuse-values --set agent.resources.requests.cpu=1000
+	helm upgrade addax "$chart" -n addax-system --reuse-values --set agent.resources.requests.cpu=1000
 	eventually rollout_reports Unschedulable
 	helm rollback addax -n addax-system
 	addax post-upgrade --timeout 900
@@ -107,7 +106,7 @@ care() {
 	kubectl apply -f deploy/examples/first.yaml
 	await condition=Ready pod/first
 	(cd "$WORK" && follow docs/guide/troubleshooting.md)
-	follow docs/guide/upgrade.md 'Another release'
+	(cd "$WORK/release" && follow docs/guide/upgrade.md Kubernetes)
 	before=$(authorities)
 	follow docs/guide/install.md Certificates
 	eventually trusts_none_of "$before"
@@ -275,7 +274,7 @@ metadata() {
 		-keyout "$WORK/tls.key" -out "$WORK/tls.crt"
 	kubectl -n addax-system create secret tls metadata --key "$WORK/tls.key" --cert "$WORK/tls.crt"
 	kubectl apply -f "$SIDECARS"/cbt.*.yaml
-	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values \
+	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values \
 		--set csi.snapshotMetadata.tlsSecret=metadata --set-file csi.snapshotMetadata.caCert="$WORK/tls.crt"
 	kubectl patch snapshotmetadataservice csi.addax.io --type merge -p '{"spec": {"address": "127.0.0.1:6443"}}'
 	kubectl create clusterrolebinding backup --clusterrole view-snapshots --serviceaccount default:default
@@ -304,19 +303,30 @@ blocks() {
 
 web_ui() {
 	step "the web UI in a pod, with the token of a viewer"
-	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=true
+	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=true
 	kubectl create serviceaccount alice
 	kubectl -n addax-system create rolebinding alice --role addax-viewer --serviceaccount default:alice
-	kubectl -n addax-system port-forward deployment/addax-ui 7480 &
-	local nodes_path=apis/addax.io/v1alpha1/namespaces/addax-system/nodes login
+	local nodes_path=apis/addax.io/v1alpha1/namespaces/addax-system/nodes login forwarder='' page script
 	login="Authorization: Bearer $(kubectl create token alice)"
-	eventually responds 200 ''
+	eventually is_ui_forwarded
+	page=$(curl -sSf --noproxy '*' http://127.0.0.1:7480/)
+	[[ $page = *'<title>Addax</title>'* && $page =~ src=\"[./]*([^\"]+\.js)\" ]] || fail "this is not the index page of the UI: $page"
+	script=$(curl -sSf --noproxy '*' -o /dev/null -w '%{content_type}' "http://127.0.0.1:7480/${BASH_REMATCH[1]}")
+	[[ $script = *javascript* ]] || fail "the script of the UI has the type $script"
 	responds 401 $nodes_path
 	responds 200 $nodes_path -H "$login"
 	responds 200 ui/status -H "$login"
 	responds 403 $nodes_path/node-1 -H "$login" -X DELETE
-	kill $!
-	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=false
+	kill "$forwarder"
+	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set ui.enabled=false
+}
+# The pod has no readiness probe, and the forwarder exits if the server is not listening yet.
+is_ui_forwarded() {
+	if ! kill -0 "$forwarder" 2>/dev/null; then
+		kubectl -n addax-system port-forward deployment/addax-ui 7480 &
+		forwarder=$!
+	fi
+	responds 200 ''
 }
 # responds CODE PATH [CURL OPTIONS]
 responds() { [ "$(curl -s --noproxy '*' -o /dev/null -w '%{http_code}' "http://127.0.0.1:7480/$2" "${@:3}")" = "$1" ]; }

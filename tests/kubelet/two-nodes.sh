@@ -1,21 +1,31 @@
 #!/bin/bash
 # Runs a StatefulSet under write load on two nodes through an upgrade, a drain and the loss of a node, and then drains
-# the server of a shared file system. Arguments select the parts to run.
+# the server of a shared file system. Arguments select the parts to run. The first part is `previous`. The parts `upgrade`,
+# `drain` and `loss` can each be left out, and need `workload` before them and `finish` after them.
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
-((nodes == 2)) || { echo "this script needs ADDAX_KUBELET_NODES=2" >&2 && exit 1; }
+((nodes == 2)) || fail "this script needs two nodes; select its test with FILTER=two_kubelets"
 
 field() { kubectl get pod "$1" --ignore-not-found -o "jsonpath={.$2}"; }
 written() { kubectl logs "$1" --tail 1; }
-has_written_since() { local now && now=$(written "$1" 2>/dev/null) && [[ $now =~ ^[0-9]+$ ]] && ((now > $2)); }
 runs_on() { [ "$(field "$1" spec.nodeName) $(field "$1" 'status.containerStatuses[0].ready')" = "$2 true" ]; }
 are_healthy() { [ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={.items[*].status.robustness}')" = "healthy healthy" ]; }
+ours_field() { kubectl -n addax-system get "${@:2}" -o "jsonpath={.items[*].$1}"; }
+
+# Ends the script if the container of a pod has restarted.
+has_not_failed() {
+	local restarts
+	restarts=$(field "$1" 'status.containerStatuses[0].restartCount') || return
+	((${restarts:-0} == 0)) || fail "$1 saw an I/O error or wrong data: $(kubectl logs "$1" --previous --tail 5 2>&1)"
+}
+has_written_since() { local now && now=$(written "$1" 2>/dev/null || true) && has_not_failed "$1" && [[ $now =~ ^[0-9]+$ ]] && ((now > $2)); }
 
 # Waits until a pod has acknowledged another record. The pod must never have failed.
 is_writing() {
+	local count
 	eventually has_written_since "$1" 0
-	eventually has_written_since "$1" "$(written "$1")"
-	[ "$(field "$1" 'status.containerStatuses[0].restartCount')" = 0 ]
+	count=$(written "$1")
+	eventually has_written_since "$1" "$count"
 }
 
 # has_kept POD COUNT: the pod found at least COUNT records when it started.
@@ -24,7 +34,7 @@ has_kept() {
 	local found
 	found=$(kubectl logs "$1" | sed -n 's/^verified //p')
 	echo "$1 has verified $found records, of which at least $2 were acknowledged"
-	((found >= $2))
+	((found >= $2)) || fail "$1 has lost acknowledged records"
 }
 
 # Each pod verifies its records when it starts, and then appends one per second. It prints the number of a record once
@@ -58,32 +68,40 @@ workload() {
 	eventually are_healthy
 }
 
-previous() {
-	install --set image.tag=previous,clusterController.resources.requests.cpu=100m,settings.node-down-pod-deletion-policy=statefulset
-}
+previous() { install_previous --set settings.node-down-pod-deletion-policy=statefulset; }
+
+are_upgraded() { local images && images=$(ours_field 'spec.containers[*].image' pods) && [[ $images != *:previous* ]]; }
 
 upgrade() {
 	step "an upgrade to the build under test, and to a storage network in the other address family"
 	local pods
 	pods=$(field db-0 metadata.uid)$(field db-1 metadata.uid)
-	helm upgrade addax ./deploy -n addax-system --reuse-values --set image.tag=,agent.storageNetwork="$storage"
+	helm upgrade addax "$chart" -n addax-system --reuse-values --set image.tag=,agent.storageNetwork="$storage"
 	addax post-upgrade --timeout 1800
 	kubectl -n addax-system events --for daemonset/addax-agent
-	[[ $(kubectl -n addax-system get pods -o 'jsonpath={.items[*].spec.containers[*].image}') != *:previous* ]]
+	# That command does not wait for the CSI plugins.
+	eventually are_upgraded
 	is_writing db-0
 	is_writing db-1
-	[ "$(field db-0 metadata.uid)$(field db-1 metadata.uid)" = "$pods" ]
+	is "the identity of the pods" "$(field db-0 metadata.uid)$(field db-1 metadata.uid)" "$pods"
 	eventually are_healthy
-	on_node "grep -F 'traddr=${storage%[0:]/*}' /sys/class/nvme/*/address"
+	for number in 1 2; do on_node "grep -F 'traddr=${storage%[0:]/*}' /sys/class/nvme/*/address" node-$number; done
 	# The previous build may have left the host keys readable by all pods.
-	[ "$(inside db-0 'stat -c %a /sys/class/nvme/*/dhchap*secret | sort -u')" = 600 ]
+	is "the mode of the host keys" "$(inside db-0 'stat -c %a /sys/class/nvme/*/dhchap*secret | sort -u')" 600
 }
 
 # Sets `node` to the node of db-0, and `other` to that of db-1.
 locate() {
 	node=$(field db-0 spec.nodeName) other=$(field db-1 spec.nodeName)
-	[ "$node" != "$other" ]
+	[ "$node" != "$other" ] || fail "both pods run on $node"
 }
+
+# The scheduler spreads pods by the taints of nodes, which a controller updates after the command has returned.
+uncordon() {
+	kubectl uncordon "$1"
+	eventually is_untainted "$1"
+}
+is_untainted() { local taints && taints=$(kubectl get node "$1" -o 'jsonpath={.spec.taints}') && [ -z "$taints" ]; }
 
 drain() {
 	locate
@@ -98,7 +116,7 @@ drain() {
 	eventually on_node '! ls /sys/class/nvme | grep .' "$node"
 
 	step "the pod moves back"
-	kubectl uncordon "$node"
+	uncordon "$node"
 	count=$(written db-0)
 	kubectl delete pod db-0
 	eventually runs_on db-0 "$node"
@@ -106,13 +124,33 @@ drain() {
 	eventually are_healthy
 }
 
+# Moves the controllers off a node, unless a drain has done that. Each has one pod, and this cluster does not evict pods
+# from a lost node.
+move_controllers() {
+	local pods=(pods -l 'app.kubernetes.io/name in (addax-csi-controller,addax-cluster-controller)' --field-selector "spec.nodeName=$1")
+	if ! none kubectl -n addax-system get "${pods[@]}"; then
+		kubectl cordon "$1"
+		kubectl -n addax-system delete "${pods[@]}"
+		kubectl -n addax-system rollout status --timeout 15m deployment/addax-{csi,cluster}-controller
+		uncordon "$1"
+	fi
+}
+
+# set_lease DURATION RENEWAL: changes the settings, and waits until all running nodes have renewed their leases.
+set_lease() {
+	addax setting set --no-wait node-lease-renew-seconds "$2"
+	addax setting set --no-wait node-lease-duration-seconds "$1"
+	for name in node-{1,2}; do
+		[ -e "$WORK/$name.off" ] || await "jsonpath={.spec.leaseDurationSeconds}=$1" -n addax-system "lease/$name"
+	done
+}
+
 loss() {
 	locate
 	step "$node loses power"
+	move_controllers "$node"
 	# The time to recover is measured with the default lease. Emulated nodes keep it only while no pods start.
-	addax setting set node-lease-renew-seconds 4
-	addax setting set node-lease-duration-seconds 12
-	sleep 40
+	set_lease 12 4
 	eventually are_healthy
 	local count began=$SECONDS
 	count=$(written db-0)
@@ -125,9 +163,10 @@ loss() {
 	is_writing db-1
 
 	step "$node returns"
-	addax setting set node-lease-duration-seconds 600
+	set_lease 600 30
 	rm "$WORK/$node.off"
 	await condition=Ready "node/$node"
+	eventually is_untainted "$node"
 	eventually are_healthy
 }
 
@@ -142,7 +181,7 @@ finish() {
 	all_is_gone
 }
 
-share_node() { kubectl -n addax-system get sharemanagers -o 'jsonpath={.items[*].status.ownerID}'; }
+share_node() { ours_field status.ownerID sharemanagers; }
 is_shared_by() { [ "$(share_node)" = "$1" ]; }
 
 shared() {
@@ -159,11 +198,12 @@ shared() {
 	inside $pod 'exec 3>>/data/log; n=2; until [ -e /tmp/stop ]; do echo $((n += 1)) >&3; sync /data/log; sleep 1; done
 		seq $n | cmp - /data/log; echo "verified $n records"' &
 	writer=$!
+	eventually inside $pod 'grep -qx 3 /data/log'
 	kubectl drain "$node" --ignore-daemonsets --delete-emptydir-data --force --timeout 15m
 	eventually is_shared_by $other
 	inside $pod 'touch /data/moved /tmp/stop'
-	wait $writer
-	kubectl uncordon "$node"
+	wait $writer || fail "$pod saw an I/O error or wrong data while the share moved"
+	uncordon "$node"
 	kubectl delete --ignore-not-found -f deploy/examples/shared.yaml
 	all_is_gone
 }

@@ -52,6 +52,8 @@ pub struct LocalCluster {
     port: u16,
     /// Additional arguments of `addax up`.
     up: Vec<String>,
+    /// Additional environment variables of all processes.
+    variables: Vec<(String, String)>,
     /// The API server proxy of each node. Empty without an isolated network.
     proxies: BTreeMap<String, ApiProxy>,
     net: Option<Net>,
@@ -116,6 +118,13 @@ impl LocalCluster {
         Self::plan_in_turn(nodes, more, turn()?)
     }
 
+    /// Places a cluster that has not been started in another temporary directory.
+    #[must_use]
+    pub fn within(mut self, directory: TempDir) -> Self {
+        self.directory = directory;
+        self
+    }
+
     /// Plans another cluster with the same nodes and ports. It can run only while this one is stopped.
     ///
     /// # Errors
@@ -129,7 +138,13 @@ impl LocalCluster {
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
         let directory = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
         let up = more.iter().map(|arg| (*arg).to_owned()).collect();
-        Ok(Self { directory, nodes, port, up, proxies: BTreeMap::new(), net: None, steps: None, _turn: turn })
+        let proxies = BTreeMap::new();
+        Ok(Self { directory, nodes, port, up, variables: Vec::new(), proxies, net: None, steps: None, _turn: turn })
+    }
+
+    /// Sets an environment variable for the commands and processes that start from now on.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.variables.push((name.to_owned(), value.to_owned()));
     }
 
     /// As [`Self::up`], with an isolated network. Needs root.
@@ -231,6 +246,7 @@ impl LocalCluster {
         let addax = if self.steps.is_some() { built("debug", "addax") } else { program("addax")? };
         let mut command = command_in(file.as_deref(), &addax);
         command.arg("--dir").arg(self.dir()).args(args).stdin(Stdio::null());
+        command.envs(self.variables.iter().cloned());
         command.envs(self.steps.iter().map(|steps| ("ADDAX_STEPS", steps.socket())));
         Ok(command)
     }

@@ -48,7 +48,7 @@ impl Tier {
 
     /// Whether a job of the tier runs whole nodes under emulation, for which debug builds are too slow.
     pub fn uses_release_binaries(self, job: &str) -> bool {
-        matches!(self, GuestLatest | Kubelet) || job == "spdk::guest_pci"
+        matches!(self, GuestLatest | Kubelet) || matches!(job, "spdk::guest_pci" | "guest::guest_systemd")
     }
 
     /// Whether the tier only computes. Such tests run at low priority, in the time that the others spend waiting.
@@ -140,8 +140,9 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "guest::guest_standby::",
 ];
 
-/// Jobs that compare throughput, and therefore run before all others with the machine to themselves.
-pub const ALONE: &[&str] = &["engine::load"];
+/// Jobs that compare throughput or emulate whole nodes, and therefore run before all others with the machine to
+/// themselves.
+pub const ALONE: &[&str] = &["engine::load", "guest::guest_systemd", "guest::two_kubelets"];
 
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[

@@ -2,7 +2,7 @@
 //!
 //! The packages and their dependencies are downloaded as in [`newer`] and unpacked into a cached ext4 image. Their
 //! installation scripts do not run, so the image has no service, no alternatives and no user but root. BusyBox provides the
-//! commands that no package provides, and all modules of the kernel are available.
+//! commands that no package provides, and all modules of the kernel are available. `dpkg` lists the packages as installed.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,11 @@ const BASE: &[&str] = &["libgcc-s1", "libssl3t64", "e2fsprogs", "nvme-cli"];
 /// kernel's modules.
 const ASSEMBLE: &str = r#"PATH=$PATH:/usr/sbin:/sbin
     mkdir root initrd; (cd initrd; busybox cpio -id <"$1" 2>/dev/null || [ -e init ])
-    for package in archives/*.deb; do dpkg-deb -x "$package" root; done
+    mkdir -p root/var/lib/dpkg
+    for package in archives/*.deb; do
+        dpkg-deb -x "$package" root
+        { dpkg-deb -f "$package"; printf 'Status: install ok installed\n\n'; } >>root/var/lib/dpkg/status
+    done
     cd root; rm -rf usr/share/doc usr/share/locale usr/share/man
     mkdir -p dev etc mnt proc root run sys tmp var/lib var/log var/tmp usr/lib/modules; ln -sfn /run var/run
     for name in bin sbin lib lib64; do ln -sfn usr/$name $name; done

@@ -9,6 +9,7 @@ mod bad_input;
 mod chains;
 mod cli;
 mod clone;
+mod compatibility;
 mod data_planes;
 mod deletion;
 mod demo;

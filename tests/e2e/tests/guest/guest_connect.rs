@@ -240,27 +240,38 @@ const START_UNITS: &str = r#"
         setsid sh -c "exec $line" >>log/$role.log 2>&1 &
     done"#;
 
+/// The address of the cluster controller of [`start_kubernetes`], without the prefix [`IPV4`].
+pub(crate) const CONTROLLER: &str = "100:7452";
+
+/// Starts a Kubernetes API server and the cluster controller, and installs the chart with the comma-separated `names` as its
+/// hosts. The current thread and everything that it starts move into the guests' namespace, so images must be cached first.
+pub(crate) fn start_kubernetes(hosts: &Hosts, names: &str) -> RealApi {
+    e2e::kube::programs().unwrap();
+    setns(File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+    let api = RealApi::start_strict(Some(format!("{IPV4}100:6443").parse().unwrap()));
+    let mut api = tokio::runtime::Runtime::new().unwrap().block_on(api).unwrap();
+    let values = format!("hosts={{{names}}},settings.storage-minimal-available-percentage=0");
+    let install = format!("install addax ./deploy --create-namespace --no-hooks --set {values}");
+    helm(Some(&api.kubeconfig()), &install).unwrap();
+    let listen = format!("--listen={IPV4}{CONTROLLER}");
+    let webhook = format!("--webhook={IPV4}100:9443");
+    let directory = e2e::programs::program("addax").unwrap().with_file_name("");
+    api.start_helper("addax", &directory, &["cluster-controller", &listen, &webhook]).unwrap();
+    api
+}
+
 /// With a Kubernetes API server, no node is a single point of failure.
 #[test]
 fn on_a_kubernetes_api_server() {
     let mut hosts = Hosts::new().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let addax = e2e::programs::program("addax").unwrap();
-    let address = format!("{IPV4}100");
-    e2e::kube::programs().unwrap();
     image::build(&["fio".to_owned()]).unwrap();
-    // This applies to the current thread and everything that it starts.
-    setns(File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
-    let api = RealApi::start_strict(Some(format!("{address}:6443").parse().unwrap()));
-    let mut api = tokio::runtime::Runtime::new().unwrap().block_on(api).unwrap();
+    let api = start_kubernetes(&hosts, "node-1,node-2,node-3");
     let kubeconfig = hosts.kubeconfig.insert(api.kubeconfig()).clone();
-    let values = "hosts={node-1,node-2,node-3},settings.storage-minimal-available-percentage=0";
-    helm(Some(&kubeconfig), &format!("install addax ./deploy --create-namespace --no-hooks --set {values}")).unwrap();
-    let controller = ["cluster-controller", &format!("--listen={address}:7452"), &format!("--webhook={address}:9443")];
-    api.start_helper("addax", &addax.with_file_name(""), &controller).unwrap();
     let start = |node: u32| {
         let name = format!("node-{node}");
-        let arguments = format!("--node {name} --address {IPV4}{node}:7450 --controller-address {address}:7452");
+        let arguments = format!("--node {name} --address {IPV4}{node}:7450 --controller-address {IPV4}{CONTROLLER}");
         let mut command = command_in(Some(&hosts.net.file(&name)), "sh".as_ref());
         command.args(["-ec", START_UNITS]).arg(hosts.dir(node)).arg(name).args([&addax, &kubeconfig]).arg(arguments);
         assert!(command.env("UNITS", format!("{ROOT}/deploy/systemd")).status().unwrap().success());

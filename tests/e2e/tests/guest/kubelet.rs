@@ -1,13 +1,16 @@
 //! A cluster with real nodes. The API server, controllers, scheduler and snapshot controller run on this machine; the
-//! kubelet, kube-proxy, containerd and all pods of the chart run in one guest per node. The test runs the script
-//! `$ADDAX_KUBELET_RUN` against that cluster and then uninstalls Addax.
+//! kubelet, kube-proxy, containerd and all pods of the chart run in one guest per node. A test runs a script against
+//! that cluster and then uninstalls Addax. `$ADDAX_KUBELET_RUN` replaces the script with another command.
 //!
 //! Everything runs in an isolated network with a tap device to each guest, so its services need no authentication. The
 //! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/sidecars`), the binaries in its `$PATH`, and a shell on
 //! each node at port 23. A node has no power while the file `$WORK/NODE.off` exists.
 //!
-//! `$ADDAX_KUBELET_NODES` is the number of nodes (default 1). `$ADDAX_KUBELET_FAMILY` is the family of the cluster's
-//! addresses, `ipv4` (default) or `ipv6`. Every node has an address in both 192.0.2.0/24 and fd00:1::/64.
+//! The script finds the number of nodes in `$NODES`. `$ADDAX_KUBELET_FAMILY` is the family of the cluster's addresses,
+//! `ipv4` (default) or `ipv6`. Every node has an address in both 192.0.2.0/24 and fd00:1::/64.
+//!
+//! `$ADDAX_RELEASE` can name the output directory of `make release`. The images, the chart and the `addax` command then
+//! come from there, instead of being built from the binaries under test.
 //!
 //! `$CSI_PROGRAMS` must name a directory with the files that are not available as Go modules: the binaries
 //! `csi-attacher`, `csi-snapshot-metadata` and `snapshot-metadata-lister`, and
@@ -31,7 +34,7 @@ use serde_json::json;
 const NETWORK: &str = "ip link set lo up
     sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv6.conf.default.accept_dad=0
     ip link add br0 up address 02:00:00:00:00:01 type bridge; ip address add 192.0.2.1/24 dev br0; ip address add fd00:1::1/64 dev br0 nodad
-    for node in $(seq ${ADDAX_KUBELET_NODES:-1}); do
+    for node in $(seq $NODES); do
         ip tuntap add tap$node mode tap; ip link set tap$node up master br0
         ip route add 10.88.$node.0/24 via 192.0.2.1$node; ip route add fd00:88:$node::/64 via fd00:1::1$node
         qemu-img create -q -f qcow2 -F raw -b disk $WORK/node-$node.qcow2
@@ -79,6 +82,11 @@ fn boot(directory: &Path, number: usize, family: &str) -> Guest {
 #[test]
 #[ignore = "needs CSI_PROGRAMS"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
+    run_on_cluster(1, "tests/kubelet/flow.sh");
+}
+
+/// Starts a cluster of `count` nodes, runs the script, and uninstalls Addax.
+pub(crate) fn run_on_cluster(count: usize, script: &str) {
     assert!(
         std::env::var_os("CSI_PROGRAMS").is_some(),
         "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
@@ -93,7 +101,7 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
 
     // This applies to the current thread and everything that it starts.
     unshare(CloneFlags::CLONE_NEWNET).unwrap();
-    run(NETWORK, &places);
+    run(&format!("NODES={count}; {NETWORK}"), &places);
     let family = std::env::var("ADDAX_KUBELET_FAMILY").unwrap_or_else(|_| "ipv4".to_owned());
     let address: IpAddr = if family == "ipv6" { "fd00:1::1" } else { "192.0.2.1" }.parse().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -114,10 +122,9 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
         .unwrap();
     api.start_helper("snapshot-controller", &sidecars, &[]).unwrap();
 
-    let count = std::env::var("ADDAX_KUBELET_NODES").map_or(1, |text| text.parse().unwrap());
     let mut guests: Vec<_> = (1..=count).map(|number| Some(boot(directory.path(), number, &family))).collect();
     let mut passes = |script: &str| {
-        let mut script = shell(script, &variables).spawn().unwrap();
+        let mut script = shell(script, &variables).env("NODES", count.to_string()).spawn().unwrap();
         while script.try_wait().unwrap().is_none() {
             for (guest, number) in guests.iter_mut().zip(1..) {
                 if directory.path().join(format!("node-{number}.off")).exists() {
@@ -129,12 +136,17 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
             }
             std::thread::sleep(Duration::from_millis(200));
         }
-        let logs = |guest: &Guest| guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", WAIT_TIMEOUT).unwrap();
-        assert!(script.wait().unwrap().success(), "{}", guests.iter().flatten().map(logs).collect::<String>());
+        let logs = |(guest, number): (&Option<Guest>, usize)| {
+            let text = guest.as_ref()?.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", WAIT_TIMEOUT);
+            Some(format!("--- node-{number}\n{}", text.unwrap_or_else(|error| format!("{error:#}\n"))))
+        };
+        assert!(
+            script.wait().unwrap().success(),
+            "the script failed; search its output for FAILED\n{}",
+            guests.iter().zip(1..).filter_map(logs).collect::<String>()
+        );
     };
-    passes(&format!(
-        "kubectl wait --for=create --timeout=10m node/node-{count} && ${{ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}}"
-    ));
+    passes(&format!("${{ADDAX_KUBELET_RUN:-{script}}}"));
     // Check before the uninstall, during which pods outlive their permissions.
     let refused = api.refusals().unwrap();
     assert_eq!(Vec::from_iter(refused.iter().filter(|what| what.contains("addax-system:"))), Vec::<&String>::new());

@@ -19,6 +19,8 @@ mod guest_paths;
 mod guest_share;
 mod guest_spdk;
 mod guest_standby;
+mod guest_systemd;
 mod guest_tls;
 mod guest_volume;
 mod kubelet;
+mod two_kubelets;

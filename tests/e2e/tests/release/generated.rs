@@ -210,8 +210,7 @@ fn services(file: &str, body: &mut String) {
         let about = cell(&std::mem::take(&mut comment));
         match line.split([' ', '(', ')']).filter(|word| !word.is_empty()).collect::<Vec<_>>()[..] {
             ["package", name] => {
-                *body +=
-                    &format!("\n## {}\ngRPC; the messages are in [{file}](../../{file}).\n", name.trim_end_matches(';'))
+                *body += &format!("\n## {}\ngRPC; the messages are in `{file}`.\n", name.trim_end_matches(';'))
             }
             ["service", name, ..] => *body += &format!("\n### {name}\n{about}\n\n| Call | |\n|---|---|\n"),
             ["rpc", name, ..] => *body += &format!("| `{name}` | {about} |\n"),
