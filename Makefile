@@ -26,7 +26,7 @@ TRIPLE = $(if $(ARCH),$(or $(TRIPLE_$(ARCH)),$(error ARCH=$(ARCH) is not support
 CROSS_arm64 = $(if $(filter aarch64,$(shell uname -m)),,CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
 	AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_LIB_DIR=/usr/lib/aarch64-linux-gnu AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_INCLUDE_DIR=/usr/include)
 
-.PHONY: help setup build ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
+.PHONY: help setup build static ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
 	sim fuzz coverage soak bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
@@ -42,6 +42,11 @@ ifdef STATIC
 else
 	$(RELEASE) --bin addax --bin addax-engine --bin addax-perf
 endif
+
+# Tests that need optimized binaries use those that a release would contain.
+static:
+	$(MAKE) build STATIC=1
+	mkdir -p $(OPTIMIZED) && ln -f $(addprefix $(TARGET)/$(TRIPLE)/$(PROFILE)/,addax addax-engine addax-perf) $(OPTIMIZED)
 
 ui: ## Build the web UI into target/release/ui, where `addax` finds it (needs Node.js 20)
 	cd control/ui && npm ci --no-audit --no-fund && npm run build
@@ -88,7 +93,7 @@ test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tes
 	@mkdir -p $(TARGET)
 	$(DEBUG) $(addprefix --bin ,addax addax-engine addax-perf test-runner) --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
-	$(if $(filter all guest-extended guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) build)
+	$(if $(filter all guest-extended guest-latest kubelet $(if $(SPDK_DIR),spdk),$(TIER)),$(MAKE) static)
 	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
 	$(if $(filter all browser kubelet,$(TIER)),$(MAKE) ui)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
