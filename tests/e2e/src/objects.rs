@@ -48,13 +48,18 @@ pub fn matches(found: &Value, pattern: &Value) -> bool {
 /// Polls `look` until its result satisfies `wanted`.
 #[track_caller]
 pub fn wait<T: std::fmt::Debug>(look: impl Fn() -> T, wanted: impl Fn(&T) -> bool) -> T {
+    wait_longer(Duration::ZERO, look, wanted)
+}
+
+/// Like [`wait`], for a state that may be reached only after the product has waited for `delay`.
+pub fn wait_longer<T: std::fmt::Debug>(delay: Duration, look: impl Fn() -> T, wanted: impl Fn(&T) -> bool) -> T {
     let began = Instant::now();
     loop {
         let found = look();
         if wanted(&found) {
             return found;
         }
-        assert!(began.elapsed() < WAIT_TIMEOUT, "it stays {found:?}");
+        assert!(began.elapsed() < delay + WAIT_TIMEOUT, "it stays {found:?}");
         std::thread::sleep((began.elapsed() / 8).clamp(Duration::from_millis(25), Duration::from_millis(250)));
     }
 }

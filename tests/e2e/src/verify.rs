@@ -53,20 +53,14 @@ impl Target {
     /// # Errors
     /// The load exits before that.
     pub fn keep_busy(&self, log: &Path) -> Result<Load> {
-        let mut load = self.verify(
+        let load = self.verify(
             log,
             &[
                 "--phase", "write", "--rw", "randrw", "--bs", "4k", "--qd", "2", "--range", "8M", "--time", "1h",
                 "--rate", "200",
             ],
         )?;
-        let length = || std::fs::metadata(log).map_or(0, |data| data.len());
-        let before = length();
-        while length() <= before + 4096 {
-            ensure!(load.is_running(), "{:#?}", load.finish());
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(load)
+        load.writing(log)
     }
 
     /// Reads and verifies everything that the log covers. Retries while the volume is unavailable.
@@ -108,6 +102,23 @@ impl Load {
     /// Whether it runs.
     pub fn is_running(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+    }
+
+    /// Waits until the load has logged some dozens of writes. Before that, it neither reconnects nor handles signals.
+    ///
+    /// # Errors
+    /// The load exits before that.
+    pub fn writing(mut self, log: &Path) -> Result<Self> {
+        let length = || std::fs::metadata(log).map_or(0, |data| data.len());
+        // The header and the start of the run are logged before the load connects.
+        let mut lengths = vec![length()];
+        while lengths.get(3).is_none_or(|connected| length().abs_diff(*connected) <= 4096) {
+            ensure!(self.is_running(), "{:#?}", self.finish());
+            std::thread::sleep(Duration::from_millis(10));
+            lengths.push(length());
+            lengths.dedup();
+        }
+        Ok(self)
     }
 
     /// Sends it a signal.

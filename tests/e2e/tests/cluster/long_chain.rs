@@ -6,7 +6,6 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
-use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -51,14 +50,9 @@ fn a_volume_has_many_snapshots_and_goes_back_to_one_in_the_middle() {
     let began = Instant::now();
     let middle = count / 2;
     let mut held = None;
-    let log_length = || fs::metadata(&log).map_or(0, |data| data.len());
     for (first, end) in [(0, middle), (middle, middle + 1), (middle + 1, count)] {
-        let before = log_length();
         // The exact content of the middle snapshot is known.
-        let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
-        std::thread::sleep(Duration::from_millis(300));
-        // SIGTERM would kill a load that has not set up its signal handling yet.
-        wait(log_length, |now| *now != before);
+        let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap().writing(&log).unwrap();
         let settled = end - first == 1;
         if settled {
             load.signal(Signal::SIGTERM).unwrap();

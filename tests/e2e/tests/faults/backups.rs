@@ -10,7 +10,7 @@ use std::time::Duration;
 use addax_backup_store::Store;
 use e2e::backups::{KnownVolume, backup_digest, volume_digest};
 use e2e::cluster::{LocalCluster, Random};
-use e2e::objects::{Objects, wait};
+use e2e::objects::{Objects, wait, wait_longer};
 use e2e::steps::{Held, Steps};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -20,6 +20,8 @@ const NODES: [&str; 2] = ["node-1", "node-2"];
 const SOURCE: &str = "source";
 const SIZE_MIB: usize = 16;
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The age at which a lock file in the store is ignored.
+const LOCK_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The name of a step, and the number of such steps that are allowed first.
 type At = (&'static str, usize);
@@ -213,7 +215,9 @@ impl World {
         self.remove_locks(self.keys(".lck"));
         let ((), held) = self.run_until(at, |world| world.cli(&format!("backup rm {old} --yes --no-wait")));
         self.crash(victim, held);
-        wait(|| self.objects.get(&format!("backups/{old}")), serde_json::Value::is_null);
+        // If the target is slow to restart, the job fails and cannot remove its lock, which the next job waits out.
+        let delay = if matches!(victim, Victim::Target) { LOCK_EXPIRY } else { Duration::ZERO };
+        wait_longer(delay, || self.objects.get(&format!("backups/{old}")), serde_json::Value::is_null);
         self.backups.remove(old);
         assert!(self.keys(".blk").len() <= blocks - 3, "the blocks of {old} were not collected");
         self.check_store();

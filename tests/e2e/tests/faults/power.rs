@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use e2e::cluster::{LocalCluster, Random};
-use e2e::objects::wait;
 use nix::sys::signal::Signal;
 
 const VOLUME: &str = "power";
@@ -23,17 +22,13 @@ fn a_volume_comes_back_with_every_acknowledged_write_after_each_power_cut() {
     let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
     let logs = tempfile::tempdir().unwrap();
     let log = logs.path().join("writes.wlog");
-    let length = || std::fs::metadata(&log).map_or(0, |data| data.len());
     for round in 0..ROUNDS {
         let started = Instant::now();
         let before = cluster.epoch(VOLUME).unwrap();
-        let logged = length();
-        let mut load = target.verify(&log, &WRITE).unwrap();
+        let mut load = target.verify(&log, &WRITE).unwrap().writing(&log).unwrap();
         let moment = Duration::from_millis(100 + random.below(1900));
         std::thread::sleep(moment);
         assert!(load.is_running(), "round {round}: {:#?}", load.finish());
-        // A load does not retry its first connection, so it must be writing before the power is cut.
-        wait(length, |bytes| bytes.abs_diff(logged) > 4096);
         let host_dies = round % 2 == 0;
         if host_dies {
             load.signal(Signal::SIGKILL).unwrap();

@@ -30,14 +30,7 @@ fn write(target: &Target, log: &Path) {
 
 /// Starts a load and waits until it writes, because a load does not retry its first connection.
 fn begin(target: &Target, log: &Path) -> Load {
-    let length = || fs::metadata(log).map_or(0, |data| data.len());
-    let before = length();
-    let mut load = target.verify(log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
-    while length() == before {
-        assert!(load.is_running(), "{:#?}", load.finish());
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    load
+    target.verify(log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap().writing(log).unwrap()
 }
 
 fn copy_of(log: &Path, name: &str) -> PathBuf {
