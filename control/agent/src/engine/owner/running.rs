@@ -215,10 +215,6 @@ impl Owner {
             && let Err(error) = self.connect_leg(&member).await
         {
             tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
-            if matches!(error, AgentError::Superseded(_)) {
-                // An idle mirror may never detect that another engine has taken over.
-                self.check_superseded().await;
-            }
         }
     }
 
@@ -284,8 +280,19 @@ impl Owner {
         }
     }
 
-    /// Fences and connects a replica, and adds it to the mirror as a rebuild target.
+    /// Fences and connects a replica, and adds it to the mirror as a rebuild target. Ends the mirror if that shows
+    /// that its epoch is over.
     pub(super) async fn connect_leg(&mut self, member: &DesiredMember) -> Result<(), AgentError> {
+        let result = self.add_rebuild_target(member).await;
+        // A mirror that sends no membership update does not notice an open that raised the epoch and fenced no replica.
+        // That open can be this agent's own, if the volume was then reopened from the log.
+        if matches!(result, Err(AgentError::Superseded(_))) {
+            self.check_superseded().await;
+        }
+        result
+    }
+
+    async fn add_rebuild_target(&mut self, member: &DesiredMember) -> Result<(), AgentError> {
         let Phase::Open(open) = &mut self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };

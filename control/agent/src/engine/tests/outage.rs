@@ -98,6 +98,31 @@ async fn rule_33_a_reopen_stops_at_a_higher_epoch() {
 }
 
 #[tokio::test]
+async fn rule_33_a_reopened_engine_rebuilds_although_an_abandoned_open_has_raised_the_epoch() {
+    let mut cluster = cluster(3).await;
+    let store = cluster.membership_store.clone();
+    store.put("v", record(&NAMES[..2]));
+    cluster.open(0).await;
+    let mut raised = store.get("v").unwrap();
+    store.set_unreachable(true);
+    cluster.nodes[0].restart_plane().await;
+    assert_eq!(cluster.reopened().await.epoch, 1);
+
+    // The request of an earlier attempt is committed late. It names an engine of the same agent.
+    raised.epoch = mirror_core::Epoch(2);
+    store.put("v", raised);
+    store.set_unreachable(false);
+    // After a reboot, a replica checks the record before it admits an engine.
+    cluster.nodes[2].lose_power();
+    cluster.nodes[2].boot("b2", &store).await;
+    let engines = &cluster.nodes[0].services.engines;
+    let member = Some(cluster.nodes[2].member(NAMES[2]));
+    engines.add_replica("v", member.clone()).await.unwrap_err();
+    cluster.nodes[0].wait_engine("reopened", |engine| engine.epoch == 3 && engine.state() == pb::State::Running).await;
+    engines.add_replica("v", member).await.unwrap();
+}
+
+#[tokio::test]
 async fn rule_33_the_last_of_three_replicas_stays_closed_and_the_status_names_the_others() {
     let cluster = cluster(3).await;
     cluster.open(0).await;
