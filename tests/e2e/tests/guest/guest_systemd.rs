@@ -16,6 +16,7 @@ const PACKAGES: &[&str] = &[
     "coreutils",
     "curl",
     "diffutils",
+    "dpkg",
     "findutils",
     "libc-bin",
     "mount",
