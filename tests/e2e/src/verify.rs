@@ -107,13 +107,15 @@ impl Load {
     /// Waits until the load has logged some dozens of writes. Before that, it neither reconnects nor handles signals.
     ///
     /// # Errors
-    /// The load exits before that.
+    /// The load exits before that, or does not write in time.
     pub fn writing(mut self, log: &Path) -> Result<Self> {
+        let until = Instant::now() + WAIT_TIMEOUT;
         let length = || std::fs::metadata(log).map_or(0, |data| data.len());
         // The header and the start of the run are logged before the load connects.
         let mut lengths = vec![length()];
         while lengths.get(3).is_none_or(|connected| length().abs_diff(*connected) <= 4096) {
             ensure!(self.is_running(), "{:#?}", self.finish());
+            ensure!(Instant::now() < until, "the load has not begun to write within {WAIT_TIMEOUT:?}");
             std::thread::sleep(Duration::from_millis(10));
             lengths.push(length());
             lengths.dedup();
