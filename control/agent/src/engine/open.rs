@@ -20,9 +20,10 @@
 //! - The evidence of a rollback is stored before the attempt takes its next step (rule 24; see [`super::evidence`]).
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
-//!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no in-sync
-//!   replica has admitted an engine, which means that the first open failed. This check is skipped if the record has a
-//!   checkpoint for the replica, because the opener then detects the replica as rolled back (rule 24).
+//!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no mirror has
+//!   written to any in-sync replica, which means that the first open failed. That open may have fenced only some of
+//!   them. This check is skipped if the record has a checkpoint for the replica, because the opener then detects the
+//!   replica as rolled back (rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
 //! failed attempt leaves a raised epoch, which is harmless.
@@ -38,8 +39,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::RequestConfig;
 use engine_rpc::request::CreateOptions;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
+use mirror_core::format::SUPERBLOCK_SLOTS;
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{
     Checkpoint, Checkpoints, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
@@ -156,6 +158,8 @@ pub(super) enum OpenFailure {
 struct Known {
     /// For each in-sync replica, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
+    /// For each replica that is fenced and connected, whether it has a metadata area.
+    has_meta: BTreeMap<String, bool>,
     /// The facts on the in-sync replicas that were fenced, as JSON.
     facts: Vec<String>,
     planes: BTreeMap<String, String>,
@@ -423,7 +427,7 @@ async fn promote_and_attach(
     // The check for an emptied replica is skipped in two cases. In epoch 1, no replica can have held data yet. With a
     // confirmed checkpoint, the opener detects the rollback itself (rule 24).
     if identity.epoch > 1 && members.iter().any(|name| name == replica) && confirmed.is_none() {
-        check_not_emptied(attempt, &member, members, known).await?;
+        check_not_emptied(attempt, identity, &member, members, known).await?;
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
@@ -440,6 +444,7 @@ async fn promote_and_attach(
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
+    lock(known).has_meta.insert(replica.to_owned(), has_meta);
     Ok(ReplicaFacts { meta: has_meta, volatile, instance, idle_ns })
 }
 
@@ -448,10 +453,11 @@ pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     if replica.volatile { replica.boot_id.clone() } else { String::new() }
 }
 
-/// Rejects an in-sync replica that has never admitted an engine, unless the same is true of all in-sync replicas. See
-/// the module's invariants.
+/// Rejects an in-sync replica that has never admitted an engine, unless no mirror has written to any in-sync
+/// replica. See the module's invariants.
 async fn check_not_emptied(
     attempt: &Attempt,
+    identity: &Identity,
     member: &DesiredMember,
     members: &[String],
     known: &Mutex<Known>,
@@ -469,14 +475,31 @@ async fn check_not_emptied(
     if !fresh {
         return Ok(());
     }
-    let known = lock(known);
-    let others: Vec<Option<bool>> = members.iter().map(|name| known.fresh.get(name).copied()).collect();
-    if others.contains(&Some(false)) {
+    let written = join_all(members.iter().map(|name| was_written(attempt, identity, name, known))).await;
+    if written.contains(&Some(true)) {
         tracing::error!(replica = %member.replica, "the membership record lists the replica as in sync, but it has never held data; not using it");
         return Err(PromoteError::Unusable);
     }
     // A replica that has not responded yet may be the one that holds the data.
-    if others.iter().all(|fresh| *fresh == Some(true)) { Ok(()) } else { Err(PromoteError::Unreachable) }
+    if written.contains(&None) { Err(PromoteError::Unreachable) } else { Ok(()) }
+}
+
+/// Returns whether a mirror may have written to an in-sync replica, or `None` if that is not known yet.
+async fn was_written(attempt: &Attempt, identity: &Identity, replica: &str, known: &Mutex<Known>) -> Option<bool> {
+    let fresh = lock(known).fresh.get(replica).copied()?;
+    if fresh {
+        return Some(false);
+    }
+    // The result is final only once the replica is fenced.
+    let has_meta = lock(known).has_meta.get(replica).copied()?;
+    if !has_meta {
+        return Some(true);
+    }
+    // A mirror acknowledges no write before every in-sync replica has a superblock. A corrupt superblock counts as one.
+    let device = build::meta_bdev(identity, replica);
+    let slots = u32::try_from(SUPERBLOCK_SLOTS).ok()?;
+    let bytes = attempt.plane.client.addax_mirror_read_metadata(&device, 0, slots).await.ok()?;
+    Some(bytes.iter().any(|byte| *byte != 0))
 }
 
 /// Creates the mirror that the opener decided on.

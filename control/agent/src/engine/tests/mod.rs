@@ -857,6 +857,30 @@ async fn a_member_whose_disk_was_emptied_is_no_source() {
 }
 
 #[tokio::test]
+async fn a_volume_opens_whichever_replicas_an_interrupted_first_open_has_fenced() {
+    for fenced in 0..=NAMES.len() {
+        let cluster = cluster(3).await;
+        let engine_incarnation = mirror_core::EngineIncarnation::new("e1").unwrap();
+        let raised =
+            mirror_core::Config { epoch: mirror_core::Epoch(1), engine_incarnation, clean: false, ..record(&NAMES) };
+        cluster.membership_store.put("v", raised);
+        for (node, name) in cluster.nodes.iter().zip(NAMES).take(fenced) {
+            let promotion = crate::replica::Promotion {
+                volume: "v".to_owned(),
+                epoch: 1,
+                instance: "e1".to_owned(),
+                lineage: "l".to_owned(),
+                expected: None,
+                head: None,
+                keys: Default::default(),
+            };
+            node.services.replicas.promote(name, promotion).await.unwrap();
+        }
+        assert_eq!(cluster.open(2).await.epoch, 2, "{fenced} replicas were fenced");
+    }
+}
+
+#[tokio::test]
 async fn no_membership_store_and_no_record_open_nothing() {
     let cluster = cluster(1).await;
     cluster.membership_store.set_unreachable(true);
