@@ -46,9 +46,13 @@ impl Tier {
         }
     }
 
-    /// Whether a job of the tier runs whole nodes under emulation, for which debug builds are too slow.
+    /// Whether debug builds are too slow for a job of the tier. That applies to whole nodes under emulation, and to a
+    /// built-in engine next to `addax-spdk`, which is always optimized: the mirror would eject its replica as slow.
     pub fn uses_release_binaries(self, job: &str) -> bool {
-        matches!(self, GuestLatest | Kubelet) || matches!(job, "spdk::guest_pci" | "guest::guest_systemd")
+        matches!(
+            (self, job),
+            (GuestLatest | Kubelet, _) | (Spdk, "spdk::guest_pci" | "cluster::demo") | (_, "guest::guest_systemd")
+        )
     }
 
     /// Whether the tier only computes. Such tests run at low priority, in the time that the others spend waiting.

@@ -192,7 +192,9 @@ fn each_file_system_is_frozen_restored_cloned_and_grown() {
         assert_eq!(linux.sum(&format!("{}/file", node.start(&reader))), later);
         linux.run(&format!("! touch {at}/more"));
         node.stop(&reader);
-        let other = Claim { capability: writer(if kind == "xfs" { "ext4" } else { "xfs" }), ..source };
+        let mut other = Claim { capability: writer(if kind == "xfs" { "ext4" } else { "xfs" }), ..source };
+        // The plugin would reject the options of the first file system before it examines the device.
+        other.context.remove("mkfsOptions").unwrap();
         of.attach(&other, "node-1").unwrap();
         assert_eq!(node.stage(&other).unwrap_err().code(), Code::FailedPrecondition);
         node.stop(&other);
