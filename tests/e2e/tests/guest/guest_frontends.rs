@@ -122,8 +122,11 @@ fn clear_and_rest(guest: &Guest, disk: &str, served: &impl Served) {
     );
     assert_eq!(guest.check(&script, STEP).unwrap(), "1\n0\n0\n1\n0\n");
     until("the space is back", || clusters() == before - 40);
-    let time = "cat /proc/$engine/task/*/schedstat | awk '{ns += $1} END {print int(ns / 1000)}'";
-    let micros: u64 = served.beside(&format!("a=$({time}); sleep 2; echo $(($({time}) - a))")).trim().parse().unwrap();
+    // Threads are compared one by one, because the kernel ends idle io_uring workers at any time.
+    let time =
+        "sample() { grep -H . /proc/$engine/task/*/schedstat; }; { sample; echo; sleep 2; sample; } | awk -F '[: ]' '
+        !NF {later = 1; next} later {ns += $2 - before[$1]; next} {before[$1] = $2} END {print int(ns / 1000)}'";
+    let micros: u64 = served.beside(time).trim().parse().unwrap();
     println!("{disk}: the idle engine used {micros} µs in 2 s");
     assert!(micros < 100_000);
 }
@@ -308,6 +311,17 @@ fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
 
 /// An engine in the guest. Its disks are `files` and `data`, whose queues are so short that fio fills them.
 struct Ublk<'a>(&'a Guest);
+
+/// Shows where the kernel waits, which the error of a command that timed out does not.
+impl Drop for Ublk<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let script = "ps; grep . /sys/block/ublkb*/inflight; echo w >/proc/sysrq-trigger; dmesg | tail -n 150";
+            let output = self.0.run(script, STEP);
+            eprintln!("{}", output.map_or_else(|error| format!("{error:#}"), |output| output.stdout));
+        }
+    }
+}
 
 impl Ublk<'_> {
     fn start(&self, name: &str) {
