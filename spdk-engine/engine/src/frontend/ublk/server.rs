@@ -6,7 +6,7 @@
 //!
 //! *Invariants.* Each tag either has a pending fetch or an open request, which is one that was fetched and not yet
 //! completed. The kernel cannot stop a device that has open requests, so call [`refuse`] before stopping it, and
-//! [`close`] afterwards.
+//! [`close`] afterwards. The ring of a live device is closed only by the exit of the process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -27,7 +27,8 @@ const BATCH: usize = 64;
 
 struct Server {
     port: Rc<Port>,
-    queues: RefCell<Queues>,
+    /// Shared only so that the queues can outlive the server when its core stops.
+    queues: Rc<RefCell<Queues>>,
     depth: u32,
     /// The open requests, indexed by tag number across all queues.
     open: Vec<Cell<Option<Descriptor>>>,
@@ -38,6 +39,15 @@ struct Server {
 #[derive(Default)]
 struct Servers(RefCell<HashMap<PortId, (Rc<Server>, WatchId)>>);
 
+impl Drop for Servers {
+    /// Leaves the rings open until the process exits. When a ring is closed, Linux 6.12 requeues the device's open
+    /// requests once, but still delivers requests that are on their way to a living thread. Nothing would complete
+    /// those, and the kernel would wait for them forever instead of allowing a recovery.
+    fn drop(&mut self) {
+        self.0.get_mut().values().for_each(|(server, _)| std::mem::forget(Rc::clone(&server.queues)));
+    }
+}
+
 /// Starts a fetch on every tag of a device. The kernel waits for that before it starts or recovers the device.
 pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
     if let Err(error) = sys::become_flusher() {
@@ -45,7 +55,7 @@ pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
     }
     let server = Rc::new(Server {
         port: port.on(core),
-        queues: Queues::open(info.id, info.queues, info.depth)?.into(),
+        queues: Rc::new(Queues::open(info.id, info.queues, info.depth)?.into()),
         depth: info.depth.into(),
         open: vec![Cell::new(None); usize::from(info.queues) * usize::from(info.depth)],
         is_refusing: Cell::new(false),
