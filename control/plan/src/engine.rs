@@ -394,9 +394,14 @@ impl<'a> Pass<'a> {
     }
 
     /// Passes on the new address of a replica's agent. Unlike a new storage address, it needs no new engine.
+    ///
+    /// A starting engine also gets the in-sync replicas that it does not know, because it may need them to open the
+    /// volume (rule 33). That happens if it was started from an outdated spec, or if its agent's state was restored.
     fn address_calls(&self, seen: &AgentEngine) -> impl Iterator<Item = Action> {
-        let changed = self.engine.spec.replica_addresses.iter().filter(|(name, address)| {
-            seen.agents.get(*name).is_some_and(|agent| *agent != address.agent) && !self.is_leaving(name)
+        let record = self.observed.config_of(self.volume).filter(|_| seen.state == InstanceState::Starting);
+        let changed = self.engine.spec.replica_addresses.iter().filter(move |(name, address)| {
+            let is_needed = || record.is_some_and(|record| record.in_sync.contains(name));
+            seen.agents.get(*name).map_or_else(is_needed, |agent| *agent != address.agent) && !self.is_leaving(name)
         });
         changed.map(|(name, address)| {
             let volume = self.volume.to_owned();
@@ -513,6 +518,18 @@ mod tests {
             engine.state = state;
             engine.agents = [("a".to_owned(), address("a").agent), ("b".to_owned(), "old".to_owned())].into();
             assert_eq!(calls(&plan(&observed, "v-e", at(0))), std::slice::from_ref(&add));
+        }
+    }
+
+    #[test]
+    fn a_starting_engine_learns_the_in_sync_replicas_that_it_does_not_know() {
+        let add = AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") };
+        for (in_sync, expected) in [(&["a", "b"][..], vec![add]), (&["a"], vec![])] {
+            let mut observed = running(&[]).with(volume("v").in_sync(in_sync));
+            let engine = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+            engine.state = InstanceState::Starting;
+            engine.agents = [("a".to_owned(), address("a").agent)].into();
+            assert_eq!(calls(&plan(&observed, "v-e", at(0))), expected);
         }
     }
 

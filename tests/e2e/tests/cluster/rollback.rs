@@ -1,10 +1,12 @@
-//! A disk that is restored to an earlier image while its volumes are detached (rule 24).
+//! Disks and agents that are restored to an earlier image (rule 24).
 
 use std::fs;
+use std::path::Path;
 
 use e2e::cluster::LocalCluster;
 use e2e::disks::run;
 use e2e::objects::wait;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::adoption::Logs;
@@ -23,7 +25,7 @@ fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
     };
     let disk = cluster.disk_file("node-1");
     let image = logs.of("image");
-    let while_down = |from: &std::path::Path, to: &std::path::Path| {
+    let while_down = |from: &Path, to: &Path| {
         cli("down");
         run("cp", &["--sparse=always", from.to_str().unwrap(), to.to_str().unwrap()]);
         cluster.up_again().unwrap();
@@ -56,4 +58,35 @@ fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
     cli(&format!("volume force-open single --replica {replica} --yes-i-lose-writes single"));
     cluster.attach("single", "node-1", 60).unwrap().check(&logs.of("old"), &[]).unwrap();
     cluster.wait_healthy("single", 1).unwrap();
+}
+
+#[test]
+fn an_engine_whose_agent_is_restored_opens_with_the_replicas_that_joined_since() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let logs = Logs::new();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let copy = |from: &Path, to: &Path| run("cp", &["-a", from.to_str().unwrap(), to.to_str().unwrap()]);
+    cli("volume create v --size 16MiB --replicas 1");
+    let target = cluster.attach("v", "node-1", 60).unwrap();
+    let state = cluster.dir().join("nodes/node-1/agent");
+    let image = logs.of("image");
+    let processes = cluster.node_processes("node-1");
+    LocalCluster::signal(&processes, Signal::SIGSTOP).unwrap();
+    copy(&state, &image);
+    LocalCluster::signal(&processes, Signal::SIGCONT).unwrap();
+
+    cli("volume set v --replicas 3");
+    cluster.wait_healthy("v", 3).unwrap();
+    logs.write(&target, "v");
+    let epoch = cluster.epoch("v").unwrap();
+    cluster.kill_node("node-1").unwrap();
+    fs::remove_dir_all(&state).unwrap();
+    copy(&image, &state);
+    cluster.start_node("node-1").unwrap();
+
+    // After the crash, the one replica that the restored agent knows is no majority (rule 33).
+    let is_open = |found: &Value| found["status"]["facts"]["epoch"].as_u64() > Some(epoch);
+    cluster.wait("v", "open again", is_open).unwrap();
+    cluster.attach("v", "node-1", 60).unwrap().check(&logs.of("v"), &[]).unwrap();
+    cluster.wait_healthy("v", 3).unwrap();
 }

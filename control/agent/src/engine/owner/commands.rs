@@ -219,7 +219,8 @@ impl Owner {
             self.keep(desired).await?;
         }
         // The request only announces a new address. An open in progress and the repair of connections use it from now on.
-        if known.is_some_and(|known| known.agent != member.agent) {
+        let is_open = matches!(self.phase, Phase::Open(_));
+        if known.map_or(!is_open, |known| known.agent != member.agent) {
             return Ok(());
         }
         self.refresh(true).await;
