@@ -38,6 +38,9 @@ const REPLICAS: usize = 3;
 const BLOCK: usize = 4096;
 /// How long the volumes may take to become healthy after a round.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// The setting `hold-back-max-seconds`. The rounds make replicas fail again and again, so with the default, a replica is
+/// eventually held back for longer than [`RECOVERY_TIMEOUT`] (rule 34).
+const HOLD_BACK_MAX_SECONDS: &str = "20";
 /// Total memory growth that is allowed in addition to 25% of the use after the first round.
 const MEMORY_SLACK: u64 = 64 << 20;
 
@@ -144,6 +147,7 @@ impl<'a> Soak<'a> {
         let began = Instant::now();
         let logs = tempfile::tempdir()?;
         let small = mount_small_file_system(cluster)?;
+        cluster.cli(&["setting", "set", "hold-back-max-seconds", HOLD_BACK_MAX_SECONDS])?;
         let mut volumes = Vec::new();
         for number in 0..config.volumes {
             let name = format!("chaos-{number}");
