@@ -134,7 +134,10 @@ impl Pass<'_> {
             status.fresh = Some(seen.fresh);
             status.size = seen.size_bytes;
             status.allocated_bytes = seen.allocated_bytes;
-            status.disk_uuid = lvstore(seen).to_owned();
+            // The agent reports disks and replicas separately, so a replica can still run on a disk that it no longer lists.
+            if !lvstore(seen).is_empty() {
+                status.disk_uuid = lvstore(seen).to_owned();
+            }
             // For an adopted volume, take the source snapshot from the spec. The agent may not know it if it has
             // reconstructed the replica's state from the lvols on the disk.
             if status.source.is_empty() {

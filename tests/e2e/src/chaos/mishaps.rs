@@ -150,6 +150,8 @@ impl Soak<'_> {
         cluster.cli(&["disk", "release", node, "spare"])?;
         fs::rename(&spare, &file)?;
         cluster.cli(&["disk", "import", node, DISK, "--file", text(&file)?])?;
+        let disks = cluster.cli(&["disk", "ls"])?;
+        ensure!(!disks.contains("spare"), "the import has left the released entry:\n{disks}");
         self.healthy()
     }
 

@@ -59,6 +59,15 @@ fn releases(calls: &[(String, AgentCall)], node: &str, disk: &str) -> bool {
 }
 
 #[test]
+fn a_replica_remembers_its_lvstore_if_the_agent_reports_the_release_of_the_disk_first() {
+    let mut seen = cluster();
+    release(&mut seen);
+    seen.agents.get_mut("n1").unwrap().disks.remove("d");
+    seen.settle();
+    assert_eq!(seen.replicas.get(R).unwrap().status.as_ref().unwrap().disk_uuid, "disk-d");
+}
+
+#[test]
 fn a_new_path_is_passed_on_with_the_lvstore_that_must_be_there() {
     let mut seen = cluster();
     seen.edit::<Node>("n1", |node| node.spec.disks.get_mut("d").unwrap().path = "/moved".to_owned());
