@@ -38,7 +38,7 @@ const REPLICAS: usize = 3;
 const BLOCK: usize = 4096;
 /// How long the volumes may take to become healthy after a round.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
-/// The setting `hold-back-max-seconds`. The rounds make replicas fail again and again, so with the default, a replica is
+/// The setting `hold-back-max-seconds`. The rounds make replicas fail repeatedly, so with the default, a replica is
 /// eventually held back for longer than [`RECOVERY_TIMEOUT`] (rule 34).
 const HOLD_BACK_MAX_SECONDS: &str = "20";
 /// Total memory growth that is allowed in addition to 25% of the use after the first round.
