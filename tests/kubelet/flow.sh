@@ -292,6 +292,8 @@ metadata() {
 	[ "$(blocks -s tuesday)" = "3 2 70 2 " ]
 	[ "$(blocks -s tuesday -p monday)" = "70 2 " ]
 	kill $!
+	# Helm 4 refuses to upgrade an object whose field was patched by another client, but recreates a missing object.
+	kubectl delete snapshotmetadataservice csi.addax.io
 	kubectl delete pod/first pvc/first volumesnapshot/{monday,tuesday}
 	all_is_gone
 }
