@@ -146,11 +146,19 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
 
 /// Jobs that compare throughput or emulate whole nodes, and therefore run before all others with the machine to
 /// themselves.
-pub const ALONE: &[&str] = &["engine::load", "guest::guest_systemd", "guest::two_kubelets"];
+pub const ALONE: &[&str] = &[
+    "engine::load",
+    "guest::guest_frontends",
+    "guest::guest_systemd",
+    "guest::kubelet",
+    "guest::two_kubelets",
+    "spdk::guest_pci",
+];
 
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[
-    "spdk::guest_pci",
+    "csi::linux",
+    "guest::guest_share",
     "faults::crash_table",
     "faults::load_deaths",
     "cluster::loading",
