@@ -18,7 +18,15 @@ has_not_failed() {
 	restarts=$(field "$1" 'status.containerStatuses[0].restartCount') || return
 	((${restarts:-0} == 0)) || fail "$1 saw an I/O error or wrong data: $(kubectl logs "$1" --previous --tail 5 2>&1)"
 }
-has_written_since() { local now && now=$(written "$1" 2>/dev/null || true) && has_not_failed "$1" && [[ $now =~ ^[0-9]+$ ]] && ((now > $2)); }
+
+# A kubelet finds logs by the name of the pod, so it can still return those of a deleted pod that had the same name. The
+# log therefore counts only if the container of the current pod was already running.
+has_written_since() {
+	local ready now
+	ready=$(field "$1" 'status.containerStatuses[0].ready') || return
+	now=$(written "$1" 2>/dev/null || true)
+	has_not_failed "$1" && [ "$ready" = true ] && [[ $now =~ ^[0-9]+$ ]] && ((now > $2))
+}
 
 # Waits until a pod has acknowledged another record. The pod must never have failed.
 is_writing() {
