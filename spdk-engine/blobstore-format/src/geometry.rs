@@ -195,6 +195,11 @@ impl Geometry {
         self.journal.len != 0
     }
 
+    /// Whether the store has two copies of its metadata.
+    pub fn is_redundant(&self) -> bool {
+        false
+    }
+
     /// Size of a subcluster in bytes. Only in a journaled store is it a multiple of the I/O unit.
     pub fn subcluster_size(&self) -> u32 {
         self.cluster_size / SUBCLUSTERS

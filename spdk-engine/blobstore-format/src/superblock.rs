@@ -187,6 +187,11 @@ impl SuperBlock {
         })
     }
 
+    /// The usable super block among the first bytes of a device.
+    pub fn find(head: &[u8]) -> Result<Self, SuperError> {
+        Self::parse(head)
+    }
+
     /// The bytes on disk, with their CRC.
     pub fn emit(&self) -> Vec<u8> {
         let mut out = vec![0; SIZE];

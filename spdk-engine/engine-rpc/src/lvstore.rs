@@ -1,13 +1,10 @@
-//! The format of the lvstore on a new disk (ADR 66), as parameters of `bdev_lvol_create_lvstore`.
+//! The format of the lvstore on a new disk (ADRs 66 and 75), as parameters of `bdev_lvol_create_lvstore`.
 //!
-//! The number of metadata pages is fixed when an lvstore is created. Each lvol needs one page for every 512 clusters of its
-//! address space in which it stores or hides data, so scattered writes between snapshots can use up the pages before the
-//! clusters. More pages prevent that, but recovery after a crash reads all of them.
+//! Each lvol needs one metadata page for every 512 clusters of its address space in which it stores or hides data. A
+//! redundant lvstore takes further pages from free clusters. In the other formats, and after a conversion to SPDK's format,
+//! the number of pages is fixed.
 
 use serde_json::{Value, json};
-
-/// Whether new disks have subclusters and a journal. Otherwise they have SPDK's format.
-const NEW_DISKS_ARE_JOURNALED: bool = true;
 
 const MIB: u64 = 1 << 20;
 /// Cluster size of a journaled lvstore in bytes. No disk that Addax formats has smaller clusters.
@@ -32,17 +29,21 @@ pub struct LvstoreFormat {
     pub max_bytes: u64,
     /// Length of the journal in pages, or 0 for SPDK's format.
     pub journal_pages: u64,
+    /// Whether the lvstore has two copies of its metadata.
+    pub redundant: bool,
 }
 
 impl LvstoreFormat {
     /// Returns the format of a new disk of `bytes` bytes.
     #[must_use]
     pub fn for_new_disk(bytes: u64) -> Self {
-        if NEW_DISKS_ARE_JOURNALED && bytes < JOURNALED_BYTES_LIMIT {
-            Self::journaled(bytes)
-        } else {
-            Self::spdk(bytes)
+        if bytes >= JOURNALED_BYTES_LIMIT {
+            return Self::spdk(bytes);
         }
+        let journaled = Self::journaled(bytes);
+        // The journal has two copies of each page. On a large disk, a longer one leaves room for the changes of more lvols.
+        let slots = (bytes / (512 * MIB)).clamp(journaled.journal_pages, 2048);
+        Self { journal_pages: 2 * slots, redundant: true, ..journaled }
     }
 
     /// Returns SPDK's format, which every data plane supports.
@@ -51,10 +52,21 @@ impl LvstoreFormat {
         let clusters = bytes / MIB;
         let md_pages_per_100_clusters = (SPDK_PAGES_MIN * 100).div_ceil(clusters.max(1)).clamp(10, 100);
         let pages = clusters * md_pages_per_100_clusters / 100;
-        Self { cluster_bytes: MIB, md_pages_per_100_clusters, max_bytes: pages * 100 * MIB, journal_pages: 0 }
+        Self {
+            cluster_bytes: MIB,
+            md_pages_per_100_clusters,
+            max_bytes: pages * 100 * MIB,
+            journal_pages: 0,
+            redundant: false,
+        }
     }
 
-    fn journaled(bytes: u64) -> Self {
+    /// Returns the format of a new disk for a data plane of version 0.1.
+    #[must_use]
+    pub fn journaled(bytes: u64) -> Self {
+        if bytes >= JOURNALED_BYTES_LIMIT {
+            return Self::spdk(bytes);
+        }
         let clusters = bytes / JOURNALED_CLUSTER_BYTES;
         // The maximum is one page per MiB. No pattern of writes then fills the disk sooner than with clusters of 1 MiB.
         let md_pages_per_100_clusters = (JOURNALED_PAGES_TARGET * 100 / clusters.max(1)).clamp(2, 13);
@@ -67,6 +79,7 @@ impl LvstoreFormat {
             max_bytes: max_bytes.min(JOURNALED_BYTES_LIMIT),
             // A disk below 1 GiB spends a thousandth of its size.
             journal_pages: (bytes / (4 * MIB)).clamp(16, 256),
+            redundant: false,
         }
     }
 
@@ -84,6 +97,9 @@ impl LvstoreFormat {
         // An earlier engine rejects this parameter, even if it is 0.
         if self.journal_pages > 0 {
             params["addax_journal_pages"] = self.journal_pages.into();
+        }
+        if self.redundant {
+            params["addax_redundant"] = true.into();
         }
         params
     }

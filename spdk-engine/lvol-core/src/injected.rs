@@ -37,6 +37,16 @@ pub enum Bug {
     OverwriteTentative,
     /// A checkpoint writes extent pages before their data is durable.
     CheckpointBeforeData,
+    /// Both copies of a metadata page are overwritten without a flush between them.
+    BothCopiesAtOnce,
+    /// A load ignores the second copy of each metadata page.
+    NoSecondCopy,
+    /// A load discards a torn page of the journal as a whole.
+    AtomicJournalPage,
+    /// New metadata pages are not zeroed, so a load accepts those of an earlier store.
+    StaleMetadata,
+    /// The metadata does not grow beyond its fixed region.
+    NoMetadataGrowth,
 }
 
 impl Bug {

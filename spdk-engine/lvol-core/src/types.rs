@@ -11,6 +11,17 @@ pub const NAME_MAX: usize = blobstore_format::lvs::MAX_NAME;
 /// How space is cleared when it is freed or when a store is created. `Default` means unmap.
 pub use blobstore_format::descriptor::ClearMethod;
 
+/// The on-disk format of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// SPDK's own format.
+    Spdk,
+    /// Subclusters and a journal, with one copy of a fixed number of metadata pages.
+    Journaled,
+    /// Subclusters and a journal, with two copies of all metadata, which grows as needed.
+    Redundant,
+}
+
 /// Options for creating a store.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
@@ -31,6 +42,9 @@ pub struct FormatOptions {
     /// Length of the journal in metadata pages, 4 to 4096, or 0 for SPDK's format. A store with a journal has subclusters,
     /// and its cluster size must be a multiple of 32 blocks.
     pub journal_pages: u32,
+    /// Whether the store keeps two copies of its metadata, and takes metadata pages from free clusters. It needs a journal
+    /// of at least 8 pages.
+    pub redundant: bool,
 }
 
 impl FormatOptions {
@@ -45,6 +59,7 @@ impl FormatOptions {
             md_page_size: 0,
             max_size: 0,
             journal_pages: 0,
+            redundant: false,
         }
     }
 }
@@ -102,6 +117,8 @@ pub struct LoadReport {
     pub damaged: Vec<DamagedBlob>,
     /// Interrupted snapshot creations and deletions that were resolved: the name and the action taken.
     pub repaired: Vec<String>,
+    /// Number of metadata pages of which one copy was unreadable or corrupt, and was rewritten from the other.
+    pub repaired_pages: u64,
 }
 
 /// Properties of a store.
@@ -129,6 +146,8 @@ pub struct StoreInfo {
     pub max_growable_size: u64,
     /// Whether the store has subclusters and a journal, instead of SPDK's format.
     pub journaled: bool,
+    /// The on-disk format.
+    pub format: Format,
 }
 
 /// Options for creating a volume.

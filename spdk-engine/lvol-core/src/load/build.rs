@@ -28,6 +28,7 @@ impl Loader<'_> {
             recovered: self.forced || self.super_block.clean == 0,
             damaged: self.damaged.values().cloned().collect(),
             repaired: self.repaired.clone(),
+            repaired_pages: 0,
         };
         let progress = self.progress;
         let rebuilt = !self.clean;

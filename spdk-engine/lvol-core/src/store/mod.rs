@@ -180,7 +180,27 @@ impl Store {
             free_md_pages: state.pages.free(),
             max_growable_size: geometry.max_growable_size(),
             journaled: geometry.is_journaled(),
+            format: match (geometry.is_redundant(), geometry.is_journaled()) {
+                (true, _) => Format::Redundant,
+                (false, true) => Format::Journaled,
+                (false, false) => Format::Spdk,
+            },
         }
+    }
+
+    /// Changes a journaled store to the redundant format.
+    pub async fn upgrade(&self) -> Result<(), Error> {
+        Err(Error::Invalid("the redundant format is not available".into()))
+    }
+
+    /// Returns the blobs that the load has excluded.
+    pub fn damaged(&self) -> Vec<DamagedBlob> {
+        Vec::new()
+    }
+
+    /// Deletes a blob that the load has excluded.
+    pub async fn delete_damaged(&self, id: BlobId) -> Result<(), Error> {
+        Err(Error::NotFound(format!("the damaged blob {id}")))
     }
 
     /// Renames the store. The caller must ensure that the name is unique among stores.

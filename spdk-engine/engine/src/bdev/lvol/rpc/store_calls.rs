@@ -45,6 +45,9 @@ struct Create {
     /// Length of the journal in metadata pages, for an lvstore with subclusters. With 0, the lvstore has SPDK's format.
     #[serde(default)]
     addax_journal_pages: u32,
+    /// Selects the redundant format.
+    #[serde(default)]
+    addax_redundant: bool,
 }
 
 fn or_default(value: u32, default: u32) -> u32 {
@@ -78,6 +81,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         md_page_size: page,
         max_size: request.addax_max_size,
         journal_pages: request.addax_journal_pages,
+        redundant: request.addax_redundant,
     };
     match lvols.open(&entry, Open::Format(options)).await {
         Ok(store) => Ok(json!(store.shared.uuid.to_string())),
