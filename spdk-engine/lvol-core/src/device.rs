@@ -61,6 +61,12 @@ pub trait Device {
     /// Deallocates a range. Called only if [`Device::can_unmap`].
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()>;
 
+    /// Makes reads of a range fail until it is written again. A store calls this only on the target of a copy. The default
+    /// implementation fails.
+    fn write_uncorrectable(&self, _offset: u64, _len: u64) -> DeviceFuture<'_, ()> {
+        Box::pin(async { Err(DeviceError::Io) })
+    }
+
     /// Makes all previously completed writes durable.
     fn flush(&self) -> DeviceFuture<'_, ()>;
 

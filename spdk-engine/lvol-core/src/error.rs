@@ -32,6 +32,9 @@ pub enum Error {
     /// On-disk metadata is corrupt.
     #[error("damaged metadata: {0}")]
     Damaged(String),
+    /// A block is marked as lost, or a copy can neither read it nor mark it at the destination.
+    #[error("a block at or after byte {0} of the volume is unreadable")]
+    Unreadable(u64),
     /// The external device that the volume is a clone of is absent.
     #[error("the external device {0} is absent")]
     NoExternal(String),
@@ -44,6 +47,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether a read that has failed with this error may succeed for a part of its range.
+    pub(crate) fn may_be_bad_block(&self) -> bool {
+        matches!(self, Self::Unreadable(_) | Self::Device(DeviceError::Io))
+    }
+
     /// Returns the positive errno that SPDK uses for this error.
     pub fn errno(&self) -> i32 {
         match self {
@@ -55,6 +63,7 @@ impl Error {
             Self::NoSpace(_) | Self::Device(DeviceError::NoSpace) => 28,
             Self::NotAStore(_) => 6,
             Self::Damaged(_) => 84,
+            Self::Unreadable(_) => 61,
             Self::NoExternal(_) | Self::Unloaded | Self::Device(DeviceError::Gone) => 19,
             Self::Device(DeviceError::Io) => 5,
         }

@@ -27,8 +27,16 @@ pub enum Bug {
     NoCopy,
     /// The super block stays marked clean while the store is in use.
     StaysClean,
+    /// A copy does not mark the blocks that it cannot read.
+    LostBlockAsZeroes,
     /// A flush of a volume does not reach the disk.
     NoFlush,
+    /// The engine reports a failed flush only to the volume that sent it.
+    FlushFailureOnlyForCaller,
+    /// The engine does not record a failed flush, so a restart hides it.
+    FlushFailureNotRecorded,
+    /// The engine treats a flush that fails for lack of space as a cache loss.
+    NoSpaceIsCacheLoss,
     /// The record of a first write has no checksum.
     NoChecksum,
     /// Recovery does not verify the data of unsettled records.
@@ -84,13 +92,15 @@ pub fn plant(bug: Option<Bug>) {
 
 /// Whether this bug is injected.
 #[cfg(feature = "injected-bugs")]
-pub(crate) fn is(bug: Bug) -> bool {
+#[must_use]
+pub fn is(bug: Bug) -> bool {
     INJECTED.get() == Some(bug)
 }
 
 /// Always false: bug injection is disabled.
 #[cfg(not(feature = "injected-bugs"))]
 #[inline]
-pub(crate) const fn is(_bug: Bug) -> bool {
+#[must_use]
+pub const fn is(_bug: Bug) -> bool {
     false
 }

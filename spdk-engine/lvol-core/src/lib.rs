@@ -29,6 +29,7 @@ mod alloc;
 mod blob;
 mod journal;
 mod load;
+mod lost;
 mod ops;
 mod sync;
 #[cfg(test)]
@@ -51,6 +52,7 @@ pub use blobstore_format::entry::{self, Entry};
 pub use device::{Device, DeviceError, LocalFuture};
 pub use error::Error;
 pub use hooks::{Hooks, NoHooks};
+pub use lost::LostBlocks;
 pub use lvol::Lvol;
 pub use map::{Map, MapView, Place};
 pub use memory::MemoryDevice;

@@ -130,20 +130,60 @@ impl Lvol {
     /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] when read-only; [`Error::Invalid`] beyond the end.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
-        self.inner.write(&self.blob, offset, data).await
+        match self.inner.write(&self.blob, offset, data).await {
+            Err(Error::Unreadable(_)) => {
+                let range = offset..offset + data.len() as u64;
+                Box::pin(self.inner.write_over_unreadable(&self.blob, range, Some(data))).await
+            }
+            written => written,
+        }
     }
 
     /// Zeroes a range. A thin volume frees whole clusters as [`Self::unmap`] does; a thick volume keeps them.
     pub async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), Error> {
-        let _inside = self.enter(true).await?;
-        self.inner.zero(&self.blob, offset, len, false).await
+        self.zero(offset, len, false).await
     }
 
     /// Deallocates a range. It then reads as zeroes, even on a clone whose parent has data there. A thin volume frees
     /// whole clusters, and allocates none for whole subclusters. In SPDK's format, that holds only without a parent.
     pub async fn unmap(&self, offset: u64, len: u64) -> Result<(), Error> {
+        self.zero(offset, len, true).await
+    }
+
+    async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
-        self.inner.zero(&self.blob, offset, len, true).await
+        match self.inner.zero(&self.blob, offset, len, unmap).await {
+            Err(Error::Unreadable(_)) => {
+                Box::pin(self.inner.write_over_unreadable(&self.blob, offset..offset + len, None)).await
+            }
+            zeroed => zeroed,
+        }
+    }
+
+    /// Durably makes reads of a range fail with [`Error::Unreadable`] until it is written, zeroed or deallocated. Snapshots,
+    /// clones and copies of the volume inherit the error.
+    ///
+    /// Errors: [`Error::NotPermitted`] unless the store is redundant; [`Error::Unreadable`] if it has too many lost ranges.
+    pub async fn write_uncorrectable(&self, offset: u64, len: u64) -> Result<(), Error> {
+        let _inside = self.enter(true).await?;
+        self.inner.write_uncorrectable(&self.blob, offset, len).await
+    }
+
+    /// Reads a range, and returns the ascending byte ranges in it that are lost or that the device cannot read.
+    ///
+    /// Errors: [`Error::Device`] if the device fails as a whole.
+    pub async fn find_unreadable(&self, offset: u64, len: usize) -> Result<Vec<Range<u64>>, Error> {
+        let _inside = self.enter(false).await?;
+        Ok(self.inner.salvage(&self.blob, offset, len).await?.unreadable)
+    }
+
+    /// Durably rewrites the unreadable blocks in a range of a snapshot, for every volume that shares them. `data` must be
+    /// the snapshot's original content. Readable blocks are not changed.
+    ///
+    /// Errors: [`Error::NotPermitted`] if the volume is writable.
+    pub async fn repair(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.rewrite_unreadable(blob, offset, data).await
     }
 
     /// Makes all completed writes durable.
@@ -337,6 +377,7 @@ impl Lvol {
     /// Copies one batch of the clusters that differ from `base` (or of all data, without a base) to the same offsets of
     /// another device. Both volumes must be read-only. If the target starts with the content of `base` (or zeroes), it
     /// equals this volume once all batches are copied, in any order.
+    /// Unreadable blocks are passed to [`Device::write_uncorrectable`]; if that fails, the error is [`Error::Unreadable`].
     ///
     /// Errors: [`Error::NotPermitted`] if either is writable; [`Error::Invalid`] if the target is too small or its
     /// block size does not divide the store's; [`Error::NotFound`] if this volume is deleted while it is being copied.

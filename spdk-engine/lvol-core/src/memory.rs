@@ -4,7 +4,7 @@ use crate::device::{Device, DeviceError, DeviceFuture};
 use std::{
     any::Any,
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
 };
 
 /// Allocation granularity in bytes.
@@ -14,6 +14,8 @@ const PIECE: u64 = 4096;
 #[derive(Debug)]
 pub struct MemoryDevice {
     pieces: RefCell<BTreeMap<u64, Box<[u8]>>>,
+    /// The offsets of the unreadable blocks.
+    bad: RefCell<BTreeSet<u64>>,
     block_size: u32,
     size: Cell<u64>,
     write_cache: bool,
@@ -46,6 +48,7 @@ impl MemoryDevice {
     pub fn new(size: u64) -> Self {
         Self {
             pieces: RefCell::default(),
+            bad: RefCell::default(),
             block_size: 512,
             size: Cell::new(size),
             write_cache: false,
@@ -101,6 +104,11 @@ impl MemoryDevice {
         self.size.set(size);
     }
 
+    /// Makes the block at a byte offset unreadable until data is written to it.
+    pub fn break_block(&self, offset: u64) {
+        self.bad.borrow_mut().insert(offset);
+    }
+
     /// Simulates removal: all later requests fail.
     pub fn remove(&self) {
         self.gone.set(true);
@@ -126,6 +134,7 @@ impl MemoryDevice {
     pub fn fork(&self) -> Self {
         Self {
             pieces: self.pieces.clone(),
+            bad: self.bad.clone(),
             block_size: self.block_size,
             size: self.size.clone(),
             write_cache: self.write_cache,
@@ -158,6 +167,7 @@ impl MemoryDevice {
     }
 
     fn put(&self, offset: u64, data: &[u8]) {
+        self.bad.borrow_mut().retain(|bad| !(offset..offset + data.len() as u64).contains(bad));
         let mut pieces = self.pieces.borrow_mut();
         let mut done = 0;
         while done < data.len() {
@@ -224,6 +234,9 @@ impl Device for MemoryDevice {
         Box::pin(async move {
             self.check(offset, len as u64).await?;
             self.count(|c| c.reads += 1);
+            if self.bad.borrow().range(offset..offset + len as u64).next().is_some() {
+                return Err(DeviceError::Io);
+            }
             let pieces = self.pieces.borrow();
             let mut out = vec![0; len];
             let mut done = 0;

@@ -25,6 +25,8 @@ impl Inner {
     /// Clears clusters with the blob's clear method and frees them. The removal of their references must be durable,
     /// and no I/O may still use them. An error only leaves their content unknown, which allocation handles.
     pub(crate) async fn retire_clusters(&self, mut clusters: Vec<u32>, method: ClearMethod) {
+        // A mark that remains is removed when its blocks are used again.
+        let _ = self.unmark_clusters(&clusters).await;
         let durable = !self.device.write_cache();
         let failed = RefCell::new(Vec::new());
         let runs = runs(&mut clusters);

@@ -76,10 +76,10 @@ impl Inner {
             for from in (0..size).step_by(PIECE as usize) {
                 let len = PIECE.min(size - from) as usize;
                 let inherited = match n < parent.num_clusters() {
-                    true => self.read(parent, n * size + from, len).await?,
-                    false => vec![0; len],
+                    true => self.salvage(parent, n * size + from, len).await?.into_intact(),
+                    false => Some(vec![0; len]),
                 };
-                if self.read(blob, n * size + from, len).await? != inherited {
+                if inherited.is_none() || self.salvage(blob, n * size + from, len).await?.into_intact() != inherited {
                     return Ok(());
                 }
             }

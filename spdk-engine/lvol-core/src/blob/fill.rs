@@ -9,6 +9,7 @@ use crate::{
     device::Device,
     error::Error,
     injected::{self, Bug},
+    lost::Span,
     map::{Backing, MapView, Place},
     store::IN_FLIGHT,
     sync::all,
@@ -99,6 +100,8 @@ impl Inner {
         let size = u64::from(geometry.subcluster_size());
         let mut view = blob.map.view();
         for mut run in runs_of(filling.subclusters) {
+            let start = filling.cluster * self.cluster_size();
+            self.unmark(Span::new(filling.at, start + u64::from(run.start) * size, run.len() as u64 * size)).await?;
             while !run.is_empty() {
                 // The lookup must not precede the start of its copy: in between, an ancestor could be flattened and the
                 // cluster of its former parent freed.
@@ -114,8 +117,7 @@ impl Inner {
                 match place {
                     Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => continue,
                     Place::Own(from) | Place::Ancestor(from) => {
-                        let _access = self.accesses.enter();
-                        self.device.copy(geometry.cluster_offset(from) + within, to, len).await?;
+                        self.copy_span(blob, Span::new(from, start + within, len), filling.at).await?;
                     }
                     Place::External => {
                         let from = filling.cluster * self.cluster_size() + within;

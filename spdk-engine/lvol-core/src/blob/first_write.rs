@@ -114,6 +114,7 @@ impl Inner {
     ) -> Result<(), Error> {
         let cluster = piece.cluster;
         let writer = self.begin_first_write(blob, cluster, missing)?;
+        self.unmark(self.span_of(writer.own.at, piece)).await?;
         let offset = self.geometry().cluster_offset(writer.own.at) + piece.at;
         if self.device.write_cache() && !injected::is(Bug::NoChecksum) {
             let size = self.subcluster_size() as usize;

@@ -7,6 +7,7 @@ use super::{Blob, Fill, Inner};
 use crate::{
     device::{Device, DeviceError},
     error::Error,
+    lost::Span,
     map::{CHUNK, Place},
     store::IN_FLIGHT,
     sync::all,
@@ -131,9 +132,8 @@ impl Inner {
             let end = (piece.at + piece.len).min((at / size + u64::from(count)) * size);
             match place {
                 Place::Own(from) | Place::Ancestor(from) => {
-                    bytes.extend(
-                        self.device.read(self.geometry().cluster_offset(from) + at, (end - at) as usize).await?,
-                    );
+                    let span = Span::new(from, piece.cluster * self.cluster_size() + at, end - at);
+                    bytes.extend(self.read_span(span).await?);
                 }
                 Place::Zeroes => {}
                 Place::External => {
@@ -164,6 +164,27 @@ impl Inner {
             return job.await;
         }
         all(IN_FLIGHT, jobs).await
+    }
+
+    /// Returns the blocks in which the disk cluster `at` stores a piece.
+    pub(super) fn span_of(&self, at: u32, piece: Piece) -> Span {
+        Span::new(at, piece.cluster * self.cluster_size() + piece.at, piece.len)
+    }
+
+    /// Marks a range as lost, in clusters of the blob's own.
+    pub(crate) async fn write_uncorrectable(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
+        self.check_range(blob, offset, len)?;
+        if !self.geometry().is_redundant() {
+            return Err(Error::NotPermitted("only the redundant format can record lost blocks".into()));
+        }
+        for piece in pieces(offset, len, self.cluster_size()) {
+            while blob.is_busy(piece.cluster) || !blob.map.table().entry(piece.cluster).is_plain() {
+                self.allocate(blob, [piece.cluster], Fill::Shown).await?;
+            }
+            let _busy = blob.make_busy(vec![piece.cluster]);
+            self.mark_lost(&[self.span_of(blob.map.table().get(piece.cluster), piece)]).await?;
+        }
+        Ok(())
     }
 
     async fn write_piece(&self, blob: &Blob, piece: Piece, payload: Payload<'_>) -> Result<(), Error> {
@@ -200,6 +221,8 @@ impl Inner {
                 };
             } else if let Some(journal) = &self.journal
                 && blob.takes_first_write(entry, missing, piece.covered(size))
+                // A first write removes marks before it writes, which is safe only for subclusters that are not valid.
+                && !self.lost.is_marked(self.span_of(entry.cluster(), piece))
             {
                 if self.must_preallocate(blob, cluster, entry, missing) {
                     Box::pin(self.preallocate(journal)).await?;
@@ -222,10 +245,11 @@ impl Inner {
         let _access = self.accesses.enter();
         let offset = self.geometry().cluster_offset(at) + piece.at;
         match payload {
-            Payload::Data(data) => Ok(self.device.write(offset, data).await?),
-            Payload::Zeroes { unmap: true } => self.zero_bytes(offset, piece.len).await,
-            Payload::Zeroes { unmap: false } => Ok(self.device.write_zeroes(offset, piece.len).await?),
+            Payload::Data(data) => self.device.write(offset, data).await?,
+            Payload::Zeroes { unmap: true } => self.zero_bytes(offset, piece.len).await?,
+            Payload::Zeroes { unmap: false } => self.device.write_zeroes(offset, piece.len).await?,
         }
+        self.unmark(self.span_of(at, piece)).await
     }
 
     /// Zeroes a range, and also deallocates it if `unmap` is set. Processes a few extent pages at a time and skips pages

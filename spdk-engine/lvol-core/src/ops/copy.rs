@@ -4,6 +4,7 @@ use crate::{
     blob::Blob,
     device::Device,
     error::Error,
+    lost::Span,
     store::{IN_FLIGHT, Inner},
     sync::all,
     types::CopyProgress,
@@ -39,12 +40,14 @@ impl Inner {
         let jobs = table.entries(0).map(|(n, entry)| {
             let report = &report;
             async move {
-                if entry.is_plain() {
+                let mut is_copied = false;
+                if entry.is_plain() && !self.lost.is_marked(Span::new(entry.cluster(), n * cluster, cluster)) {
                     let _access = self.accesses.enter();
                     let source = self.geometry().cluster_offset(entry.cluster());
-                    target.copy_from(&*self.device, source, n * cluster, cluster).await?;
-                } else {
-                    target.write(n * cluster, &self.read(blob, n * cluster, cluster as usize).await?).await?;
+                    is_copied = target.copy_from(&*self.device, source, n * cluster, cluster).await.is_ok();
+                }
+                if !is_copied {
+                    self.salvage(blob, n * cluster, cluster as usize).await?.write_to(&**target).await?;
                 }
                 let mut now = report.get();
                 now.copied_clusters += 1;

@@ -12,6 +12,7 @@ use crate::{
     blob::Blob,
     device::Device,
     error::Error,
+    lost::Salvaged,
     store::{IN_FLIGHT, Inner},
     sync::all,
     types::{CopiedPart, CopyPart, Difference},
@@ -93,7 +94,7 @@ impl Inner {
                 target.write_zeroes(start + done, size - done).await?;
                 return Ok(());
             };
-            target.write(start + done, &data).await?;
+            data.write_to(&**target).await?;
             done += piece;
         }
         Ok(())
@@ -101,10 +102,10 @@ impl Inner {
 
     /// Reads part of a cluster, or returns `None` for a hole. The write to the target is separate because it may be
     /// slow, and clusters cannot be freed while this read is in flight.
-    async fn read_shown(&self, blob: &Blob, n: u64, from: u64, len: usize) -> Result<Option<Vec<u8>>, Error> {
+    async fn read_shown(&self, blob: &Blob, n: u64, from: u64, len: usize) -> Result<Option<Salvaged>, Error> {
         let size = self.cluster_size();
         let has_data = blob.map.view().data(n, size) != 0;
-        let data = if has_data { Some(self.read(blob, n * size + from, len).await?) } else { None };
+        let data = if has_data { Some(self.salvage(blob, n * size + from, len).await?) } else { None };
         // A deletion may have passed the cluster to a writable volume.
         blob.check()?;
         if has_data && blob.locked.get() {

@@ -153,6 +153,9 @@ impl Inner {
         let taken: Vec<Taken> =
             self.state.borrow_mut().clusters.take_many(count).ok_or(Error::NoSpace("too few clusters are free"))?;
         let clusters: Vec<u32> = taken.iter().map(|t| t.cluster).collect();
+        if let Err(error) = self.unmark_clusters(&clusters).await {
+            return Err(self.undo(Fresh { clusters, pages: Vec::new() }, error.into()));
+        }
         let mut unknown: Vec<u32> = taken.iter().filter(|t| !t.zeroed).map(|t| t.cluster).collect();
         if !unknown.is_empty() {
             let runs = runs(&mut unknown);

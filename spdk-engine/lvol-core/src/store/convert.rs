@@ -42,6 +42,7 @@ impl Inner {
         let mut plans = Vec::new();
         let mut needed = 0;
         for blob in &blobs {
+            self.require_no_marks(blob)?;
             let (holes, partial) = self.entries_to_convert(blob);
             let table = blob.map.table();
             needed += partial.iter().filter(|n| table.get(**n) == 0).count() as u64;

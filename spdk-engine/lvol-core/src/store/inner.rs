@@ -14,6 +14,7 @@ use crate::{
     error::Error,
     hooks::Hooks,
     journal::Journal,
+    lost::Lost,
     map::External,
     sync::{Epochs, Gate, LocalMutex, WaitList},
     types::*,
@@ -85,6 +86,7 @@ pub(crate) struct Inner {
     pub(crate) operations: Gate,
     /// In-flight disk accesses of this crate's data path that are based on a map lookup.
     pub(crate) accesses: Epochs,
+    pub(crate) lost: Lost,
     pub(crate) super_lock: LocalMutex,
     /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
     pub(crate) relink: LocalMutex,
@@ -98,6 +100,7 @@ impl Inner {
         Self {
             device,
             hooks,
+            lost: Lost::of(&state),
             state: RefCell::new(state),
             phase: Cell::new(Phase::Loaded),
             operations: Gate::default(),

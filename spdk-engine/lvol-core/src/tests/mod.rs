@@ -6,6 +6,7 @@ mod alloc_io;
 mod basics;
 mod chains;
 mod copies;
+mod lost;
 mod program;
 mod recovery;
 
