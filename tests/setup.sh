@@ -25,12 +25,14 @@ need modprobe kmod
 need qemu-img qemu-utils
 need jq jq
 need nbdinfo libnbd-bin
+need fusermount3 fuse3
 need ip iproute2
 need nsenter util-linux
 need faketime faketime
 need socat socat
 need keyctl keyutils
 need cryptsetup cryptsetup-bin
+need dmsetup dmsetup
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
 need curl curl

@@ -12,6 +12,7 @@ pub mod disk_image;
 pub mod disks;
 pub mod door;
 pub mod engine;
+pub mod faulty_drive;
 pub mod fio_rigs;
 pub mod flood;
 pub mod go;
