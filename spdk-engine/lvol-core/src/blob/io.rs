@@ -204,7 +204,11 @@ impl Inner {
             let guard = self.journal.as_ref().and_then(|journal| Some((journal, journal.guard(blob, cluster)?)));
             if let Some((journal, guard)) = guard.filter(|(_, guard)| guard.tentative & touched != 0) {
                 // A log that is appended to in small steps would otherwise wait for two flushes in every subcluster.
-                Box::pin(self.allocate(blob, [cluster], Fill::Shown)).await?;
+                match Box::pin(self.allocate(blob, [cluster], Fill::Shown)).await {
+                    // The write itself does not need the rest of the cluster.
+                    Ok(()) | Err(Error::Unreadable(_)) => {}
+                    Err(error) => return Err(error),
+                }
                 Box::pin(self.settle(journal, guard.settled_at)).await?;
             } else if missing == 0 {
                 self.overwrite(entry.cluster(), piece, payload).await?;

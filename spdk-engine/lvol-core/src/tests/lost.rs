@@ -74,6 +74,17 @@ fn an_older_format_refuses_to_copy_a_bad_sector_but_lets_it_be_overwritten() {
 }
 
 #[test]
+fn the_neighbor_of_a_bad_sector_can_be_written_repeatedly() {
+    run(async {
+        let Scene { head, .. } = scene(Format::Journaled).await;
+        for byte in [2, 3] {
+            head.write(BAD + BLOCK, &[byte; 512]).await.unwrap();
+        }
+        assert_eq!(unreadable(&head).await, [BAD]);
+    });
+}
+
+#[test]
 fn a_target_that_cannot_record_a_lost_block_keeps_its_data_there() {
     run(async {
         let Scene { snapshot, .. } = scene(Format::Journaled).await;
