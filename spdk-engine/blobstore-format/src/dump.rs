@@ -133,7 +133,7 @@ pub fn dump(src: &(impl ReadAt + ?Sized)) -> Result<Dump, ImageError> {
     let mut marked = None;
     for kind in [MaskKind::Pages, MaskKind::Clusters, MaskKind::BlobIds] {
         let region = scan.geometry.mask(kind);
-        if region.len == 0 {
+        if region.len == 0 || scan.geometry.is_redundant() {
             continue;
         }
         let found = scan.mask(src, kind);

@@ -15,7 +15,7 @@ use thiserror::Error;
 use crate::entry::{CLUSTER_LIMIT, SUBCLUSTERS};
 use crate::journal;
 use crate::mask::{MaskKind, bytes_for};
-use crate::superblock::{BsType, JOURNALED_VERSION, Region, SuperBlock};
+use crate::superblock::{BsType, JOURNALED_VERSION, REDUNDANT_VERSION, Region, SuperBlock};
 
 /// The smallest metadata page size, and the default when an old store records 0.
 pub const MIN_MD_PAGE: u32 = 4096;
@@ -117,6 +117,7 @@ pub struct Geometry {
     pub used_blobid_mask: Region,
     /// The journal; length 0 in SPDK's format.
     pub journal: Region,
+    redundant: bool,
     /// First page of the metadata region.
     pub md_start: u32,
     /// Pages of the metadata region.
@@ -151,6 +152,7 @@ impl Geometry {
             cluster_mask_room,
             used_blobid_mask,
             journal: Region::default(),
+            redundant: false,
             md_start: used_blobid_mask.start + page_len,
             md_len: plan.md_pages,
             total_clusters,
@@ -197,7 +199,14 @@ impl Geometry {
 
     /// Whether the store has two copies of its metadata.
     pub fn is_redundant(&self) -> bool {
-        false
+        self.redundant
+    }
+
+    /// The same journaled store with two copies of its metadata.
+    pub fn with_redundancy(self) -> Result<Self, GeometryError> {
+        let geometry = Self { redundant: true, ..self };
+        geometry.check_journal()?;
+        Ok(geometry)
     }
 
     /// Size of a subcluster in bytes. Only in a journaled store is it a multiple of the I/O unit.
@@ -234,11 +243,12 @@ impl Geometry {
             cluster_mask_room: room,
             used_blobid_mask: sb.used_blobid_mask,
             journal: sb.journal,
+            redundant: sb.version == REDUNDANT_VERSION,
             md_start: sb.md_start,
             md_len: sb.md_len,
             total_clusters: clusters(size, sb.cluster_size)?,
         };
-        if sb.version == JOURNALED_VERSION {
+        if sb.has_journal() {
             geometry.check_journal()?;
         }
         geometry.check_regions()?;
@@ -280,7 +290,7 @@ impl Geometry {
         sb.io_unit_size = self.io_unit_size;
         sb.md_page_size = self.md_page_size;
         if self.is_journaled() {
-            sb.version = JOURNALED_VERSION;
+            sb.version = if self.redundant { REDUNDANT_VERSION } else { JOURNALED_VERSION };
             sb.journal = self.journal;
         }
         sb
@@ -362,8 +372,12 @@ impl Geometry {
     }
 
     fn check_journal(&self) -> Result<(), GeometryError> {
-        if !journal::PAGES.contains(&self.journal.len) {
-            let allowed = format!("{} to {}", journal::PAGES.start(), journal::PAGES.end());
+        if self.redundant && self.used_page_mask.start != 1 {
+            return Err(field("the used-page mask's start", self.used_page_mask.start, "1 in a redundant store"));
+        }
+        let least = journal::PAGES.start() * journal::Layout::of(self).copies();
+        if !(least..=*journal::PAGES.end()).contains(&self.journal.len) {
+            let allowed = format!("{least} to {}", journal::PAGES.end());
             return Err(field("the journal's length", self.journal.len, allowed));
         }
         if self.journal.end() > u64::from(self.md_start) {

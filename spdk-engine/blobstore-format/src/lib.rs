@@ -11,6 +11,7 @@
 //! | [`page`], [`descriptor`] | metadata pages and their descriptors |
 //! | [`extent`] | extent tables, extent pages, run-length lists of clusters |
 //! | [`entry`], [`journal`] | Addax's extension: map entries with subclusters, and the journal of their changes |
+//! | [`directory`], [`copies`] | Addax's redundant format: the two copies of each page, and the choice between them |
 //! | [`metadata`] | a blob's complete metadata, stored as a chain of pages |
 //! | [`lvs`] | the lvstore layer: names, UUIDs, parents |
 //! | [`repair`] | recovery rules for unfinished snapshots |
@@ -31,8 +32,10 @@ mod bytes;
 
 pub mod bits;
 pub mod check;
+pub mod copies;
 pub mod crc;
 pub mod descriptor;
+pub mod directory;
 pub mod dump;
 pub mod entry;
 pub mod extent;

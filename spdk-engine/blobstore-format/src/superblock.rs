@@ -1,13 +1,16 @@
 //! The super block: the first 4096 bytes of a blobstore's device.
 //!
 //! Like SPDK, the parser checks the signature, version and CRC. [`Geometry::of`](crate::Geometry::of) validates the
-//! layout against the device. Reserved bytes are preserved.
+//! layout against the device. Reserved bytes are preserved. A redundant store has a second copy in page 1.
 
 use std::fmt;
 
 use thiserror::Error;
 
 use crate::bytes::{array, put, u32_at, u64_at};
+use crate::copies::Condition;
+use crate::directory::{self, DirectoryPage};
+use crate::geometry::{MAX_MD_PAGE, MIN_MD_PAGE};
 use crate::{BlobId, crc};
 
 /// Bytes of a super block.
@@ -18,9 +21,15 @@ pub const SIGNATURE: [u8; 8] = *b"SPDKBLOB";
 pub const VERSION: u32 = 3;
 /// The version of a store with subclusters and a journal. It is far above SPDK's versions, so that SPDK rejects it.
 pub const JOURNALED_VERSION: u32 = 0x4144_0001;
+/// The version of a journaled store with two copies of its metadata. SPDK and Addax 0.1 reject it.
+pub const REDUNDANT_VERSION: u32 = 0x4144_0002;
+/// Bytes at the start of a device that contain both copies of the super block, whatever the page size is.
+pub const HEAD: usize = MAX_MD_PAGE as usize + SIZE;
 /// The oldest version that is read.
 pub const OLDEST_VERSION: u32 = 1;
 const RESERVED: usize = 96;
+/// Offset of the 64 flags of features that the reader of a redundant store must know. No flag is defined.
+const FEATURES: usize = 96;
 /// Offset of the journal's region, at the end of the bytes that SPDK reserves.
 const JOURNAL: usize = 4084;
 const CRC: usize = 4092;
@@ -35,8 +44,13 @@ pub enum SuperError {
     #[error("the signature is {:?}; a blobstore has \"SPDKBLOB\"", String::from_utf8_lossy(.0))]
     Signature([u8; 8]),
     /// The format version is unsupported.
-    #[error("the super block's version is {0}; {OLDEST_VERSION} to {VERSION} and {JOURNALED_VERSION} are known")]
+    #[error(
+        "the super block's version is {0}; {OLDEST_VERSION} to {VERSION}, {JOURNALED_VERSION} and {REDUNDANT_VERSION} are known"
+    )]
     Version(u32),
+    /// A later release has written the store.
+    #[error("the super block requires the unknown features {0:#x}; use the release of Addax that wrote the disk")]
+    Features(u64),
     /// Damaged.
     #[error("the super block's CRC is {stored:#010x}; its contents have {computed:#010x}")]
     Crc {
@@ -88,7 +102,7 @@ impl fmt::Debug for BsType {
 /// meaning).
 #[derive(Clone, PartialEq, Eq)]
 pub struct SuperBlock {
-    /// Format version, [`OLDEST_VERSION`] to [`VERSION`], or [`JOURNALED_VERSION`].
+    /// Format version, [`OLDEST_VERSION`] to [`VERSION`], [`JOURNALED_VERSION`] or [`REDUNDANT_VERSION`].
     pub version: u32,
     /// Bytes of the super block; 4096. Not checked by readers.
     pub length: u32,
@@ -116,8 +130,10 @@ pub struct SuperBlock {
     pub io_unit_size: u32,
     /// Metadata page size in bytes. Old stores record 0, which means 4096.
     pub md_page_size: u32,
-    /// Location of the journal. It is stored only with [`JOURNALED_VERSION`].
+    /// Location of the journal. It is stored only if [`Self::has_journal`].
     pub journal: Region,
+    /// The first page of the directory. It is stored only with [`REDUNDANT_VERSION`].
+    pub directory: DirectoryPage,
     reserved: Box<[u8; CRC - RESERVED]>,
 }
 
@@ -141,6 +157,7 @@ impl SuperBlock {
             io_unit_size: 0,
             md_page_size: 0,
             journal: Region::default(),
+            directory: DirectoryPage::default(),
             reserved: Box::new([0; CRC - RESERVED]),
         }
     }
@@ -152,7 +169,8 @@ impl SuperBlock {
             return Err(SuperError::Signature(array(bytes, 0)));
         }
         let version = u32_at(bytes, 8);
-        if !(OLDEST_VERSION..=VERSION).contains(&version) && version != JOURNALED_VERSION {
+        let has_journal = [JOURNALED_VERSION, REDUNDANT_VERSION].contains(&version);
+        if !(OLDEST_VERSION..=VERSION).contains(&version) && !has_journal {
             return Err(SuperError::Version(version));
         }
         let stored = u32_at(bytes, CRC);
@@ -163,7 +181,15 @@ impl SuperBlock {
         let region = |at| Region { start: u32_at(bytes, at), len: u32_at(bytes, at + 4) };
         let mut reserved: Box<[u8; CRC - RESERVED]> = Box::new(array(bytes, RESERVED));
         let mut journal = Region::default();
-        if version == JOURNALED_VERSION {
+        let mut first_page = DirectoryPage::default();
+        if version == REDUNDANT_VERSION {
+            if let features @ 1.. = u64_at(bytes, FEATURES) {
+                return Err(SuperError::Features(features));
+            }
+            first_page = DirectoryPage::decode(bytes);
+            reserved[directory::BYTES.start - RESERVED..directory::BYTES.end - RESERVED].fill(0);
+        }
+        if has_journal {
             journal = region(JOURNAL);
             reserved[JOURNAL - RESERVED..].fill(0);
         }
@@ -183,13 +209,27 @@ impl SuperBlock {
             io_unit_size: u32_at(bytes, 88),
             md_page_size: u32_at(bytes, 92),
             journal,
+            directory: first_page,
             reserved,
         })
     }
 
-    /// The usable super block among the first bytes of a device.
+    /// The super block that counts among the first [`HEAD`] bytes of a device. That is the second copy of a redundant
+    /// store only if the first is not intact. An error describes the first copy.
     pub fn find(head: &[u8]) -> Result<Self, SuperError> {
-        Self::parse(head)
+        let second = |size: u32| {
+            let found = Self::parse(head.get(size as usize..)?).ok()?;
+            (found.version == REDUNDANT_VERSION && found.md_page_size == size).then_some(found)
+        };
+        Self::parse(head).or_else(|error| match Condition::of(head) {
+            Condition::Intact => Err(error),
+            _ => (MIN_MD_PAGE.ilog2()..=MAX_MD_PAGE.ilog2()).find_map(|shift| second(1 << shift)).ok_or(error),
+        })
+    }
+
+    /// Whether the store has one of Addax's formats.
+    pub fn has_journal(&self) -> bool {
+        [JOURNALED_VERSION, REDUNDANT_VERSION].contains(&self.version)
     }
 
     /// The bytes on disk, with their CRC.
@@ -212,7 +252,10 @@ impl SuperBlock {
         put(&mut out, 88, &self.io_unit_size.to_le_bytes());
         put(&mut out, 92, &self.md_page_size.to_le_bytes());
         put(&mut out, RESERVED, &self.reserved[..]);
-        if self.version == JOURNALED_VERSION {
+        if self.version == REDUNDANT_VERSION {
+            self.directory.encode(&mut out);
+        }
+        if self.has_journal() {
             put(&mut out, JOURNAL, &self.journal.start.to_le_bytes());
             put(&mut out, JOURNAL + 4, &self.journal.len.to_le_bytes());
         }
@@ -221,9 +264,9 @@ impl SuperBlock {
         out
     }
 
-    /// Whether the on-disk masks can be trusted: the store is clean and all three masks exist.
+    /// Whether the on-disk masks can be trusted: the store is clean and all three masks exist. A redundant store has none.
     pub fn masks_are_valid(&self) -> bool {
-        self.clean != 0 && self.used_blobid_mask.len != 0
+        self.clean != 0 && self.used_blobid_mask.len != 0 && self.version != REDUNDANT_VERSION
     }
 
     /// Whether any reserved byte is set, which no known writer does.

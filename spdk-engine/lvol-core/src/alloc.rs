@@ -9,7 +9,10 @@
 //!   cluster, so the content of a disk cannot violate this invariant.
 
 use blobstore_format::Bits;
-use std::collections::{BTreeSet, HashSet};
+use std::{
+    collections::{BTreeSet, HashSet},
+    ops::Range,
+};
 
 /// The clusters of a store.
 #[derive(Clone, Debug)]
@@ -72,6 +75,13 @@ impl Clusters {
         let cluster = self.used.first_clear(self.hint)?;
         self.hint = cluster + 1;
         Some(self.mark_used(cluster))
+    }
+
+    /// Allocates up to `count` of the highest free clusters, in descending order.
+    pub(crate) fn take_highest(&mut self, count: usize) -> Vec<u32> {
+        let free = (0..self.used.len()).rev().filter(|cluster| !self.used.get(*cluster));
+        let found: Vec<u32> = free.take(count.min(self.free as usize)).collect();
+        found.into_iter().map(|cluster| self.mark_used(cluster).cluster).collect()
     }
 
     pub(crate) fn has_preallocated(&self) -> bool {
@@ -180,7 +190,7 @@ impl Clusters {
     }
 }
 
-/// The metadata pages of a store.
+/// The metadata pages of a store. Pages that do not exist count as used.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages {
     used: Bits,
@@ -225,6 +235,23 @@ impl Pages {
             self.free += 1;
             self.hint = self.hint.min(page);
         }
+    }
+
+    /// Adds the pages of a new segment.
+    pub(crate) fn add(&mut self, pages: Range<u32>) {
+        let len = self.used.len();
+        self.used.resize(len.max(pages.end));
+        for page in len..pages.end {
+            self.used.set(page);
+        }
+        pages.for_each(|page| self.give_back(page));
+    }
+
+    /// Removes the pages of a segment if all of them are free.
+    pub(crate) fn remove(&mut self, pages: Range<u32>) -> bool {
+        let is_free = pages.end <= self.used.len() && !pages.clone().any(|page| self.used.get(page));
+        pages.filter(|_| is_free).for_each(|page| self.mark(page));
+        is_free
     }
 
     fn mark(&mut self, page: u32) {

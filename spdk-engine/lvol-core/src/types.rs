@@ -69,6 +69,18 @@ impl FormatOptions {
 pub struct LoadOptions {
     /// Rebuild the masks from the metadata even if the store was unloaded cleanly.
     pub force_recovery: bool,
+    /// Opens a store that a normal load rejects, and deletes its damaged blobs.
+    pub salvage: Option<Salvage>,
+}
+
+/// The losses that an operator accepts in addition to the damaged blobs.
+#[derive(Clone, Debug, Default)]
+pub struct Salvage {
+    /// Ends a damaged journal at the damage. Any volume can then lack flushed writes, and its recently trimmed ranges can
+    /// show the data of another volume.
+    pub truncate_journal: bool,
+    /// The UUID of the store, for the case that the super blob is lost. It also becomes the store's name.
+    pub uuid: Option<Uuid>,
 }
 
 /// Stage of a load.
@@ -138,7 +150,7 @@ pub struct StoreInfo {
     pub total_data_clusters: u64,
     /// Clusters free.
     pub free_clusters: u64,
-    /// Total metadata pages.
+    /// Pages of the metadata region. A redundant store is not limited to them.
     pub total_md_pages: u32,
     /// Metadata pages free.
     pub free_md_pages: u32,

@@ -5,7 +5,7 @@ use std::ops::Range;
 use blobstore_format::descriptor::Flags;
 use blobstore_format::extent::{ExtentPage, ExtentTable, Run};
 use blobstore_format::geometry::Plan;
-use blobstore_format::journal::{Page, Record, checksum};
+use blobstore_format::journal::{Layout, Page, Record, checksum};
 use blobstore_format::lvs::{LvolNames, StoreNames};
 use blobstore_format::metadata::{Extents, chain, internal};
 use blobstore_format::superblock::BsType;
@@ -63,7 +63,7 @@ impl Builder {
     /// Writes the first page of the journal. Its first record is settled.
     fn journal(&mut self, records: Vec<Record>) {
         let page = Page { number: 0, tail: 0, settled: 1, records };
-        self.image[JOURNAL.start * 4096..][..4096].copy_from_slice(&page.emit());
+        self.image[JOURNAL.start * 4096..][..4096].copy_from_slice(&page.emit(Layout::Single));
     }
 }
 

@@ -31,8 +31,9 @@ fn page_of(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn fix_crc(page: &mut [u8]) {
-    let crc = crc::blobstore(&page[..4092]);
-    page[4092..4096].copy_from_slice(&crc.to_le_bytes());
+    let end = page.len() - 4;
+    let crc = crc::blobstore(&page[..end]);
+    page[end..].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// A super block.
@@ -50,6 +51,11 @@ pub fn super_block(bytes: &[u8]) -> bool {
     }
     let (offset, len) = g.region_bytes(g.journal);
     assert!(offset + len <= g.page_offset(0));
+    if let Ok(directory) = blobstore_format::directory::Directory::new(sb.directory, &g) {
+        let last_pages = directory.segments().map(|segment| (segment as u32 + 1) * g.pages_per_cluster() - 1);
+        let offsets = last_pages.filter_map(|page| directory.offsets(page, &g)).chain(directory.unread(&g));
+        assert!(offsets.flatten().all(|offset| offset + u64::from(g.md_page_size) <= g.size));
+    }
     if let Ok(grown) = g.grown(DEVICE * 3) {
         assert!(grown.used_cluster_mask.len <= g.cluster_mask_room);
     }
@@ -59,11 +65,13 @@ pub fn super_block(bytes: &[u8]) -> bool {
 /// A metadata page, as a blob's only one and as an extent page, or a page of the journal.
 pub fn page(bytes: &[u8]) -> bool {
     let bytes = page_of(bytes);
-    if let Some(page) = journal::Page::parse(&bytes) {
-        assert_eq!(journal::Page::parse(&page.emit()).as_ref(), Some(&page));
-        let mut region = vec![0; 4 * 4096];
-        region[(page.number % 4) as usize * 4096..][..4096].copy_from_slice(&bytes);
-        let contents = Contents::parse(&region, 4096);
+    let mut sectors = bytes.clone();
+    sectors.chunks_exact_mut(512).for_each(fix_crc);
+    for (layout, bytes) in [(journal::Layout::Single, &bytes), (journal::Layout::Redundant, &sectors)] {
+        let Some(page) = journal::Page::parse(bytes, layout) else { continue };
+        assert_eq!(journal::Page::parse(&page.emit(layout), layout).as_ref(), Some(&page));
+        let region = [&bytes[..], &[0; 4096]].concat();
+        let contents = Contents::parse(&region[..layout.copies() as usize * 4096], 4096, layout);
         assert!(page.records.ends_with(&contents.records));
         for entry in contents.replay(|index| index % 2 == 0).into_values() {
             assert_eq!(Entry::parse(entry.to_bits()), Some(entry));

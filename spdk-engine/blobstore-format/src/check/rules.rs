@@ -28,6 +28,7 @@ pub(super) fn run(src: &(impl ReadAt + ?Sized)) -> Result<Findings, CheckError> 
     let mut blobs = examine(&scan, ids.into_iter());
     checker.learn_names(&blobs);
     checker.journal(&scan);
+    checker.copies(&scan);
     // Determine the lost blobs across the whole store first, so that each problem is reported once, with its blob.
     let (removed, _) = decide_marks(&mut blobs);
     check_parents(&mut blobs);
@@ -108,7 +109,7 @@ impl Checker {
         if sb.reserved_is_used() {
             add(Severity::Warning, Kind::SuperBlock, "bytes 96 to 4091 are reserved, but not all zero".into());
         }
-        if !sb.masks_are_valid() {
+        if sb.clean == 0 || sb.used_blobid_mask.len == 0 {
             let why = if sb.clean == 0 { "it was not unloaded cleanly" } else { "it has no used-blobid mask" };
             add(
                 Severity::Note,
@@ -155,6 +156,17 @@ impl Checker {
                 record.written, record.cluster
             );
             self.add(Severity::Note, Kind::WriteLost, Place::Blob, Some(record.blob), message);
+        }
+    }
+
+    fn copies(&mut self, scan: &Scan) {
+        let g = &scan.geometry;
+        let journal =
+            scan.journal.contents.corrupt.iter().filter(|_| g.is_redundant() && scan.journal_damage().is_none());
+        let journal = journal.map(|(index, _)| u64::from(g.journal.start + index) * u64::from(g.md_page_size));
+        for offset in scan.corrupt_copies.iter().copied().chain(journal) {
+            let message = format!("the copy of a page at byte {offset} is corrupt or unreadable; loading rewrites it");
+            self.add(Severity::Warning, Kind::PageDamaged, Place::Store, None, message);
         }
     }
 
@@ -317,6 +329,8 @@ impl Checker {
             .collect();
         for (index, page) in scan.pages().filter(|(index, _)| !used.contains(index)) {
             match page {
+                // A redundant store does not zero the pages that it frees.
+                Ok(_) if scan.geometry.is_redundant() => {}
                 Ok(page) => {
                     let message = format!("valid, but not used by any blob (written by blob {})", page.id);
                     self.add(Severity::Note, Kind::PageOrphaned, Place::Page(index), None, message);

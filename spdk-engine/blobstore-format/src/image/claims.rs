@@ -44,7 +44,7 @@ impl Claims {
         let pages = blobs
             .into_iter()
             .flat_map(|blob| blob.chain.iter().chain(&blob.extent_pages).map(|page| (u64::from(*page), 1, blob.id)));
-        Self::new(pages, g.md_len)
+        Self::new(pages, if g.is_redundant() { u32::MAX } else { g.md_len })
     }
 
     fn new(runs: impl Iterator<Item = (u64, u64, BlobId)>, limit: u32) -> Self {

@@ -23,7 +23,7 @@ pub(super) fn open<S: ReadAt>(src: S, mode: Mode) -> Result<Image<S>, ImageError
         return Err(damage.clone().into());
     }
     let masks = match mode {
-        Mode::AsMarked if scan.super_block.masks_are_valid() => Some(Masks {
+        Mode::AsMarked if scan.super_block.masks_are_valid() && !scan.geometry.is_journaled() => Some(Masks {
             pages: scan.mask(&src, MaskKind::Pages)?,
             clusters: scan.mask(&src, MaskKind::Clusters)?,
             blobids: scan.mask(&src, MaskKind::BlobIds)?,
@@ -46,20 +46,24 @@ pub(super) fn open<S: ReadAt>(src: S, mode: Mode) -> Result<Image<S>, ImageError
         Some(masks) if gone.is_empty() => scan.geometry.total_clusters - masks.clusters.count(),
         _ => {
             let used = Claims::clusters(blobs.values(), &scan.geometry).count(scan.geometry.md_clusters());
-            scan.geometry.data_clusters() - used as u32
+            let metadata = scan.directory.clusters().len() as u32 + scan.directory.spare_clusters(&scan.geometry);
+            (scan.geometry.data_clusters() - used as u32).saturating_sub(metadata)
         }
     };
+    check_parents(&mut blobs);
     check_shared(&mut blobs, &scan);
     check_parents(&mut blobs);
     let super_id = scan.super_block.super_blob;
     check_names(&mut blobs, super_id)?;
     let (lvols, lost) = sort_out(blobs, &kept, super_id)?;
+    let is_clean_journaled = mode == Mode::AsMarked && scan.geometry.is_journaled() && scan.super_block.clean != 0;
+    let recovered = masks.is_none() && !is_clean_journaled;
     Ok(Image {
         src,
         super_block: scan.super_block,
         geometry: scan.geometry,
         names,
-        recovered: masks.is_none(),
+        recovered,
         free_clusters,
         lost,
         removed,
@@ -99,8 +103,11 @@ fn check_recovery(scan: &Scan, blobs: &Blobs) -> Result<(), ImageError> {
 }
 
 /// Returns the problem of this blob that prevents recovery, if any. Unlike a normal load, recovery rejects unknown
-/// descriptors, because they may claim clusters.
+/// descriptors, because they may claim clusters. A journaled store only loses the blob.
 pub(crate) fn stops_recovery(scan: &Scan, blob: &Blob) -> Option<Problem> {
+    if scan.geometry.is_journaled() {
+        return None;
+    }
     if let Some(problem) = blob.problems.iter().find(|p| p.stops_recovery()) {
         return Some(problem.clone());
     }
@@ -158,7 +165,19 @@ pub(crate) fn decide_marks(blobs: &mut Blobs) -> (Vec<BlobId>, BTreeSet<BlobId>)
         }
     }
     add_problems(blobs, wrong);
+    for snapshot in &kept {
+        revert_partial_merge(blobs, *snapshot);
+    }
     (removed, kept)
+}
+
+/// Removes the clusters of a snapshot that is kept from its clone, into which they may have been merged in place.
+fn revert_partial_merge(blobs: &mut Blobs, snapshot: BlobId) -> Option<()> {
+    let snapshot = blobs.get(&snapshot)?;
+    let clone = Mark::of(snapshot.metadata.as_ref()?).ok()??.other();
+    let below = snapshot.map.clone();
+    blobs.get_mut(&clone)?.map.remove_shared(&below);
+    Some(())
 }
 
 fn add_problems(blobs: &mut Blobs, problems: Vec<(BlobId, Problem)>) {
@@ -171,14 +190,16 @@ fn add_problems(blobs: &mut Blobs, problems: Vec<(BlobId, Problem)>) {
 
 /// Blobs that claim the same cluster or page are both lost.
 fn check_shared(blobs: &mut Blobs, scan: &Scan) {
+    // The journal no longer updates the map of a lost blob, which may therefore list clusters that it has released.
+    let owners = || blobs.values().filter(|blob| blob.opens() || !scan.geometry.is_journaled());
     let mut found = Vec::new();
-    for conflict in Claims::clusters(blobs.values(), &scan.geometry).conflicts() {
+    for conflict in Claims::clusters(owners(), &scan.geometry).conflicts() {
         let (a, b) = conflict.owners;
         let cluster = conflict.first;
         found.push((a, Problem::ClusterShared { cluster, other: b }));
         found.push((b, Problem::ClusterShared { cluster, other: a }));
     }
-    for conflict in Claims::pages(blobs.values(), &scan.geometry).conflicts() {
+    for conflict in Claims::pages(owners(), &scan.geometry).conflicts() {
         let (a, b) = conflict.owners;
         let page = conflict.first;
         found.push((a, Problem::PageShared { page, other: b }));

@@ -45,6 +45,18 @@ impl ClusterMap {
         chunk.splice(first..end, (!entry.is_hole()).then_some((position, entry)));
     }
 
+    /// Makes the entries of extent pages inherit the clusters that they share with the parent's map.
+    pub(super) fn remove_shared(&mut self, parent: &Self) {
+        for (start, chunk) in &mut self.pages {
+            chunk.retain_mut(|(position, entry)| {
+                if parent.get(start + u64::from(*position)) == Some(entry.cluster()) {
+                    *entry = Entry::zeroed(entry.zeroes());
+                }
+                !entry.is_hole()
+            });
+        }
+    }
+
     /// Length in clusters.
     pub fn len(&self) -> u64 {
         self.len

@@ -5,8 +5,8 @@
 //! of a dirty store, and it resolves unfinished snapshots (see [`repair`](crate::repair)). An lvol that cannot be opened is
 //! listed as lost, with the reason, as are its clones. The store is rejected if:
 //! * its super block, its super blob or an lvol's name is unusable,
-//! * it is clean but its masks contradict its metadata, so that trusting them would overwrite lvols, or
-//! * it is dirty and its journal is damaged, or the used clusters cannot be determined.
+//! * it has SPDK's format and is clean, but its masks contradict its metadata, so that trusting them would overwrite lvols, or
+//! * it is dirty and its journal is damaged, or it has SPDK's format and the used clusters cannot be determined.
 //!
 //! It is stricter than SPDK where SPDK would serve two lvols from one cluster, or an lvol from the store's metadata.
 //!
@@ -37,6 +37,7 @@ use std::io;
 
 use thiserror::Error;
 
+use crate::directory::DirectoryError;
 use crate::entry::ALL;
 use crate::geometry::GeometryError;
 use crate::journal::JournalError;
@@ -71,6 +72,9 @@ pub enum ImageError {
     /// The super block's layout is invalid.
     #[error("the super block is wrong: {0}")]
     Geometry(#[from] GeometryError),
+    /// The directory of a redundant store.
+    #[error(transparent)]
+    Directory(#[from] DirectoryError),
     /// The journal of a dirty store.
     #[error("the store was not unloaded cleanly and cannot be recovered: {0}")]
     Journal(#[from] JournalError),

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ImageError;
-use super::scan::read;
-use crate::journal::Contents;
+use super::scan::{read, read_tolerantly};
+use crate::journal::{Contents, Layout};
 use crate::{BlobId, Entry, Geometry, ReadAt};
 
 /// A journal and the result of its verification. The default is that of a store in SPDK's format.
@@ -25,7 +25,7 @@ pub(super) fn read_journal(src: &(impl ReadAt + ?Sized), geometry: &Geometry) ->
         return Ok(Contents::default());
     }
     let (offset, len) = geometry.region_bytes(geometry.journal);
-    Ok(Contents::parse(&read(src, offset, len as usize)?, geometry.md_page_size))
+    Ok(Contents::parse(&read_tolerantly(src, offset, len as usize)?, geometry.md_page_size, Layout::of(geometry)))
 }
 
 impl Replay {

@@ -1,15 +1,18 @@
 //! The raw pages of an image's metadata region, and its journal.
 //!
-//! All-zero pages are not kept, so memory is bounded by the written metadata.
+//! All-zero pages are not kept, so memory is bounded by the written metadata. An unreadable page counts as corrupt.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::replay::{Replay, read_journal};
 use super::{ImageError, PageProblem};
 use crate::bytes::{u32_at, u64_at};
+use crate::copies::{Condition, UNREADABLE, choose};
+use crate::directory::{self, Directory};
 use crate::journal::JournalError;
 use crate::page::{PAGE_SIZE, PageError};
-use crate::superblock::{BsType, SIZE};
+use crate::superblock::{BsType, HEAD, SIZE};
 use crate::{Bits, BlobId, Geometry, MaskKind, MdPage, ReadAt, SuperBlock, mask};
 
 /// Bytes per read.
@@ -37,6 +40,10 @@ pub struct Scan {
     pub geometry: Geometry,
     /// The journal.
     pub journal: Replay,
+    /// The directory of a redundant store.
+    pub directory: Directory,
+    /// Byte offsets of the corrupt copies whose other copy is usable, apart from those of the journal.
+    pub corrupt_copies: Vec<u64>,
     pages: BTreeMap<u32, Result<MdPage, Damaged>>,
 }
 
@@ -46,14 +53,21 @@ impl Scan {
         if src.size() < SIZE as u64 {
             return Err(crate::superblock::SuperError::Short(src.size() as usize).into());
         }
-        let super_block = SuperBlock::parse(&read(src, 0, SIZE)?)?;
+        let super_block = read_super(src)?;
         if let Some(expected) = bstype
             && expected != super_block.bstype
         {
             return Err(ImageError::Type { found: super_block.bstype, expected });
         }
         let geometry = Geometry::of(&super_block, src.size())?;
-        let mut scan = Self { super_block, geometry, journal: Replay::default(), pages: BTreeMap::new() };
+        let mut scan = Self {
+            super_block,
+            geometry,
+            journal: Replay::default(),
+            directory: Directory::default(),
+            corrupt_copies: Vec::new(),
+            pages: BTreeMap::new(),
+        };
         // A checkpoint moves changes from the journal to pages that may have been read already. A journal page also looks
         // corrupt while it is being written.
         let mut contents = read_journal(src, &geometry)?;
@@ -71,6 +85,9 @@ impl Scan {
     fn read_pages(&mut self, src: &(impl ReadAt + ?Sized)) -> Result<(), ImageError> {
         self.pages.clear();
         let g = self.geometry;
+        if g.is_redundant() {
+            return self.read_segments(src);
+        }
         let page_size = u64::from(g.md_page_size);
         let at_once = (CHUNK / page_size) as u32;
         let mut index = 0;
@@ -83,16 +100,65 @@ impl Scan {
                 _ => break,
             };
             let count = at_once.min(g.md_len - index);
-            let bytes = read(src, g.page_offset(index), (u64::from(count) * page_size) as usize)?;
+            let bytes = read_tolerantly(src, g.page_offset(index), (u64::from(count) * page_size) as usize)?;
             for (i, page) in bytes.chunks_exact(page_size as usize).enumerate() {
-                if page[..PAGE_SIZE] != ZEROES {
-                    let seems = |error| Damaged { error, id: BlobId(u64_at(page, 0)), sequence: u32_at(page, 8) };
-                    self.pages.insert(index + i as u32, MdPage::parse(page).map_err(seems));
-                }
+                self.insert(index + i as u32, page);
             }
             index += count;
         }
         Ok(())
+    }
+
+    fn insert(&mut self, index: u32, page: &[u8]) {
+        if page[..PAGE_SIZE] != ZEROES {
+            let seems = |error| Damaged { error, id: BlobId(u64_at(page, 0)), sequence: u32_at(page, 8) };
+            self.pages.insert(index, MdPage::parse(page).map_err(seems));
+        }
+    }
+
+    fn read_segments(&mut self, src: &(impl ReadAt + ?Sized)) -> Result<(), ImageError> {
+        let g = self.geometry;
+        self.corrupt_copies.clear();
+        // A running data plane may have added segments since the previous attempt.
+        let mut found = Directory::new(read_super(src)?.directory, &g)?;
+        self.read_copies(src, found.own_offsets(0, &g))?;
+        while let Some(offsets) = found.unread(&g) {
+            found.read(&self.read_copies(src, offsets)?, &g)?;
+        }
+        for segment in found.segments() {
+            for index in directory::pages_of(segment, &g) {
+                let page = self.read_copies(src, directory::offsets_in(found.get(segment), index, &g))?;
+                self.insert(index, &page);
+            }
+        }
+        self.directory = found;
+        Ok(())
+    }
+
+    /// Returns the copy of a page that counts.
+    fn read_copies(&mut self, src: &(impl ReadAt + ?Sized), offsets: [u64; 2]) -> Result<Vec<u8>, ImageError> {
+        let mut copies = [read_tolerantly(src, offsets[0], PAGE_SIZE)?, read_tolerantly(src, offsets[1], PAGE_SIZE)?];
+        let chosen = choose([&copies[0], &copies[1]]);
+        let is_corrupt = |copy: usize| Condition::of(&copies[copy]) == Condition::Corrupt;
+        if is_corrupt(1 - chosen) && !is_corrupt(chosen) {
+            self.corrupt_copies.push(offsets[1 - chosen]);
+        }
+        Ok(std::mem::take(&mut copies[chosen]))
+    }
+
+    /// The byte ranges of both copies of each page that the load of a redundant store reads. Other stores have none.
+    pub fn metadata_ranges(&self) -> Vec<[Range<u64>; 2]> {
+        let g = &self.geometry;
+        if !g.is_redundant() {
+            return Vec::new();
+        }
+        let size = u64::from(g.md_page_size);
+        let own = (0..self.directory.pages().len()).map(|page| self.directory.own_offsets(page, g));
+        let journal =
+            (0..g.journal.len / 2).map(|slot| [0, 1].map(|n| u64::from(g.journal.start + 2 * slot + n) * size));
+        let pages = self.directory.segments().flat_map(|segment| directory::pages_of(segment, g));
+        let pages = pages.filter_map(|page| self.directory.offsets(page, g));
+        own.chain(journal).chain(pages).map(|offsets| offsets.map(|at| at..at + size)).collect()
     }
 
     /// Why the journal cannot be applied, if the store needs it.
@@ -102,7 +168,7 @@ impl Scan {
 
     /// A metadata page.
     pub fn page(&self, index: u32) -> Result<&MdPage, PageProblem> {
-        if index >= self.geometry.md_len {
+        if index >= self.geometry.md_len && !self.geometry.is_redundant() {
             return Err(PageProblem::Outside { md_len: self.geometry.md_len });
         }
         match self.pages.get(&index) {
@@ -136,4 +202,24 @@ pub(super) fn read(src: &(impl ReadAt + ?Sized), offset: u64, len: usize) -> Res
     let mut bytes = vec![0; len];
     src.read_at(offset, &mut bytes).map_err(|error| ImageError::Io { offset, error })?;
     Ok(bytes)
+}
+
+fn read_super(src: &(impl ReadAt + ?Sized)) -> Result<SuperBlock, ImageError> {
+    let head = read_tolerantly(src, 0, src.size().min(HEAD as u64) as usize)?;
+    // An unreadable super block is an I/O error, not a missing one.
+    SuperBlock::find(&head).or_else(|error| read(src, 0, SIZE).and(Err(error.into())))
+}
+
+/// Like [`read`], but substitutes [`UNREADABLE`] for pages that fail while the start of the device can be read.
+pub(super) fn read_tolerantly(src: &(impl ReadAt + ?Sized), offset: u64, len: usize) -> Result<Vec<u8>, ImageError> {
+    read(src, offset, len).or_else(|error| {
+        read(src, 0, SIZE).or_else(|_| read(src, SIZE as u64, SIZE)).map_err(|_| error)?;
+        let mut bytes = vec![0; len];
+        for (at, page) in (offset..).step_by(PAGE_SIZE).zip(bytes.chunks_mut(PAGE_SIZE)) {
+            if src.read_at(at, page).is_err() {
+                page.fill(UNREADABLE);
+            }
+        }
+        Ok(bytes)
+    })
 }

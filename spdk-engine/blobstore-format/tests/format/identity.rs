@@ -3,7 +3,7 @@
 use blobstore_format::descriptor::{Flags, Xattr};
 use blobstore_format::entry::{ALL, CLUSTER_LIMIT};
 use blobstore_format::extent::{ExtentPage, ExtentTable, Run, TableRun, pages_for, push_run};
-use blobstore_format::journal::{Page, Record};
+use blobstore_format::journal::{Layout, Page, Record};
 use blobstore_format::metadata::{Extents, Reading, UnknownDescriptor, chain};
 use blobstore_format::raid::{Level, Member, MemberState, RaidSuperblock};
 use blobstore_format::superblock::{BsType, JOURNALED_VERSION, Region};
@@ -108,7 +108,11 @@ proptest! {
     #[test]
     fn journal_pages_round_trip(number in 0..1_u64 << 56, tail: u32, records in prop::collection::vec(record(), 0..=126)) {
         let page = Page { number, tail: tail.into(), settled: u64::from(tail) + number, records };
-        prop_assert_eq!(Page::parse(&page.emit()), Some(page));
+        for layout in [Layout::Single, Layout::Redundant] {
+            let mut page = page.clone();
+            page.records.truncate(layout.records() as usize);
+            prop_assert_eq!(Page::parse(&page.emit(layout), layout), Some(page));
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use blobstore_format::check::{Kind, Outcome, Severity, check};
 use blobstore_format::dump::dump;
 use blobstore_format::geometry::Plan;
 use blobstore_format::image::{Image, Mode};
-use blobstore_format::journal::{Page, Record};
+use blobstore_format::journal::{Layout, Page, Record};
 use blobstore_format::read::ReadFn;
 use blobstore_format::superblock::{Region, VERSION};
 use blobstore_format::{BlobId, Entry, Geometry, ReadAt, SuperBlock};
@@ -34,9 +34,9 @@ fn content(src: impl ReadAt, name: &str, cluster: u64) -> Vec<(u8, usize)> {
 }
 
 fn change_journal(store: &mut [u8], change: impl FnOnce(&mut Page)) {
-    let mut page = Page::parse(&store[AT_JOURNAL..]).unwrap();
+    let mut page = Page::parse(&store[AT_JOURNAL..], Layout::Single).unwrap();
     change(&mut page);
-    store[AT_JOURNAL..][..4096].copy_from_slice(&page.emit());
+    store[AT_JOURNAL..][..4096].copy_from_slice(&page.emit(Layout::Single));
 }
 
 fn change_super_block(store: &mut [u8], change: impl FnOnce(&mut SuperBlock)) {

@@ -16,6 +16,7 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     map::Table,
+    store::Purpose,
 };
 use blobstore_format::{
     MdPage, Metadata,
@@ -126,8 +127,10 @@ impl Inner {
         };
         let mut pages = md.emit().map_err(|e| Error::Invalid(e.to_string()))?;
         if pages.len() > 1 && !old.is_some_and(|blob| blob.in_checkpoint.get()) {
-            // The next checkpoint needs as many pages again, to replace this chain.
-            self.check_spare_pages(2 * pages.len())?;
+            // A pending checkpoint needs as many pages again, to replace this chain.
+            let is_pending = self.journal.as_ref().is_some_and(|journal| self.pages_set_aside(journal) > 0);
+            let count = if is_pending { 2 * pages.len() } else { pages.len() - 1 };
+            self.ensure_pages(count, Purpose::Replacement).await?;
         }
         let mut places = vec![root];
         let mut fresh = Fresh::default();
@@ -143,7 +146,7 @@ impl Inner {
             metadata::chain(&mut pages, &places).map_err(|e| Error::Damaged(e.to_string()))?;
             self.mark_dirty().await?;
             let rest: Vec<_> = places.iter().copied().zip(pages.iter().cloned()).skip(1).collect();
-            self.write_pages(&rest).await?;
+            self.write_new_pages(&rest).await?;
             if (flush_first || !rest.is_empty()) && !injected::is(Bug::RootBeforeChain) {
                 self.flush().await?;
             }

@@ -296,7 +296,7 @@ impl Inner {
         let pages = chunks.into_iter().map(|(chunk, page)| (extent_pages[chunk], page)).collect::<Vec<_>>();
         let written = async {
             self.mark_dirty().await?;
-            self.write_pages(&pages).await
+            self.write_new_pages(&pages).await
         }
         .await;
         if let Err(error) = written {

@@ -5,6 +5,7 @@
 //! different subclusters of a cluster run concurrently.
 //!
 //! Trim: publish an entry without a cluster → write the journal → grace period → flush → clear and free the old cluster.
+//! A trim of a part of a cluster only makes its subclusters zero in the entry, so that the last one frees the cluster.
 //!
 //! In a sparse file, a cluster is preallocated before a part of it is written. Deleting a snapshot may have to fill the
 //! rest, which must work when the file system is full (rule 27).
@@ -12,7 +13,7 @@
 //! *Invariants.* A cluster is never both busy and the target of a first write. A subcluster is valid only after all of it
 //! was written, so the previous content of a disk cluster is never visible.
 
-use super::{Blob, Inner, io::Piece, runs};
+use super::{Blob, Fill, Inner, io::Piece, runs};
 use crate::{
     error::Error,
     injected::{self, Bug},
@@ -76,11 +77,20 @@ impl Drop for Writer<'_> {
     }
 }
 
-/// Returns the entry after a trim of whole subclusters, or `None` if it needs its cluster for other subclusters. `below`
-/// is where the blob's ancestors have data. If `keep` is set, the entry may neither lose its cluster nor inherit more.
+/// Returns the entry after a trim of whole subclusters, or `None` if it would have three kinds of subclusters. `below` is
+/// where the blob's ancestors have data. If `keep` is set, the entry may neither store less nor inherit more.
 fn trimmed(entry: Entry, subclusters: u32, below: u32, keep: bool) -> Option<Entry> {
-    if entry.valid() & !subclusters != 0 || (keep && entry.cluster() != 0) {
-        return None;
+    if keep && entry.cluster() != 0 {
+        return Some(entry);
+    }
+    let valid = entry.valid() & !subclusters;
+    if valid != 0 {
+        let shown = entry.inherited() & below;
+        return match ((entry.valid() | shown) & subclusters, shown & !subclusters) {
+            (0, _) => Some(entry),
+            (_, 0) => Some(Entry::stored(entry.cluster(), valid, true)),
+            _ => None,
+        };
     }
     let zeroes = entry.zeroes() | subclusters;
     Some(match (below & zeroes, below & !zeroes) {
@@ -90,6 +100,20 @@ fn trimmed(entry: Entry, subclusters: u32, below: u32, keep: bool) -> Option<Ent
         (_, 0) => Entry::ZEROES,
         _ => Entry::zeroed(zeroes),
     })
+}
+
+/// What the trim of one cluster does next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TrimStep {
+    Done,
+    /// Copies the inherited data into the entry's cluster.
+    Detach,
+    /// Settles the records up to this position. Recovery would otherwise verify subclusters that may be written again.
+    Settle(u64),
+    Publish {
+        old: Entry,
+        new: Entry,
+    },
 }
 
 impl Blob {
@@ -246,8 +270,10 @@ impl Inner {
         clusters: impl Iterator<Item = (u64, u32)>,
     ) -> Result<(), Error> {
         let mut released = Vec::new();
-        let published = self.publish_trims(journal, blob, clusters, &mut released).await;
+        let mut guarded = Vec::new();
+        let published = self.publish_trims(journal, blob, clusters, &mut released, &mut guarded).await;
         let removed = self.sync_journal(journal).await;
+        guarded.into_iter().for_each(|cluster| self.release_guard(journal, blob, cluster));
         published.and(self.free_released(blob, released, removed).await)
     }
 
@@ -279,28 +305,37 @@ impl Inner {
         blob: &Blob,
         clusters: impl Iterator<Item = (u64, u32)>,
         released: &mut Vec<u32>,
+        guarded: &mut Vec<u64>,
     ) -> Result<(), Error> {
         let size = self.cluster_size();
         let mut view = blob.map.view();
         for (cluster, subclusters) in clusters.filter(|(_, subclusters)| *subclusters != 0) {
-            // The new entry depends on state that can change at every await.
-            let mut change = || {
+            // The next step depends on state that can change at every await.
+            let mut next_step = || {
                 let old = view.entry(cluster);
-                let new = trimmed(old, subclusters, view.data_below(cluster, size), blob.keep_clusters.get());
-                new.filter(|new| *new != old && blob.thin()).map(|new| (old, new))
+                let tentative = journal.guard(blob, cluster).filter(|guard| guard.tentative != 0);
+                match (trimmed(old, subclusters, view.data_below(cluster, size), blob.keep_clusters.get()), tentative) {
+                    (new, _) if new == Some(old) || !blob.thin() => TrimStep::Done,
+                    (None, _) => TrimStep::Detach,
+                    (Some(new), Some(guard)) if new.cluster() != 0 => TrimStep::Settle(guard.settled_at),
+                    (Some(new), _) => TrimStep::Publish { old, new },
+                }
             };
             loop {
                 blob.not_busy(cluster).await;
-                if change().is_none() {
-                    break;
-                }
-                self.prepare_entry(journal, blob, cluster).await?;
-                if !blob.is_busy(cluster)
-                    && let Some((old, new)) = change()
-                {
-                    self.publish(journal, blob, cluster, new);
-                    released.extend(Some(old.cluster()).filter(|at| *at != 0));
-                    break;
+                match next_step() {
+                    TrimStep::Done => break,
+                    TrimStep::Detach => self.allocate(blob, [cluster], Fill::Detached).await?,
+                    TrimStep::Settle(position) => self.settle(journal, position).await?,
+                    step @ TrimStep::Publish { old, new } => {
+                        self.prepare_entry(journal, blob, cluster).await?;
+                        if !blob.is_busy(cluster) && next_step() == step {
+                            self.publish(journal, blob, cluster, new);
+                            released.extend(Some(old.cluster()).filter(|at| *at != new.cluster()));
+                            guarded.extend((new.cluster() != 0).then_some(cluster));
+                            break;
+                        }
+                    }
                 }
             }
         }

@@ -139,6 +139,12 @@ impl Blob {
         self.state.borrow().extent_pages.get(chunk).copied().unwrap_or(0)
     }
 
+    /// All pages of the blob: its chain and its extent pages.
+    pub(crate) fn pages(&self) -> Vec<u32> {
+        let state = self.state.borrow();
+        state.chain.iter().chain(state.extent_pages.iter().filter(|page| **page != 0)).copied().collect()
+    }
+
     pub(crate) fn flags(&self) -> Flags {
         self.state.borrow().md.flags
     }
@@ -218,6 +224,9 @@ impl Inner {
     /// Begins an operation on some blobs.
     pub(crate) fn begin(&self, blobs: &[&Rc<Blob>]) -> Result<Operation<'_>, Error> {
         self.check_loaded()?;
+        if self.is_upgrading.get() {
+            return Err(Error::Busy("the lvstore's format is being upgraded".into()));
+        }
         let mut operation = Operation { blobs: Vec::new(), _running: self.operations.enter_now() };
         blobs.iter().try_for_each(|blob| operation.add(blob))?;
         Ok(operation)

@@ -56,6 +56,17 @@ impl Journal {
         self.log.borrow().is_half_full() || self.dirty.borrow().chunks.len() >= DIRTY_PAGES_DUE
     }
 
+    /// Number of further pages that the next checkpoint needs after a change of this chunk.
+    pub(super) fn pages_to_place(&self, blob: &Blob, chunk: usize) -> usize {
+        if blob.extent_page_of(chunk) != 0 {
+            return 0;
+        }
+        match self.dirty.borrow().unplaced.get(&blob.id) {
+            Some(chunks) => usize::from(!chunks.contains(&chunk)),
+            None => 1 + chain_pages(blob),
+        }
+    }
+
     /// Records that recovery has changed an entry.
     pub(crate) fn mark_replayed(&self, blob: &Blob, chunk: usize) {
         self.dirty.borrow_mut().mark(blob, chunk, self.log.borrow().head());
@@ -72,32 +83,10 @@ fn chain_pages(blob: &Blob) -> usize {
 
 impl Inner {
     /// Number of free metadata pages that the next checkpoint may need.
-    fn pages_set_aside(&self, journal: &Journal) -> usize {
+    pub(crate) fn pages_set_aside(&self, journal: &Journal) -> usize {
         let dirty = journal.dirty.borrow();
         let needed = |(id, chunks): (&BlobId, &BTreeSet<usize>)| Some(chunks.len() + chain_pages(&*self.blob(*id)?));
         dirty.unplaced.iter().filter_map(needed).sum()
-    }
-
-    /// Fails if taking `count` metadata pages could leave too few for the next checkpoint.
-    pub(crate) fn check_spare_pages(&self, count: usize) -> Result<(), Error> {
-        let set_aside = self.journal.as_ref().map_or(0, |journal| self.pages_set_aside(journal));
-        if set_aside > 0 && (self.state.borrow().pages.free() as usize) < set_aside + count {
-            return Err(Error::NoSpace("no metadata page is free"));
-        }
-        Ok(())
-    }
-
-    /// Whether the next checkpoint could write the extent page of this chunk.
-    pub(super) fn can_place(&self, journal: &Journal, blob: &Blob, chunk: usize) -> bool {
-        if blob.extent_page_of(chunk) != 0 {
-            return true;
-        }
-        let needed = match journal.dirty.borrow().unplaced.get(&blob.id) {
-            Some(chunks) if chunks.contains(&chunk) => return true,
-            Some(_) => 1,
-            None => 1 + chain_pages(blob),
-        };
-        self.state.borrow().pages.free() as usize >= self.pages_set_aside(journal) + needed
     }
 
     /// Makes a checkpoint if the journal has records of this blob.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use blobstore_format::journal::{Page, RECORDS_PER_PAGE, Record};
+use blobstore_format::journal::{Layout, Page, Record};
 
 /// A state of the journal on disk, in record numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,7 @@ pub(super) struct Marks {
 /// See the module documentation.
 #[derive(Debug)]
 pub(super) struct Log {
+    pub(super) layout: Layout,
     /// Length of the ring in pages.
     pages: u64,
     /// The records of the pages that may have to be written again. `first` is the number of the first one.
@@ -42,10 +43,11 @@ pub(super) struct Log {
 
 impl Log {
     /// Creates a log that continues with the page `next_page`. Records from `tail` on are still needed after a crash.
-    pub(super) fn new(pages: u32, next_page: u64, tail: u64) -> Self {
-        let first = next_page * RECORDS_PER_PAGE;
+    pub(super) fn new(layout: Layout, pages: u32, next_page: u64, tail: u64) -> Self {
+        let first = next_page * layout.records();
         let marks = Marks { tail, settled: first, head: first };
         Self {
+            layout,
             pages: pages.into(),
             records: Vec::new(),
             first,
@@ -63,7 +65,7 @@ impl Log {
     }
 
     fn pages_up_to(&self, head: u64) -> u64 {
-        head / RECORDS_PER_PAGE - self.durable.tail / RECORDS_PER_PAGE + 1
+        head / self.layout.records() - self.durable.tail / self.layout.records() + 1
     }
 
     /// Whether a record may be appended, and may be pending.
@@ -117,9 +119,10 @@ impl Log {
         let page = |(number, records): (u64, &[Record])| {
             (number % self.pages, Page { number, tail: marks.tail, settled: marks.settled, records: records.to_vec() })
         };
-        let numbers = self.first / RECORDS_PER_PAGE..;
+        let numbers = self.first / self.layout.records()..;
         // Without records, an empty page carries the marks.
-        let chunks = self.records.chunks(RECORDS_PER_PAGE as usize).chain(self.records.is_empty().then_some(&[][..]));
+        let chunks =
+            self.records.chunks(self.layout.records() as usize).chain(self.records.is_empty().then_some(&[][..]));
         (numbers.zip(chunks).map(page).collect(), marks)
     }
 
@@ -127,7 +130,7 @@ impl Log {
     pub(super) fn wrote(&mut self, marks: Marks) {
         self.written = marks;
         self.pending.retain(|_, corrected| corrected.is_none_or(|head| head > marks.head));
-        let first = marks.head / RECORDS_PER_PAGE * RECORDS_PER_PAGE;
+        let first = marks.head / self.layout.records() * self.layout.records();
         self.records.drain(..(first - self.first) as usize);
         self.first = first;
     }
@@ -155,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_flush_covers_a_record_only_after_its_data_or_its_correction_is_written() {
-        let mut log = Log::new(PAGES, 0, 0);
+        let mut log = Log::new(Layout::Single, PAGES, 0, 0);
         let write = |log: &mut Log| log.wrote(log.unwritten().1);
         for number in 0..2 {
             let position = log.push(record(number));
@@ -174,9 +177,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn the_disk_holds_the_written_records_from_the_tail_on(steps in prop::collection::vec((0..300_u32, 0..3), 1..30)) {
-            let mut log = Log::new(PAGES, 0, 0);
-            let mut disk = vec![0; PAGES as usize * PAGE_SIZE];
+        fn the_disk_holds_the_written_records_from_the_tail_on(is_single: bool, steps in prop::collection::vec((0..300_u32, 0..3), 1..30)) {
+            let layout = if is_single { Layout::Single } else { Layout::Redundant };
+            let slot_size = layout.copies() as usize * PAGE_SIZE;
+            let mut log = Log::new(layout, PAGES, 0, 0);
+            let mut disk = vec![0; PAGES as usize * slot_size];
             for (count, then) in steps {
                 for _ in 0..count {
                     if log.has_room() {
@@ -185,10 +190,10 @@ mod tests {
                 }
                 let (pages, marks) = log.unwritten();
                 for (slot, page) in pages {
-                    disk[slot as usize * PAGE_SIZE..][..PAGE_SIZE].copy_from_slice(&page.emit());
+                    disk[slot as usize * slot_size..][..PAGE_SIZE].copy_from_slice(&page.emit(layout));
                 }
                 log.wrote(marks);
-                let found = Contents::parse(&disk, PAGE_SIZE as u32);
+                let found = Contents::parse(&disk, PAGE_SIZE as u32, layout);
                 prop_assert_eq!((found.damage, found.settled), (None, marks.settled));
                 prop_assert_eq!(found.records, (marks.tail..marks.head).map(record).collect::<Vec<_>>());
                 if then > 0 {

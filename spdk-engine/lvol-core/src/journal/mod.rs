@@ -25,11 +25,14 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     map::CHUNK,
-    store::{IN_FLIGHT, Inner},
+    store::{IN_FLIGHT, Inner, Purpose},
     sync::{LocalMutex, WaitList, all},
     types::BlobId,
 };
-use blobstore_format::{Entry, Geometry, journal::Record};
+use blobstore_format::{
+    Entry, Geometry,
+    journal::{Layout, Record},
+};
 use checkpoint::Dirty;
 use log::{Log, Marks};
 use std::{
@@ -75,11 +78,16 @@ pub(crate) struct Journal {
     pressure: Cell<u64>,
 }
 
+fn log_of(geometry: &Geometry, next_page: u64, tail: u64) -> Log {
+    let layout = Layout::of(geometry);
+    Log::new(layout, geometry.journal.len / layout.copies(), next_page, tail)
+}
+
 impl Journal {
     /// Creates the journal of a store, if it has one. See [`Log::new`].
     pub(crate) fn of(geometry: &Geometry, next_page: u64, tail: u64) -> Option<Self> {
         geometry.is_journaled().then(|| Self {
-            log: RefCell::new(Log::new(geometry.journal.len, next_page, tail)),
+            log: RefCell::new(log_of(geometry, next_page, tail)),
             guards: RefCell::default(),
             dirty: RefCell::default(),
             is_writing: Cell::new(false),
@@ -137,6 +145,7 @@ impl Journal {
 
 /// What was written to the journal when a flush began.
 pub(crate) struct Flushing {
+    layout: Layout,
     marks: Marks,
     flushable: u64,
 }
@@ -151,14 +160,27 @@ impl Inner {
         loop {
             if !journal.log.borrow().has_room() || journal.dirty.borrow().is_full() {
                 Box::pin(self.checkpoint()).await?;
-            } else if self.can_place(journal, blob, (cluster / CHUNK) as usize) {
-                return Ok(());
-            } else if std::mem::replace(&mut has_retried, true) {
-                return Err(Error::NoSpace("no metadata page is free"));
-            } else {
-                // A checkpoint releases the pages that are set aside for longer chains.
-                Box::pin(self.checkpoint()).await?;
+                continue;
             }
+            let needed = journal.pages_to_place(blob, (cluster / CHUNK) as usize);
+            if self.has_pages(needed, Purpose::Growth) {
+                return Ok(());
+            }
+            match Box::pin(self.ensure_pages(needed, Purpose::Growth)).await {
+                // A checkpoint releases the pages that are set aside for longer chains.
+                Err(Error::NoSpace(_)) if !std::mem::replace(&mut has_retried, true) => {
+                    Box::pin(self.checkpoint()).await?
+                }
+                result => result?,
+            }
+        }
+    }
+
+    /// Continues with a zeroed journal of another layout. A checkpoint must have removed all records.
+    pub(crate) fn restart_journal(&self, journal: &Journal, geometry: &Geometry) {
+        journal.log.replace(log_of(geometry, 0, 0));
+        for (id, cluster) in journal.guards.take().into_keys() {
+            self.blob(id).inspect(|blob| blob.map.table().unguard(cluster));
         }
     }
 
@@ -250,9 +272,14 @@ impl Inner {
         let (start, _) = geometry.region_bytes(geometry.journal);
         let (pages, marks) = journal.log.borrow().unwritten();
         let writes = pages.iter().map(|(slot, page)| async move {
-            let mut bytes = page.emit();
+            self.check_not_failed()?;
+            let layout = Layout::of(&geometry);
+            let mut bytes = page.emit(layout);
             bytes.resize(geometry.md_page_size as usize, 0);
-            self.device.write(start + slot * u64::from(geometry.md_page_size), &bytes).await
+            if layout == Layout::Redundant {
+                bytes.extend_from_within(..);
+            }
+            Ok::<_, Error>(self.device.write(start + slot * bytes.len() as u64, &bytes).await?)
         });
         let result = all(IN_FLIGHT, writes).await;
         if result.is_ok() {
@@ -261,7 +288,7 @@ impl Inner {
         }
         journal.is_writing.set(false);
         journal.written.wake_all();
-        Ok(result?)
+        result
     }
 
     /// Lets writes bypass this crate again, if the entry's guard has no reason left.
@@ -279,12 +306,16 @@ impl Inner {
     /// Must be called right before a flush is submitted.
     pub(crate) fn journal_flush_begins(&self) -> Option<Flushing> {
         let log = self.journal.as_ref()?.log.borrow();
-        Some(Flushing { marks: log.written, flushable: log.flushable() })
+        Some(Flushing { layout: log.layout, marks: log.written, flushable: log.flushable() })
     }
 
     /// Records a successful flush, and releases the guards of the entries that it has settled.
     pub(crate) fn journal_flush_succeeded(&self, flushing: Option<Flushing>) {
-        let (Some(journal), Some(Flushing { marks, flushable })) = (&self.journal, flushing) else { return };
+        let (Some(journal), Some(Flushing { layout, marks, flushable })) = (&self.journal, flushing) else { return };
+        if layout != journal.log.borrow().layout {
+            // An upgrade has restarted the journal during the flush.
+            return;
+        }
         journal.log.borrow_mut().flushed = flushable;
         let before = std::mem::replace(&mut journal.log.borrow_mut().durable, marks);
         if before.settled == marks.settled {

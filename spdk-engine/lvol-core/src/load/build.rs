@@ -3,41 +3,65 @@
 use super::{Loader, Loading, repair::Repair};
 use crate::{
     alloc::{Clusters, Pages},
-    blob::{Blob, extent_page},
+    blob::Blob,
     error::Error,
     hooks::Hooks,
     journal::Journal,
-    store::{Inner, State},
+    store::{IN_FLIGHT, Inner, Purpose, Segments, State, existing_pages, write_zero_bytes},
+    sync::all,
     types::*,
 };
 use blobstore_format::{lvs::StoreNames, metadata::Parent};
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     rc::Rc,
 };
 
 impl Loader<'_> {
     /// Builds the store and carries out the repairs.
     pub(super) async fn finish(
-        self,
+        mut self,
         hooks: Rc<dyn Hooks>,
         journal: Option<Journal>,
         repairs: Vec<Repair>,
     ) -> Result<(Inner, LoadReport), Error> {
         let report = LoadReport {
-            recovered: self.forced || self.super_block.clean == 0,
-            damaged: self.damaged.values().cloned().collect(),
+            recovered: self.options.force_recovery || self.super_block.clean == 0,
+            damaged: self.damaged.values().map(|blob| blob.report.clone()).collect(),
             repaired: self.repaired.clone(),
-            repaired_pages: 0,
+            repaired_pages: self.repaired_pages,
         };
-        let progress = self.progress;
-        let rebuilt = !self.clean;
+        let Self { progress, geometry, clean, resets_journal, cut_directory, .. } = self;
+        let rewrites = std::mem::take(&mut self.rewrites);
+        let _unverified = std::mem::take(&mut self.unverified);
+        let lost_pages = if clean { BTreeMap::new() } else { std::mem::take(&mut self.lost_pages) };
         let inner = self.build(hooks, journal)?;
-        if rebuilt {
+        if !clean {
             // After a crash of the process, the metadata may be only in the device's cache.
             inner.flush().await?;
+        }
+        if let Err(error) =
+            all(IN_FLIGHT, rewrites.iter().map(|(offset, bytes)| inner.write_copy(*offset, bytes))).await
+        {
+            tracing::warn!(%error, "failed to rewrite a damaged copy of a metadata page; the other copy remains");
+        }
+        if resets_journal {
+            let (offset, len) = geometry.region_bytes(geometry.journal);
+            write_zero_bytes(&*inner.device, offset, len).await?;
+        }
+        if resets_journal || !rewrites.is_empty() {
+            inner.flush().await?;
+        }
+        if !clean && !geometry.is_redundant() {
             // The on-disk masks are stale, whatever triggered the recovery.
             inner.mark_dirty().await?;
+        }
+        if !lost_pages.is_empty() {
+            all(IN_FLIGHT, lost_pages.keys().map(|page| inner.zero_page(*page))).await?;
+            inner.flush().await?;
+        }
+        if let Some(page) = cut_directory {
+            inner.cut_directory(page).await?;
         }
         let total = repairs.len() as u64;
         for (n, repair) in repairs.into_iter().enumerate() {
@@ -50,7 +74,7 @@ impl Loader<'_> {
     }
 
     fn build(self, hooks: Rc<dyn Hooks>, journal: Option<Journal>) -> Result<Inner, Error> {
-        let Self { device, super_block, geometry, masks, blobs, damaged, replayed, .. } = self;
+        let Self { device, super_block, geometry, masks, blobs, damaged, replayed, directory, .. } = self;
         let mut all = BTreeMap::new();
         let mut parents = Vec::new();
         for (id, loading) in blobs.into_iter().filter(|(id, _)| !damaged.contains_key(id)) {
@@ -68,8 +92,13 @@ impl Loader<'_> {
             super_block,
             uncertain: false,
             clusters: Clusters::from_used(masks.clusters),
-            pages: Pages::from_used(masks.pages),
-            blobids: masks.blobids,
+            pages: match geometry.is_redundant() {
+                true => existing_pages(&directory, &geometry, &masks.pages),
+                false => Pages::from_used(masks.pages),
+            },
+            segments: Segments::new(directory),
+            suspect_copies: BTreeSet::new(),
+            excluded: damaged,
             super_blob,
             blobs: BTreeMap::new(),
             names: HashMap::new(),
@@ -85,7 +114,11 @@ impl Loader<'_> {
                 state.uuids.entry(uuid).or_insert(*id);
             }
         }
+        for (id, name) in state.excluded.iter().filter_map(|(id, blob)| Some((*id, blob.report.name.clone()?))) {
+            state.names.entry(name).or_insert(id);
+        }
         state.blobs = all;
+        state.refill_spare_clusters();
         let inner = Inner::new(device, hooks, state, journal);
         for (id, chunk) in replayed {
             if let (Some(journal), Some(blob)) = (&inner.journal, inner.blob(id)) {
@@ -103,6 +136,17 @@ impl Loader<'_> {
 }
 
 impl Inner {
+    /// Ends the directory on disk at `page`. The damaged blobs go first, because they reference pages that can then be reused.
+    async fn cut_directory(&self, page: usize) -> Result<(), Error> {
+        let roots: Vec<u32> = self.state.borrow().excluded.keys().filter_map(|id| id.page()).collect();
+        all(IN_FLIGHT, roots.iter().map(|root| self.zero_page(*root))).await?;
+        self.flush().await?;
+        self.state.borrow_mut().segments.changed.insert(page);
+        self.write_directory().await?;
+        // The free pages that were set aside for the checkpoint may be among the lost ones.
+        self.ensure_pages(1, Purpose::Replacement).await
+    }
+
     async fn repair(&self, repair: Repair) -> Result<(), Error> {
         self.mark_dirty().await?;
         match repair {
@@ -119,14 +163,13 @@ impl Inner {
                 self.zero_page(root).await?;
                 self.flush().await
             }
-            Repair::Rewrite(id, chunk) => {
-                let Some(blob) = self.blob(id) else { return Ok(()) };
-                let page = blob.state.borrow().extent_pages.get(chunk).copied().unwrap_or(0);
-                if page == 0 {
-                    return Ok(());
-                }
-                self.write_page(page, &extent_page(id, &blob.map.table(), chunk)).await?;
-                self.flush().await
+            Repair::Rewrite(id, chunks) => match self.blob(id) {
+                Some(blob) => self.replace_extent_pages(&blob, &blob.map.table(), &chunks).await,
+                None => Ok(()),
+            },
+            Repair::SuperBlob => {
+                let blob = self.state.borrow().super_blob.clone();
+                self.commit_md(&blob, |_| {}).await
             }
         }
     }

@@ -7,6 +7,7 @@ use blobstore_format::{
     Bits,
     lvs::{LvolNames, StoreNames},
     metadata::Parent,
+    repair::Mark,
 };
 use std::collections::{HashMap, HashSet};
 
@@ -32,6 +33,9 @@ impl Loader<'_> {
             if at < first || at >= end {
                 return Some(format!("its cluster {n} is at {at}; data is at {first} to {}", end - 1));
             }
+            if self.directory.holds(at) {
+                return Some(format!("its cluster {n} is at {at}, which holds metadata"));
+            }
             if self.clean && !self.masks.clusters.get(at) {
                 return Some(format!("its cluster {n}, at {at}, is not marked used"));
             }
@@ -53,7 +57,7 @@ impl Loader<'_> {
             }
             let Some(blob) = self.blobs.get(&at) else { break Some(format!("its ancestor {at} is missing")) };
             if let Some(damage) = self.damaged.get(&at) {
-                break Some(format!("its ancestor {at} is damaged: {}", damage.reason));
+                break Some(format!("its ancestor {at} is damaged: {}", damage.report.reason));
             }
             path.push(at);
             match blob.parent {
@@ -67,18 +71,21 @@ impl Loader<'_> {
         }
     }
 
-    /// Computes the allocation masks and excludes blobs that share a cluster or page.
+    /// Excludes blobs that share a cluster or page. The claims of a damaged blob do not count in a journaled store, because
+    /// its extent pages lack the journal's records, and may list clusters that it has released.
     pub(super) fn check_claims(&mut self) {
-        let mut pages = Bits::new(self.geometry.md_len);
+        let mut pages = Bits::new(self.masks.pages.len());
         let mut clusters = Bits::new(self.geometry.total_clusters);
         let mut twice_pages = HashSet::new();
         let mut twice_clusters = HashSet::new();
         let total = self.blobs.len() as u64;
-        for (n, blob) in self.blobs.values().enumerate() {
+        for (n, blob) in
+            self.blobs.values().filter(|blob| self.usable(blob.id) || !self.geometry.is_journaled()).enumerate()
+        {
             if n.is_multiple_of(1024) {
                 self.report(LoadStage::Claims, n as u64, total);
             }
-            for page in pages_of(blob).filter(|page| *page < self.geometry.md_len) {
+            for page in pages_of(blob).filter(|page| self.exists(*page)) {
                 if !pages.set(page) {
                     twice_pages.insert(page);
                 }
@@ -93,15 +100,41 @@ impl Loader<'_> {
         if !twice_pages.is_empty() || !twice_clusters.is_empty() {
             self.exclude_conflicting(&twice_pages, &twice_clusters);
         }
-        for n in pages.iter() {
-            self.masks.pages.set(n);
+    }
+
+    /// Adds all claims to the masks, and determines what the deletion of each damaged blob frees.
+    pub(super) fn compute_masks(&mut self) -> Result<(), Error> {
+        let mut pages = Bits::new(self.masks.pages.len());
+        let mut clusters = Bits::new(self.geometry.total_clusters);
+        mark(&mut clusters, (0..self.geometry.md_clusters()).chain(self.directory.clusters()));
+        for blob in self.blobs.values().filter(|blob| self.usable(blob.id)) {
+            mark(&mut pages, pages_of(blob));
+            mark(&mut clusters, blob.table.allocated().map(|(_, at)| at));
         }
-        for n in clusters.iter().chain(0..self.geometry.md_clusters()) {
-            self.masks.clusters.set(n);
+        // Masks have no checksum, so a flipped bit could hide a blob.
+        let are_exact = || self.damaged.is_empty() && pages == self.masks.pages && clusters == self.masks.clusters;
+        if self.clean && self.geometry.is_journaled() && !are_exact() {
+            return Err(Error::Damaged("the masks do not match the blobs".into()));
         }
-        for root in self.blobs.keys().filter_map(|id| id.page()) {
-            self.masks.blobids.set(root);
+        for (id, excluded) in &mut self.damaged {
+            if let Some(blob) = self.blobs.get(id) {
+                let parent = if let Parent::Snapshot(parent) = blob.parent { Some(parent) } else { None };
+                let related = parent.into_iter().chain(Mark::of(&blob.md).ok().flatten().map(Mark::other));
+                excluded.pages.extend(pages_of(blob).chain(related.filter_map(BlobId::page)));
+                excluded.clusters.extend(blob.table.allocated().map(|(_, at)| at));
+            }
+            excluded.pages.retain(|page| self.directory.offsets(*page, &self.geometry).is_some());
+            for (list, taken) in [(&mut excluded.pages, &pages), (&mut excluded.clusters, &clusters)] {
+                list.retain(|n| *n < taken.len() && !taken.get(*n));
+                list.sort_unstable();
+                list.dedup();
+            }
+            mark(&mut self.masks.pages, excluded.pages.iter().copied());
+            mark(&mut self.masks.clusters, excluded.clusters.iter().copied());
         }
+        mark(&mut self.masks.pages, pages.iter());
+        mark(&mut self.masks.clusters, clusters.iter());
+        Ok(())
     }
 
     fn exclude_conflicting(&mut self, pages: &HashSet<u32>, clusters: &HashSet<u32>) {
@@ -132,7 +165,7 @@ impl Loader<'_> {
     pub(super) fn check_names(&mut self) -> Result<(), Error> {
         let super_blob = self.super_block.super_blob;
         let Some(blob) = self.blobs.get(&super_blob).filter(|_| !self.damaged.contains_key(&super_blob)) else {
-            let why = self.damaged.get(&super_blob).map_or("it does not exist", |damage| &damage.reason);
+            let why = self.damaged.get(&super_blob).map_or("it does not exist", |damage| &damage.report.reason);
             return Err(Error::Damaged(format!("the super blob {super_blob} is not usable: {why}")));
         };
         let mut names = HashSet::new();
@@ -140,7 +173,13 @@ impl Loader<'_> {
         let mut doubles = HashMap::new();
         StoreNames::of(&blob.md).map_err(|e| Error::Damaged(format!("super blob: {e}")))?;
         for blob in self.blobs.values().filter(|blob| blob.id != super_blob && !self.damaged.contains_key(&blob.id)) {
-            let LvolNames { name, uuid } = LvolNames::of(&blob.md).map_err(|e| Error::Damaged(e.to_string()))?;
+            let LvolNames { name, uuid } = match LvolNames::of(&blob.md) {
+                Err(error) if self.contains_damage() => {
+                    doubles.insert(blob.id, error.to_string());
+                    continue;
+                }
+                found => found.map_err(|e| Error::Damaged(e.to_string()))?,
+            };
             if !names.insert(name.clone()) {
                 doubles.insert(blob.id, format!("another lvol has its name, {name:?}"));
             } else if !uuid.is_nil() && !uuids.insert(uuid) {
@@ -149,6 +188,12 @@ impl Loader<'_> {
         }
         self.exclude_with_descendants(doubles);
         Ok(())
+    }
+}
+
+fn mark(bits: &mut Bits, numbers: impl Iterator<Item = u32>) {
+    for n in numbers {
+        bits.set(n);
     }
 }
 

@@ -1,9 +1,9 @@
 //! Reading extent pages into the maps.
 
 use super::Loader;
-use crate::{error::Error, store::read_pages, types::*};
+use crate::{error::Error, types::*};
 use blobstore_format::{MdPage, extent::ExtentPage};
-use std::{cell::Cell, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 impl Loader<'_> {
     /// Reads each referenced extent page once, in disk order.
@@ -12,31 +12,18 @@ impl Loader<'_> {
         let mut problems = Vec::new();
         for blob in self.blobs.values() {
             for (chunk, page) in blob.extent_pages.iter().enumerate().filter(|(_, page)| **page != 0) {
-                if *page < self.geometry.md_len {
+                if self.exists(*page) {
                     users.entry(*page).or_default().push((blob.id, chunk));
                 } else {
-                    problems.push((
-                        blob.id,
-                        format!(
-                            "it references page {page}, but there are only {} metadata pages",
-                            self.geometry.md_len
-                        ),
-                    ));
+                    problems.push((blob.id, format!("it references page {page}, which does not exist")));
                 }
             }
         }
         let places: Vec<u32> = users.keys().copied().collect();
-        let done = Cell::new(0);
-        let total = places.len() as u64;
-        let device = self.device.clone();
-        let geometry = self.geometry;
-        let mut found = Vec::new();
+        let mut done = 0;
         for batch in places.chunks(1024) {
-            read_pages(&*device, &geometry, batch, |index, bytes| {
-                found.push((index, MdPage::parse(bytes).map_err(|e| e.to_string())));
-            })
-            .await?;
-            for (index, page) in found.drain(..) {
+            for (index, page) in self.read_pages(batch).await? {
+                let page = page.map_err(|e| e.to_string());
                 for (id, chunk) in users.get(&index).into_iter().flatten() {
                     let taken = page.clone().and_then(|page| self.take_extents(*id, *chunk, &page));
                     if let Err(reason) = taken {
@@ -44,11 +31,11 @@ impl Loader<'_> {
                     }
                 }
             }
-            done.set(done.get() + batch.len() as u64);
-            self.report(LoadStage::Extents, done.get(), total);
+            done += batch.len() as u64;
+            self.report(LoadStage::Extents, done, places.len() as u64);
         }
         for (id, reason) in problems {
-            if !self.clean {
+            if !self.clean && !self.contains_damage() {
                 return Err(Error::Damaged(format!("blob {id}: {reason}")));
             }
             self.exclude_blob(id, reason);

@@ -6,16 +6,18 @@
 //! Nothing is written until the whole store has been read and validated, and then only the repairs and a checkpoint. The
 //! masks are written at the next clean shutdown. An interrupted load can simply be repeated.
 //!
-//! Time and memory are proportional to the metadata in use. After a crash, the metadata region is read once in large
-//! requests, skipping holes that the device reports. Unused pages are not retained.
+//! A redundant store has no masks, and always scans the segments that its directory lists. The other formats scan their
+//! whole metadata region after a crash, skipping holes that the device reports. Unused pages are not retained.
 //!
 //! # Corruption
-//! * After a clean shutdown, a blob with corrupt metadata is excluded with all its descendants, and reported. Its pages
-//!   and clusters stay reserved, so they are not overwritten.
-//! * After a crash, a corrupt root page is ignored. A corrupt extent page or journal, an unknown descriptor or a cycle of chain
-//!   pages makes the whole store unusable, because the free clusters cannot be determined.
+//! * A damaged copy of a page is rewritten from the other one.
+//! * A blob with a lost or invalid page is excluded with all its descendants, and reported. What it is known to reference
+//!   stays reserved. A scan frees the rest, and first zeroes the lost pages, which must never become readable again.
 //! * All blobs that claim the same cluster or page are excluded.
-//! * An lvol without a name, or a missing super blob, makes the store unusable.
+//! * The masks of a journaled store are used only if they match its blobs.
+//! * A lost page of the directory or the journal, a lost super blob, or many unreadable pages make the store unusable until
+//!   it is [salvaged](Salvage). In SPDK's format, so do an lvol without a name and, after a crash, a corrupt extent page,
+//!   an unknown descriptor or a cycle of chain pages.
 
 mod build;
 mod check;
@@ -23,20 +25,29 @@ mod extents;
 mod repair;
 mod replay;
 mod roots;
+mod scan;
 
 use crate::{
     device::Device,
     error::Error,
     hooks::Hooks,
+    journal::Journal,
     map::Table,
-    store::{Inner, check_blocks, read_label, read_mask},
+    store::{Excluded, Inner, READ_PIECE, check_blocks, read_label, read_pages},
     types::*,
 };
-use blobstore_format::{Bits, Geometry, MaskKind, Metadata, SuperBlock, mask, metadata::Parent};
+use blobstore_format::{
+    Bits, Geometry, MaskKind, MdPage, Metadata, SuperBlock, copies::is_unreadable, directory::Directory, mask,
+    metadata::Parent, page::PageError,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     rc::Rc,
 };
+
+/// Number of pages without a readable copy from which the device is more likely to be failing as a whole.
+const UNREADABLE_MAX: usize = 16;
 
 /// A blob while its store is being loaded.
 pub(crate) struct Loading {
@@ -58,11 +69,23 @@ pub(crate) struct Loader<'a> {
     pub(crate) geometry: Geometry,
     /// The masks on disk can be trusted.
     pub(crate) clean: bool,
-    /// The caller requested recovery.
-    pub(crate) forced: bool,
+    pub(crate) options: &'a LoadOptions,
+    pub(crate) directory: Directory,
+    /// The page of the directory at which a salvage has cut it off.
+    pub(crate) cut_directory: Option<usize>,
     pub(crate) masks: Masks,
     pub(crate) blobs: BTreeMap<BlobId, Loading>,
-    pub(crate) damaged: BTreeMap<BlobId, DamagedBlob>,
+    pub(crate) damaged: BTreeMap<BlobId, Excluded>,
+    /// The new content of the copies that are damaged or outdated, by byte offset.
+    pub(crate) rewrites: BTreeMap<u64, Vec<u8>>,
+    /// Number of those copies that no interrupted write explains.
+    pub(crate) repaired_pages: u64,
+    /// The pages without an intact copy, and whether each was unreadable.
+    pub(crate) lost_pages: BTreeMap<u32, bool>,
+    /// Whether the journal of a clean store must be zeroed before it is used.
+    pub(crate) resets_journal: bool,
+    /// Bytes of the device whose unsettled records cannot be verified, because a part of them is unreadable.
+    pub(crate) unverified: Vec<Range<u64>>,
     pub(crate) repaired: Vec<String>,
     /// The chunks that the journal has changed.
     pub(crate) replayed: BTreeSet<(BlobId, usize)>,
@@ -80,42 +103,51 @@ pub(crate) struct Masks {
 pub(crate) async fn load(
     device: Rc<dyn Device>,
     hooks: Rc<dyn Hooks>,
-    options: LoadOptions,
+    options: &LoadOptions,
     progress: &dyn Fn(LoadProgress),
 ) -> Result<(Inner, LoadReport), Error> {
     let super_block = read_label(&*device).await?;
     let geometry =
         Geometry::of(&super_block, device.size_bytes()).map_err(|e| Error::Damaged(format!("super block: {e}")))?;
     check_blocks(&device, &geometry)?;
-    let clean = super_block.masks_are_valid() && !options.force_recovery;
-    let masks = if clean { read_masks(&*device, &geometry).await? } else { Masks::empty(&geometry) };
-    let mut loader = Loader {
-        device,
-        super_block,
+    let new_loader = |clean| Loader {
+        device: device.clone(),
+        super_block: super_block.clone(),
         geometry,
         clean,
-        forced: options.force_recovery,
-        masks,
+        options,
+        directory: Directory::default(),
+        cut_directory: None,
+        masks: Masks::empty(&geometry),
         blobs: BTreeMap::new(),
         damaged: BTreeMap::new(),
+        rewrites: BTreeMap::new(),
+        repaired_pages: 0,
+        lost_pages: BTreeMap::new(),
+        resets_journal: false,
+        unverified: Vec::new(),
         repaired: Vec::new(),
         replayed: BTreeSet::new(),
         progress,
     };
-    loader.read_blobs().await?;
-    loader.read_extents().await?;
-    let journal = loader.replay_journal().await?;
-    let repairs = loader.plan_repairs();
-    loader.check_parents();
-    loader.check_claims();
-    loader.check_names()?;
+    let mut loader = new_loader(super_block.masks_are_valid() && !options.force_recovery && options.salvage.is_none());
+    let mut found = loader.read().await;
+    if loader.clean && geometry.is_journaled() && found.is_err() {
+        loader = new_loader(false);
+        found = loader.read().await;
+    }
+    let (journal, repairs) = found?;
     loader.finish(hooks, journal, repairs).await
 }
 
 async fn read_masks(device: &dyn Device, geometry: &Geometry) -> Result<Masks, Error> {
     let mut all = Vec::with_capacity(3);
     for kind in [MaskKind::Pages, MaskKind::Clusters, MaskKind::BlobIds] {
-        let bytes = read_mask(device, geometry, kind).await?;
+        let (offset, len) = geometry.region_bytes(geometry.mask(kind));
+        let mut bytes = Vec::with_capacity(len as usize);
+        for at in (0..len).step_by(READ_PIECE as usize) {
+            bytes.extend(device.read(offset + at, (len - at).min(READ_PIECE) as usize).await?);
+        }
         let bits = mask::parse(kind, &bytes, geometry.mask_bits(kind)).map_err(|e| Error::Damaged(e.to_string()))?;
         all.push(bits);
     }
@@ -135,6 +167,50 @@ impl Masks {
 }
 
 impl Loader<'_> {
+    /// Reads and checks the whole store without writing.
+    async fn read(&mut self) -> Result<(Option<Journal>, Vec<repair::Repair>), Error> {
+        if self.clean {
+            self.masks = read_masks(&*self.device, &self.geometry).await?;
+        }
+        self.read_blobs().await?;
+        self.read_extents().await?;
+        let unreadable = self.lost_pages.values().filter(|is_unreadable| **is_unreadable).count();
+        if unreadable > UNREADABLE_MAX && self.options.salvage.is_none() {
+            return Err(Error::Damaged(format!("{unreadable} metadata pages are unreadable")));
+        }
+        let journal = self.replay_journal().await?;
+        let mut repairs = self.plan_repairs();
+        repairs.extend(self.replace_super_blob()?);
+        self.check_parents();
+        self.check_claims();
+        self.check_names()?;
+        self.compute_masks()?;
+        Ok((journal, repairs))
+    }
+
+    /// Whether damage costs only its blob, even if the blob's clusters are unknown.
+    pub(crate) fn contains_damage(&self) -> bool {
+        self.geometry.is_journaled() || self.options.salvage.is_some()
+    }
+
+    pub(crate) fn exists(&self, page: u32) -> bool {
+        self.directory.offsets(page, &self.geometry).is_some()
+    }
+
+    /// Reads and parses pages that a blob references.
+    pub(crate) async fn read_pages(&mut self, pages: &[u32]) -> Result<Vec<(u32, Result<MdPage, PageError>)>, Error> {
+        let found = read_pages(&*self.device, &self.geometry, &self.directory, pages).await?;
+        let parse = |(index, bytes): (u32, Vec<u8>)| {
+            let page = MdPage::parse(&bytes);
+            match page {
+                Ok(_) => self.lost_pages.remove(&index),
+                Err(_) => self.lost_pages.insert(index, is_unreadable(&bytes)),
+            };
+            (index, page)
+        };
+        Ok(found.into_iter().map(parse).collect())
+    }
+
     pub(crate) fn report(&self, stage: LoadStage, done: u64, total: u64) {
         (self.progress)(LoadProgress { stage, done, total });
     }
@@ -142,8 +218,8 @@ impl Loader<'_> {
     /// Excludes a blob as corrupt. Its pages and clusters stay reserved.
     pub(crate) fn exclude_blob(&mut self, id: BlobId, reason: impl Into<String>) {
         let name = self.blobs.get(&id).and_then(|blob| name_of(&blob.md));
-        let reason = reason.into();
-        self.damaged.entry(id).or_insert(DamagedBlob { id, name, reason });
+        let report = DamagedBlob { id, name, reason: reason.into() };
+        self.damaged.entry(id).or_insert(Excluded { report, pages: Vec::from_iter(id.page()), clusters: Vec::new() });
     }
 
     /// Whether a blob is (still) usable.

@@ -7,24 +7,29 @@
 
 use super::{Loader, Loading, check::pages_of, name_of};
 use crate::{
+    error::Error,
     injected::{self, Bug},
     types::BlobId,
 };
 use blobstore_format::{
+    Entry, Metadata,
     descriptor::Flags,
+    lvs::StoreNames,
     metadata::{Parent, internal},
 };
 
 /// One repair. Variants are in execution order: the space of a removed snapshot may be reused only after its removal,
 /// and a mark is cleared only after all related repairs are done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Repair {
     /// Removes the snapshot by zeroing its root page.
     Remove(BlobId),
-    /// Rewrites an extent page of the blob in place.
-    Rewrite(BlobId, usize),
+    /// Rewrites the extent pages of these chunks in place.
+    Rewrite(BlobId, Vec<usize>),
     /// Keeps the snapshot and rewrites its metadata without marks.
     Keep(BlobId),
+    /// Writes a replacement of the lost super blob.
+    SuperBlob,
 }
 
 impl Loader<'_> {
@@ -49,12 +54,27 @@ impl Loader<'_> {
             self.repair_snapshot(id, mark, other, &mut repairs);
         }
         if !self.clean {
-            for blob in self.blobs.values() {
-                repairs.extend(blob.mismatched_chunks.iter().map(|chunk| Repair::Rewrite(blob.id, *chunk)));
+            for blob in self.blobs.values().filter(|blob| !blob.mismatched_chunks.is_empty()) {
+                repairs.push(Repair::Rewrite(blob.id, blob.mismatched_chunks.clone()));
             }
         }
         repairs.sort_unstable();
         repairs
+    }
+
+    /// Replaces a lost super blob in memory, if the operator has supplied the store's UUID.
+    pub(super) fn replace_super_blob(&mut self) -> Result<Option<Repair>, Error> {
+        let id = self.super_block.super_blob;
+        let root = id.page().filter(|root| self.exists(*root) && !self.usable(id));
+        let uuid = self.options.salvage.as_ref().and_then(|salvage| salvage.uuid);
+        let Some((root, uuid)) = root.zip(uuid) else { return Ok(None) };
+        let mut md = Metadata::new(id, false);
+        md.xattrs = StoreNames { name: uuid.to_string(), uuid }.xattrs().map_err(|e| Error::Invalid(e.to_string()))?;
+        self.damaged.remove(&id);
+        self.add(md, vec![root]);
+        self.repaired
+            .push("the super blob was recreated; blocks that were recorded as lost no longer fail reads".into());
+        Ok(Some(Repair::SuperBlob))
     }
 
     fn repair_snapshot(&mut self, id: BlobId, mark: &'static str, other: BlobId, repairs: &mut Vec<Repair>) {
@@ -93,23 +113,20 @@ impl Loader<'_> {
         blob.table.allocated().for_each(|(_, at)| {
             self.masks.clusters.clear(at);
         });
-        if let Some(root) = blob.id.page() {
-            self.masks.blobids.clear(root);
-        }
     }
 
     /// Reverts a partial merge into the clone of a snapshot that is kept. SPDK merges extent pages in place before it
-    /// commits the clone.
+    /// commits the clone, and so does a store that has few free pages.
     fn revert_partial_merge(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
         let (Some(parent), Some(child)) = (self.blobs.get(&snapshot), self.blobs.get(&clone)) else { return };
         let mut chunks: Vec<usize> = Vec::new();
         for (n, at) in parent.table.allocated() {
             if child.table.get(n) == at {
-                child.table.set(n, 0);
+                child.table.set(n, Entry::zeroed(child.table.entry(n).zeroes()));
                 chunks.push((n / crate::map::CHUNK) as usize);
             }
         }
         chunks.dedup();
-        repairs.extend(chunks.into_iter().map(|chunk| Repair::Rewrite(clone, chunk)));
+        repairs.push(Repair::Rewrite(clone, chunks));
     }
 }

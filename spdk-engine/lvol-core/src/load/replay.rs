@@ -6,10 +6,14 @@ use crate::{
     injected::{self, Bug},
     journal::Journal,
     map::CHUNK,
-    store::IN_FLIGHT,
+    store::{IN_FLIGHT, read_if_readable, read_tolerantly},
     sync::all,
 };
-use blobstore_format::journal::{Contents, RECORDS_PER_PAGE};
+use blobstore_format::{
+    copies::is_unreadable,
+    entry::runs_of,
+    journal::{Contents, Layout, Page},
+};
 use std::{cell::RefCell, collections::HashSet};
 
 impl Loader<'_> {
@@ -19,12 +23,34 @@ impl Loader<'_> {
             return Ok(None);
         }
         let (offset, len) = self.geometry.region_bytes(self.geometry.journal);
-        let contents = Contents::parse(&self.device.read(offset, len as usize).await?, self.geometry.md_page_size);
+        let size = self.geometry.md_page_size as usize;
+        let layout = Layout::of(&self.geometry);
+        let mut region = read_tolerantly(&*self.device, offset, len).await?;
+        if injected::is(Bug::AtomicJournalPage) {
+            let is_torn = |bytes: &&mut [u8]| {
+                Page::parse(bytes, layout).is_some_and(|page| !bytes.starts_with(&page.emit(layout)))
+            };
+            region.chunks_exact_mut(size).filter(is_torn).for_each(|page| page.fill(0));
+        }
+        let mut contents = Contents::parse(&region, self.geometry.md_page_size, layout);
         if self.super_block.clean != 0 {
-            return Ok(Journal::of(&self.geometry, contents.next_page, contents.next_page * RECORDS_PER_PAGE));
+            // Without its last page, the journal would offer old records to the next recovery.
+            self.resets_journal =
+                !contents.corrupt.is_empty() || !contents.records.is_empty() || contents.damage.is_some();
+            self.repaired_pages += region.chunks_exact(size).filter(|page| is_unreadable(page)).count() as u64;
+            let next_page = if self.resets_journal { 0 } else { contents.next_page };
+            return Ok(Journal::of(&self.geometry, next_page, next_page * layout.records()));
         }
         if let Some(damage) = &contents.damage {
-            return Err(Error::Damaged(damage.to_string()));
+            self.accept_journal_loss(damage.to_string())?;
+            // The lost pages may have had higher numbers than all that remain.
+            contents.next_page += u64::from(self.geometry.journal.len);
+        } else {
+            for (index, page) in &contents.corrupt {
+                let at = *index as usize * size;
+                let new = page.as_ref().map(|page| page.emit(layout)).unwrap_or_default();
+                self.rewrite(offset + at as u64, &region[at..at + size], new);
+            }
         }
         let lost = self.lost_writes(&contents).await?;
         for ((id, cluster), entry) in contents.replay(|index| lost.contains(&index)) {
@@ -42,21 +68,44 @@ impl Loader<'_> {
         Ok(Journal::of(&self.geometry, contents.next_page, contents.tail))
     }
 
+    fn accept_journal_loss(&mut self, damage: String) -> Result<(), Error> {
+        if !self.options.salvage.as_ref().is_some_and(|salvage| salvage.truncate_journal) {
+            return Err(Error::Damaged(damage));
+        }
+        self.repaired.push(format!("recent changes of any lvol may be lost, because {damage}"));
+        Ok(())
+    }
+
     /// Returns the indices of the records whose data has not reached the disk.
-    async fn lost_writes(&self, contents: &Contents) -> Result<HashSet<usize>, Error> {
+    async fn lost_writes(&mut self, contents: &Contents) -> Result<HashSet<usize>, Error> {
+        let geometry = self.geometry;
         let lost = RefCell::new(HashSet::new());
-        let checks = contents.unsettled().filter(|_| !injected::is(Bug::NoVerification)).map(|(index, record)| {
-            let lost = &lost;
-            async move {
-                let Some(span) = record.span(&self.geometry) else { return Ok(()) };
-                let data = self.device.read(span.start, (span.end - span.start) as usize).await?;
-                if !record.matches(&self.geometry, &data) {
-                    lost.borrow_mut().insert(index);
-                }
-                Ok::<_, Error>(())
+        let unreadable = RefCell::new(Vec::new());
+        let check = async |index: usize| {
+            let record = &contents.records[index];
+            let Some(span) = record.span(&geometry) else { return Ok(()) };
+            match read_if_readable(&*self.device, span.start, (span.end - span.start) as usize).await? {
+                Some(data) if record.matches(&geometry, &data) => {}
+                Some(_) => lost.borrow_mut().extend([index]),
+                None => unreadable.borrow_mut().push(index),
             }
-        });
-        all(IN_FLIGHT, checks).await?;
-        Ok(lost.into_inner())
+            Ok::<_, Error>(())
+        };
+        let unsettled = contents.unsettled().filter(|_| !injected::is(Bug::NoVerification));
+        all(IN_FLIGHT, unsettled.map(|(index, _)| check(index))).await?;
+        let mut lost = lost.into_inner();
+        for index in unreadable.into_inner() {
+            // The write may have been flushed, or may never have replaced another volume's data. Only an error is safe.
+            let record = &contents.records[index];
+            let start = geometry.cluster_offset(record.entry.cluster());
+            let offset = |subcluster| start + u64::from(subcluster) * u64::from(geometry.subcluster_size());
+            if geometry.is_redundant() {
+                self.unverified.extend(runs_of(record.written).map(|run| offset(run.start)..offset(run.end)));
+            } else {
+                self.accept_journal_loss(format!("the journal's data in the cluster at byte {start} is unreadable"))?;
+                lost.insert(index);
+            }
+        }
+        Ok(lost)
     }
 }

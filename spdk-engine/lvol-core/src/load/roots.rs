@@ -4,19 +4,17 @@ use super::{Loader, Loading};
 use crate::{
     error::Error,
     map::{Backing, Table},
-    store::{READS, read_pages},
     types::*,
 };
 use blobstore_format::{
     MdPage, Metadata,
+    descriptor::{self, Xattr, kind},
     extent::{CLUSTERS_PER_PAGE, ExtentTable, MAX_CLUSTERS},
+    lvs,
     metadata::{Extents, MetadataError, Parent, Reading},
-    page::{NO_PAGE, PAGE_SIZE},
+    page::NO_PAGE,
 };
 use std::collections::{BTreeMap, HashSet};
-
-/// Bytes per read during the scan.
-const SCAN_PIECE: u64 = 1 << 20;
 
 /// A chain that is not complete yet.
 struct Chain {
@@ -34,7 +32,8 @@ impl Chain {
 impl Loader<'_> {
     /// Reads every blob's metadata, but not its extent pages.
     pub(super) async fn read_blobs(&mut self) -> Result<(), Error> {
-        let mut open = if self.clean { self.read_roots().await? } else { self.scan().await? };
+        let roots = if self.clean { self.read_roots().await? } else { self.scan().await? };
+        let mut open: BTreeMap<_, _> = roots.into_iter().map(|(index, page)| (page.id, root(index, page))).collect();
         let total = open.len() as u64;
         while !open.is_empty() {
             let (complete, rest): (Vec<_>, Vec<_>) = open.into_iter().partition(|(_, chain)| chain.next().is_none());
@@ -49,70 +48,21 @@ impl Loader<'_> {
     }
 
     /// Reads the root pages that are set in the blob ID mask.
-    async fn read_roots(&mut self) -> Result<BTreeMap<BlobId, Chain>, Error> {
-        let roots: Vec<u32> = self.masks.blobids.iter().collect();
-        let mut open = BTreeMap::new();
-        let mut bad = Vec::new();
-        read_pages(&*self.device, &self.geometry, &roots, |index, bytes| {
-            let id = BlobId::from_page(index);
-            match MdPage::parse(bytes) {
-                Ok(page) if page.is_root_at(index) => drop(open.insert(id, root(index, page))),
-                Ok(page) => bad.push((id, format!("its root page belongs to {} as number {}", page.id, page.sequence))),
-                Err(error) => bad.push((id, format!("root page: {error}"))),
-            }
-        })
-        .await?;
-        bad.into_iter().for_each(|(id, reason)| self.exclude_blob(id, reason));
-        Ok(open)
-    }
-
-    /// Scans the metadata region for root pages. Corrupt ones are reported and skipped.
-    async fn scan(&mut self) -> Result<BTreeMap<BlobId, Chain>, Error> {
-        let size = u64::from(self.geometry.md_page_size);
-        let start = self.geometry.page_offset(0);
-        let end = start + u64::from(self.geometry.md_len) * size;
-        let total = u64::from(self.geometry.md_len);
-        let mut open = BTreeMap::new();
-        let mut at = start;
-        let device = self.device.clone();
-        while at < end {
-            let mut pieces = Vec::new();
-            while pieces.len() < READS && at < end {
-                let data = device.next_data(at, end).await?.clamp(at, end);
-                at = start + (data - start) / size * size;
-                if at < end {
-                    let len = (SCAN_PIECE.max(size) / size * size).min(end - at);
-                    pieces.push((at, len));
-                    at += len;
+    async fn read_roots(&mut self) -> Result<Vec<(u32, MdPage)>, Error> {
+        let marked: Vec<u32> = self.masks.blobids.iter().collect();
+        let mut roots = Vec::new();
+        for batch in marked.chunks(1024) {
+            for (index, page) in self.read_pages(batch).await? {
+                let id = BlobId::from_page(index);
+                match page {
+                    Ok(page) if page.is_root_at(index) => roots.push((index, page)),
+                    Ok(page) => self
+                        .exclude_blob(id, format!("its root page belongs to {} as number {}", page.id, page.sequence)),
+                    Err(error) => self.exclude_blob(id, format!("root page: {error}")),
                 }
             }
-            let reads = pieces.iter().map(|(at, len)| device.read(*at, *len as usize));
-            let reads = futures::future::join_all(reads).await;
-            for ((at, _), bytes) in pieces.into_iter().zip(reads) {
-                let first = ((at - start) / size) as u32;
-                for (index, bytes) in (first..).zip(bytes?.chunks_exact(size as usize)) {
-                    self.scan_page(index, &bytes[..PAGE_SIZE], &mut open);
-                }
-            }
-            self.report(LoadStage::Scan, (at - start) / size, total);
         }
-        Ok(open)
-    }
-
-    fn scan_page(&mut self, index: u32, bytes: &[u8], open: &mut BTreeMap<BlobId, Chain>) {
-        let id = BlobId::from_page(index);
-        // Only a root page at this index has this ID and sequence number 0. Checking them is cheaper than a CRC.
-        if bytes[..8] != id.0.to_le_bytes() || bytes[8..12] != [0; 4] {
-            return;
-        }
-        match MdPage::parse(bytes) {
-            Ok(page) => drop(open.insert(id, root(index, page))),
-            Err(error) => {
-                tracing::warn!(blob = %id, %error, "skipping a corrupt root page");
-                let reason = format!("root page: {error}; the page was skipped and the blob's space is free");
-                self.damaged.insert(id, DamagedBlob { id, name: None, reason });
-            }
-        }
+        Ok(roots)
     }
 
     /// Reads the next page of every open chain.
@@ -121,12 +71,12 @@ impl Loader<'_> {
         let mut chains = BTreeMap::new();
         for (id, mut chain) in open {
             let Some(next) = chain.next() else { continue };
-            if next >= self.geometry.md_len {
-                let reason = format!("its chain leads to page {next} of {}", self.geometry.md_len);
+            if !self.exists(next) {
+                let reason = format!("its chain leads to page {next}, which does not exist");
                 self.break_chain(id, &chain, reason);
             } else if !chain.seen.insert(next) {
                 let reason = format!("its chain returns to page {next}");
-                if !self.clean {
+                if !self.clean && !self.contains_damage() {
                     return Err(Error::Damaged(format!("blob {id}: {reason}")));
                 }
                 self.break_chain(id, &chain, reason);
@@ -137,8 +87,7 @@ impl Loader<'_> {
         }
         let mut broken = Vec::new();
         let places: Vec<u32> = wanted.keys().copied().collect();
-        read_pages(&*self.device, &self.geometry, &places, |index, bytes| {
-            let page = MdPage::parse(bytes);
+        for (index, page) in self.read_pages(&places).await? {
             for id in wanted.get(&index).into_iter().flatten() {
                 let Some(chain) = chains.get_mut(id) else { continue };
                 chain.places.push(index);
@@ -153,8 +102,7 @@ impl Loader<'_> {
                     Err(error) => broken.push((*id, format!("page {index} of its chain: {error}"))),
                 }
             }
-        })
-        .await?;
+        }
         for (id, reason) in broken {
             if let Some(chain) = chains.remove(&id) {
                 self.break_chain(id, &chain, reason);
@@ -165,12 +113,14 @@ impl Loader<'_> {
 
     /// Excludes a blob with a broken chain. The pages found so far stay reserved.
     fn break_chain(&mut self, id: BlobId, chain: &Chain, reason: String) {
-        chain.places.iter().for_each(|page| {
-            self.masks.pages.set(*page);
-        });
         self.exclude_blob(id, reason);
-        if let Some(root) = id.page() {
-            self.masks.blobids.set(root);
+        let descriptors =
+            chain.pages.iter().flat_map(|page| descriptor::iter(page.descriptors()).map_while(Result::ok));
+        let mut xattrs = descriptors.filter(|raw| raw.kind == kind::XATTR).filter_map(|raw| Xattr::parse(&raw).ok());
+        if let Some(blob) = self.damaged.get_mut(&id) {
+            blob.report.name =
+                xattrs.find(|xattr| xattr.name == lvs::NAME.as_bytes()).map(|name| lvs::name_text(&name.value));
+            blob.pages.extend(&chain.places);
         }
     }
 
@@ -180,7 +130,7 @@ impl Loader<'_> {
         match Metadata::parse(id, &chain.pages, reading) {
             Ok(md) => self.add(md, chain.places),
             Err(error) => {
-                if !self.clean && matches!(error, MetadataError::Descriptor { .. }) {
+                if !self.clean && !self.contains_damage() && matches!(error, MetadataError::Descriptor { .. }) {
                     return Err(Error::Damaged(format!("blob {id}: {error}")));
                 }
                 self.break_chain(id, &chain, error.to_string());
@@ -189,7 +139,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn add(&mut self, mut md: Metadata, chain: Vec<u32>) {
+    pub(super) fn add(&mut self, mut md: Metadata, chain: Vec<u32>) {
         let id = md.id;
         let clusters = md.num_clusters();
         let mut problem = None;

@@ -9,7 +9,7 @@ use uuid::Uuid;
 impl Inner {
     /// Creates a thin, writable clone of a read-only blob.
     pub(crate) async fn clone_blob(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
-        let draft = self.draft(name, uuid)?;
+        let draft = self.draft(name, uuid).await?;
         if !blob.data_read_only() || !blob.md_read_only() {
             return Err(Error::Invalid(format!(
                 "{:?} is not read-only; only read-only volumes can be cloned",

@@ -7,7 +7,7 @@ use crate::{
     error::Error,
     lvol::Lvol,
     map::Table,
-    store::{Inner, Store},
+    store::{Inner, Purpose, Store},
     types::*,
 };
 use blobstore_format::{
@@ -25,7 +25,7 @@ impl Store {
     pub async fn create(&self, options: CreateOptions) -> Result<Lvol, Error> {
         let inner = &*self.inner;
         let _operation = inner.begin(&[])?;
-        let draft = inner.draft(&options.name, options.uuid)?;
+        let draft = inner.draft(&options.name, options.uuid).await?;
         let clusters = inner.size_in_clusters(options.size_bytes)?;
         let mut md = draft.metadata(options.thin)?;
         md.flags.set_clear_method(options.clear_method);
@@ -47,7 +47,7 @@ impl Store {
     ) -> Result<Lvol, Error> {
         let inner = &*self.inner;
         let _operation = inner.begin(&[])?;
-        let draft = inner.draft(name, uuid)?;
+        let draft = inner.draft(name, uuid).await?;
         if !size_bytes.is_multiple_of(inner.cluster_size()) {
             let size = inner.cluster_size();
             return Err(Error::Invalid(format!("{size_bytes} bytes are not a multiple of the cluster size, {size}")));
@@ -92,7 +92,16 @@ impl Inner {
             fresh.clusters.iter().enumerate().for_each(|(n, at)| {
                 table.set(n as u64, *at);
             });
-            let written = self.write_extent_pages(md.id, &table, 0..table.chunk_count(), &mut pages, &mut fresh).await;
+            let written = self
+                .write_extent_pages(
+                    md.id,
+                    &table,
+                    (0..table.chunk_count()).collect(),
+                    Purpose::Growth,
+                    &mut pages,
+                    &mut fresh,
+                )
+                .await;
             if let Err(error) = written {
                 return Err(self.undo(fresh, error.into()));
             }

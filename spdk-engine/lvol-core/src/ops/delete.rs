@@ -3,16 +3,20 @@
 //! In a journaled store, a snapshot and its clone can each store a part of the same cluster. One of them must then copy
 //! the other's part before their entries can be merged. That changes no content and needs no free cluster, and most of it
 //! happens before the clone is paused.
+//!
+//! If too few metadata pages are free for the merged map, the clone's extent pages are replaced in place. The snapshot's
+//! removal mark then tells a recovery to take the snapshot's clusters out of them again.
 
 use super::{
-    merge::{Merge, Side, merge},
+    merge::{Merge, Side, Target, merge},
     set_parent,
 };
 use crate::{
-    blob::{Blob, Fill, Fresh, Next},
+    blob::{Blob, Failed, Fill, Fresh, Next, extent_page},
     error::Error,
     injected::{self, Bug},
-    store::Inner,
+    map::Table,
+    store::{Inner, Purpose},
     types::CopyPart,
 };
 use blobstore_format::metadata::{Parent, internal};
@@ -124,12 +128,15 @@ impl Inner {
             self.retire_clusters(left.clusters, blob.clear_method()).await;
         }
         self.retire_pages(left.pages).await;
+        self.release_segments().await;
         Ok(())
     }
 
     /// Moves the clusters of a snapshot to its only clone. The operation has locked both.
     async fn merge_into_clone(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
         let id = clone.id;
+        // This releases the pages that are set aside, which a full store needs for the chains.
+        self.checkpoint().await?;
         self.commit_md(snapshot, |md| md.set_internal_id(internal::SNAPSHOT_PENDING_REMOVAL, id)).await?;
         let result = async {
             let _quiet = self.quiet(clone).await?;
@@ -157,23 +164,35 @@ impl Inner {
         let backing = self.backing_of(&parent)?;
         let table = clone.map.table();
         let theirs = snapshot.map.table();
-        let (mut md, merged) = {
+        let plan = |target| {
             let state = clone.state.borrow();
             let snapshot = snapshot.state.borrow();
             let mine = Side { table: &table, pages: &state.extent_pages };
             let theirs = Side { table: &theirs, pages: &snapshot.extent_pages };
-            (state.md.clone(), merge(mine, theirs, backing, state.table_mode))
+            merge(mine, theirs, backing.clone(), if state.table_mode { target } else { Target::Chain })
+                .ok_or_else(|| Error::Busy(format!("{:?} changed while its parent was being deleted", clone.name())))
         };
-        let Some(Merge { table, mut pages, rewrite, left_clusters, left_pages }) = merged else {
-            return Err(Error::Busy(format!("{:?} changed while its parent was being deleted", clone.name())));
-        };
+        let mut merged = plan(Target::NewPages)?;
+        let chains = clone.state.borrow().chain.len() + snapshot.state.borrow().chain.len();
+        if self.ensure_pages(merged.rewrite.len() + chains, Purpose::Growth).await.is_err() {
+            merged = plan(Target::OwnPages)?;
+        }
+        let Merge { table, mut pages, rewrite, in_place, left_clusters, left_pages } = merged;
+        let mut md = clone.state.borrow().md.clone();
         set_parent(&mut md, &parent);
         let mut fresh = Fresh::default();
         let flush_first = !rewrite.is_empty();
-        if let Err(error) = self.write_extent_pages(clone.id, &table, rewrite, &mut pages, &mut fresh).await {
-            return Err(self.undo(fresh, error.into()));
+        let committed: Result<(), Failed> = async {
+            self.write_extent_pages(clone.id, &table, rewrite, Purpose::Replacement, &mut pages, &mut fresh).await?;
+            self.replace_extent_pages(clone, &table, &in_place).await?;
+            self.commit(clone, Next { md, table: &table, extent_pages: pages, flush_first }).await
         }
-        if let Err(failed) = self.commit(clone, Next { md, table: &table, extent_pages: pages, flush_first }).await {
+        .await;
+        if let Err(failed) = committed {
+            if !failed.certain || self.replace_extent_pages(clone, &clone.map.table(), &in_place).await.is_err() {
+                // Both blobs may list the same clusters, so the mark must stay until a recovery has seen it.
+                self.has_failed.set(true);
+            }
             return Err(self.undo(fresh, failed));
         }
         clone.state.borrow_mut().allocated = table.allocated().count() as u64;
@@ -181,6 +200,16 @@ impl Inner {
         self.link(clone, parent);
         let chain = snapshot.state.borrow().chain.clone();
         Ok(Left { clusters: left_clusters, pages: left_pages.into_iter().chain(chain).collect() })
+    }
+
+    /// Durably replaces some extent pages of a blob with the entries of `table`.
+    pub(crate) async fn replace_extent_pages(&self, blob: &Blob, table: &Table, chunks: &[usize]) -> Result<(), Error> {
+        for batch in chunks.chunks(STEP as usize) {
+            let pages = batch.iter().map(|chunk| (blob.extent_page_of(*chunk), extent_page(blob.id, table, *chunk)));
+            self.write_pages(&pages.filter(|(page, _)| *page != 0).collect::<Vec<_>>()).await?;
+            self.flush().await?;
+        }
+        Ok(())
     }
 
     /// Zeroes and flushes a blob's root page, which deletes the blob on disk.
@@ -205,16 +234,11 @@ impl Inner {
         if let Some(uuid) = uuid.filter(|uuid| state.uuids.get(uuid) == Some(&blob.id)) {
             state.uuids.remove(&uuid);
         }
-        if let Some(root) = blob.id.page() {
-            state.blobids.clear(root);
-        }
         state.blobs.remove(&blob.id);
     }
 }
 
 /// Returns all clusters and pages of a blob.
 fn everything(blob: &Blob) -> Left {
-    let state = blob.state.borrow();
-    let pages = state.chain.iter().chain(state.extent_pages.iter().filter(|page| **page != 0));
-    Left { clusters: blob.map.table().allocated().map(|(_, at)| at).collect(), pages: pages.copied().collect() }
+    Left { clusters: blob.map.table().allocated().map(|(_, at)| at).collect(), pages: blob.pages() }
 }

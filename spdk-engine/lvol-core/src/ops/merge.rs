@@ -12,10 +12,23 @@ pub(super) struct Merge {
     pub(super) pages: Vec<u32>,
     /// Chunks that need a new extent page.
     pub(super) rewrite: Vec<usize>,
+    /// Chunks whose extent page is replaced in place.
+    pub(super) in_place: Vec<usize>,
     /// Clusters of the snapshot that the clone does not take.
     pub(super) left_clusters: Vec<u32>,
     /// Extent pages of the snapshot or the clone that are no longer used.
     pub(super) left_pages: Vec<u32>,
+}
+
+/// Where the merged entries are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    /// The chain, because the clone has no extent table.
+    Chain,
+    /// New extent pages.
+    NewPages,
+    /// The clone's extent pages. They must also be correct while the snapshot is still the parent.
+    OwnPages,
 }
 
 /// The snapshot or the clone in a merge.
@@ -30,13 +43,14 @@ pub(super) struct Side<'a> {
 /// rest from `backing`. It takes over a whole extent page if it has none for that chunk and the contents match.
 ///
 /// Returns `None` if two entries cannot be merged without copying data.
-pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table_mode: bool) -> Option<Merge> {
+pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, target: Target) -> Option<Merge> {
     let mut inherited: Vec<(u64, Entry)> = Vec::new();
     for (n, below) in snapshot.table.entries(0).take_while(|(n, _)| *n < clone.table.clusters()) {
         let old = clone.table.entry(n);
         let new = old.over(below)?;
         // Without a parent, zero subclusters have nothing left to hide.
-        let new = if new.cluster() == 0 && matches!(backing, Backing::Zeroes) { Entry::HOLE } else { new };
+        let is_needless = new.cluster() == 0 && matches!(backing, Backing::Zeroes) && target != Target::OwnPages;
+        let new = if is_needless { Entry::HOLE } else { new };
         if new != old {
             inherited.push((n, new));
         }
@@ -44,11 +58,16 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table
     let table = clone.table.with_backing(backing).patched(&inherited);
     let mut pages = clone.pages.to_vec();
     let mut rewrite = Vec::new();
+    let mut in_place = Vec::new();
     let mut left_pages = Vec::new();
     let mut moved = vec![false; snapshot.pages.len()];
     let mut chunks: Vec<usize> = inherited.iter().map(|(n, _)| (n / CHUNK) as usize).collect();
     chunks.dedup();
-    for chunk in chunks.into_iter().filter(|_| table_mode) {
+    for chunk in chunks.into_iter().filter(|_| target != Target::Chain) {
+        if target == Target::OwnPages && pages[chunk] != 0 {
+            in_place.push(chunk);
+            continue;
+        }
         let theirs = snapshot.pages.get(chunk).copied().unwrap_or(0);
         let mine = std::mem::replace(&mut pages[chunk], 0);
         if mine == 0 && theirs != 0 && snapshot.table.chunk(chunk) == table.chunk(chunk) {
@@ -66,7 +85,7 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table
     let unmoved = snapshot.pages.iter().zip(&moved).filter(|(page, moved)| **page != 0 && !**moved);
     left_pages.extend(unmoved.map(|(page, _)| *page));
     let left_clusters = snapshot.table.allocated().filter(|(n, at)| table.get(*n) != *at).map(|(_, at)| at).collect();
-    Some(Merge { table, pages, rewrite, left_clusters, left_pages })
+    Some(Merge { table, pages, rewrite, in_place, left_clusters, left_pages })
 }
 
 #[cfg(test)]
@@ -87,7 +106,7 @@ mod tests {
             Side { table: &clone, pages: &clone_pages },
             Side { table: &snapshot, pages: &[5, 6, 7, 0] },
             Backing::Zeroes,
-            true,
+            Target::NewPages,
         )
         .unwrap();
         let all: Vec<_> = merged.table.allocated().collect();
@@ -104,15 +123,15 @@ mod tests {
         let clone = table(600, &[]);
         let sides = |clone, pages| (Side { table: clone, pages }, Side { table: &snapshot, pages: &[5, 6] });
         let (a, b) = sides(&clone, &[0, 0]);
-        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
+        let merged = merge(a, b, Backing::Zeroes, Target::NewPages).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![5, 6], vec![], vec![]));
         let longer = table(700, &[]);
         let (a, b) = sides(&longer, &[0, 0]);
-        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
+        let merged = merge(a, b, Backing::Zeroes, Target::NewPages).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![5, 0], vec![1], vec![6]));
         let shorter = table(4, &[]);
         let (a, b) = sides(&shorter, &[0]);
-        let merged = merge(a, b, Backing::Zeroes, true).unwrap();
+        let merged = merge(a, b, Backing::Zeroes, Target::NewPages).unwrap();
         assert_eq!((merged.pages, merged.rewrite, merged.left_pages), (vec![0], vec![0], vec![5, 6]));
         assert_eq!(merged.left_clusters, [21]);
     }

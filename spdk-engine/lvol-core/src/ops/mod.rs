@@ -19,7 +19,7 @@ use crate::{
     blob::{Blob, Failed, Fresh, extent_page, runs},
     error::Error,
     map::{Backing, Table},
-    store::{IN_FLIGHT, Inner},
+    store::{IN_FLIGHT, Inner, Purpose},
     sync::all,
     types::*,
 };
@@ -61,7 +61,6 @@ impl Draft<'_> {
     fn finish(mut self, blob: Blob) -> Rc<Blob> {
         let blob = Rc::new(blob);
         let mut state = self.inner.state.borrow_mut();
-        state.blobids.set(self.root);
         state.names.insert(self.names.name.clone(), self.id);
         state.uuids.insert(self.names.uuid, self.id);
         state.blobs.insert(self.id, blob.clone());
@@ -86,9 +85,10 @@ impl Drop for Draft<'_> {
 
 impl Inner {
     /// Reserves the name, UUID and root page of a new volume.
-    pub(crate) fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
+    pub(crate) async fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
         lvs::check_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
-        let spare = self.check_spare_pages(1);
+        let _operation = self.begin(&[])?;
+        let spare = self.ensure_pages(1, Purpose::Growth).await;
         let mut state = self.state.borrow_mut();
         if state.names.contains_key(name) {
             return Err(Error::Exists(name.to_owned()));
@@ -176,13 +176,14 @@ impl Inner {
         &self,
         blob: BlobId,
         table: &Table,
-        chunks: impl IntoIterator<Item = usize>,
+        chunks: Vec<usize>,
+        purpose: Purpose,
         pages: &mut [u32],
         fresh: &mut Fresh,
     ) -> Result<(), Error> {
+        self.ensure_pages(chunks.len(), purpose).await?;
         let mut writes = Vec::new();
         for chunk in chunks {
-            self.check_spare_pages(1)?;
             let page = self.state.borrow_mut().pages.take_for_extents();
             let page = page.ok_or(Error::NoSpace("no metadata page is free"))?;
             fresh.pages.push(page);
@@ -190,7 +191,7 @@ impl Inner {
             writes.push((page, extent_page(blob, table, chunk)));
         }
         self.mark_dirty().await?;
-        self.write_pages(&writes).await
+        self.write_new_pages(&writes).await
     }
 }
 

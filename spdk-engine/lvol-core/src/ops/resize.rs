@@ -7,7 +7,7 @@ use crate::{
     blob::{Blob, Fresh, Next},
     error::Error,
     map::{CHUNK, Table},
-    store::Inner,
+    store::{Inner, Purpose},
 };
 use std::rc::Rc;
 
@@ -80,7 +80,8 @@ impl Inner {
         let kept = pages.len().min(old_pages.len()).min(border as usize);
         pages[..kept].copy_from_slice(&old_pages[..kept]);
         if table_mode {
-            let written = self.write_extent_pages(blob.id, &table, chunks, &mut pages, &mut fresh).await;
+            let purpose = if chunks.len() > 1 { Purpose::Growth } else { Purpose::Replacement };
+            let written = self.write_extent_pages(blob.id, &table, chunks, purpose, &mut pages, &mut fresh).await;
             if let Err(error) = written {
                 return Err(self.undo(fresh, error.into()));
             }

@@ -20,12 +20,15 @@ use uuid::Uuid;
 impl Inner {
     /// Takes a snapshot of a writable blob. Its I/O is paused while the two chains are written.
     pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
-        let draft = self.draft(name, uuid)?;
+        let draft = self.draft(name, uuid).await?;
         if blob.data_read_only() || blob.md_read_only() {
             return Err(Error::Invalid(format!("cannot take a snapshot of {:?} because it is read-only", blob.name())));
         }
         let mut operation = self.begin(&[blob])?;
         self.mark_dirty().await?;
+        // The pages that are set aside for the blob's records are only an upper bound.
+        self.checkpoint_of(blob).await?;
+        self.check_pages_for_snapshot(blob)?;
         let quiet = self.quiet(blob).await?;
         let snapshot = self.split(draft, blob).await?;
         operation.add(&snapshot)?;

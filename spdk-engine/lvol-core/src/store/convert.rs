@@ -3,17 +3,21 @@
 //! Sequence: make every entry plain or a hole, as for an inflate → checkpoint → write the super block with SPDK's
 //! version → flush → unload. No step changes the content of a volume, so an interrupted conversion leaves a valid
 //! journaled store and can be repeated. The journal's region stays unused.
+//!
+//! A redundant store first moves its pages into the metadata region, and zeroes the rest of that region, which SPDK scans.
 
-use super::{Inner, Store, write_super};
+use super::{Inner, Purpose, Store};
 use crate::{
-    blob::{Blob, Fill},
+    alloc::Pages,
+    blob::{Blob, Fill, Fresh, Next, runs},
     error::Error,
     types::CopyProgress,
 };
 use blobstore_format::{
-    Entry,
+    Bits, Entry, Geometry,
     superblock::{Region, VERSION},
 };
+use std::rc::Rc;
 
 /// Number of clusters converted between progress reports.
 const STEP: usize = 256;
@@ -24,7 +28,7 @@ impl Store {
     ///
     /// Trimmed ranges that hide an ancestor's data need clusters in SPDK's format.
     ///
-    /// Errors: [`Error::NoSpace`] if too few clusters are free for that, in which case nothing is changed;
+    /// Errors: [`Error::NoSpace`] if too few clusters are free for that, or the metadata exceeds its region; [`Error::Damaged`] with damaged blobs;
     /// [`Error::NoExternal`]. After an error the store is closed, and the next load recovers it.
     pub async fn convert_to_spdk(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         self.stop().await?;
@@ -37,6 +41,9 @@ impl Store {
 impl Inner {
     async fn convert(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let Some(journal) = &self.journal else { return Ok(()) };
+        if let Some(blob) = self.state.borrow().excluded.values().next() {
+            return Err(Error::Damaged(format!("blob {}: {}", blob.report.id, blob.report.reason)));
+        }
         let blobs: Vec<_> = self.state.borrow().blobs.values().cloned().collect();
         let mut report = CopyProgress::default();
         let mut plans = Vec::new();
@@ -63,12 +70,74 @@ impl Inner {
         }
         self.mark_dirty().await?;
         self.checkpoint().await?;
+        let pages = if self.geometry().is_redundant() { Some(self.gather_pages(blobs).await?) } else { None };
         let mut super_block = self.state.borrow().super_block.clone();
         super_block.version = VERSION;
         super_block.journal = Region::default();
-        write_super(&*self.device, &super_block).await?;
-        self.state.borrow_mut().super_block = super_block;
-        self.flush().await
+        let geometry = Geometry::of(&super_block, super_block.size).map_err(|e| Error::Damaged(e.to_string()))?;
+        self.write_super(&super_block).await?;
+        self.flush().await?;
+        let mut state = self.state.borrow_mut();
+        state.super_block = super_block;
+        state.geometry = geometry;
+        state.drop_segments();
+        if let Some(pages) = pages {
+            state.pages = Pages::from_used(pages);
+        }
+        Ok(())
+    }
+
+    /// Makes the metadata region hold all pages in use and otherwise zeroes. Returns those pages.
+    async fn gather_pages(&self, mut blobs: Vec<Rc<Blob>>) -> Result<Bits, Error> {
+        const TOO_MANY: Error =
+            Error::NoSpace("the lvols need more metadata pages than SPDK's format has on this disk");
+        let geometry = self.geometry();
+        let is_outside = |page: &u32| *page >= geometry.md_len;
+        blobs.push(self.state.borrow().super_blob.clone());
+        if blobs.iter().map(|blob| blob.pages().len()).sum::<usize>() > geometry.md_len as usize {
+            return Err(TOO_MANY);
+        }
+        if let Some(blob) = blobs.iter().find(|blob| blob.id.page().as_ref().is_some_and(is_outside)) {
+            return Err(Error::NotPermitted(format!(
+                "the root page of {:?} is outside the metadata region; delete that lvol",
+                blob.name()
+            )));
+        }
+        let mut used = Bits::new(geometry.md_len);
+        for blob in blobs {
+            if blob.pages().iter().any(is_outside) {
+                self.move_pages(&blob, geometry).await?;
+            }
+            if !blob.pages().into_iter().all(|page| used.set(page)) {
+                return Err(TOO_MANY);
+            }
+        }
+        let mut unused: Vec<u32> = (0..geometry.md_len).filter(|page| !used.get(*page)).collect();
+        for (first, count) in runs(&mut unused) {
+            let len = u64::from(count) * u64::from(geometry.md_page_size);
+            self.device.write_zeroes(geometry.page_offset(first), len).await?;
+        }
+        self.flush().await?;
+        Ok(used)
+    }
+
+    /// Rewrites the chain of a blob, and its extent pages outside the metadata region, to the lowest free pages.
+    async fn move_pages(&self, blob: &Blob, geometry: Geometry) -> Result<(), Error> {
+        let md = blob.state.borrow().md.clone();
+        let mut extent_pages = blob.state.borrow().extent_pages.clone();
+        let chunks: Vec<usize> = (0..extent_pages.len()).filter(|n| extent_pages[*n] >= geometry.md_len).collect();
+        {
+            // Without free pages outside the region, the metadata grows into the region's absent segments.
+            let pages = &mut self.state.borrow_mut().pages;
+            for page in geometry.md_len..pages.used().len() {
+                pages.remove(page..page + 1);
+            }
+        }
+        let table = blob.map.table();
+        let mut fresh = Fresh::default();
+        self.write_extent_pages(blob.id, &table, chunks, Purpose::Replacement, &mut extent_pages, &mut fresh).await?;
+        let next = Next { md, table: &table, extent_pages, flush_first: true };
+        self.commit(blob, next).await.map_err(|failed| failed.error)
     }
 
     /// Returns the entries that SPDK's format cannot express: those that can become holes, and those that must be filled.

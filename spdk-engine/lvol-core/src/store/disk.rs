@@ -1,123 +1,120 @@
-//! Reading and writing the store's own structures: super block, masks, metadata pages.
+//! Writes the store's own structures: super block, masks, metadata pages.
+//!
+//! A redundant store replaces a page in two steps: one copy → flush → the other copy. The caller must flush before it relies
+//! on the new version or replaces it again. One copy is therefore intact and durable at every moment.
 
 use crate::{
     device::Device,
     error::Error,
     injected::{self, Bug},
-    store::Inner,
+    store::{IN_FLIGHT, Inner, read_label},
     sync::all,
 };
-use blobstore_format::{Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask, page::PAGE_SIZE};
-use futures::StreamExt;
+use blobstore_format::{
+    Bits, Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask, superblock::REDUNDANT_VERSION,
+};
 use std::rc::Rc;
 
-/// Reads in flight while metadata is loaded.
-pub(crate) const READS: usize = 4;
+/// Maximum bytes per write of [`write_zero_bytes`].
+const ZEROES_PIECE: u64 = 1 << 20;
 
-/// Maximum bytes per read of adjacent metadata pages.
-const READ_PIECE: u64 = 1 << 20;
-
-/// Pages at most this many bytes apart are read in one request.
-const READ_GAP: u64 = 64 << 10;
-
-/// Reads the first bytes of the device, where the super block is.
-pub(crate) async fn read_super(device: &dyn Device) -> Result<Vec<u8>, Error> {
-    let block = u64::from(device.block_size());
-    let len = (PAGE_SIZE as u64).next_multiple_of(block);
-    if device.size_bytes() < len {
-        return Err(Error::NotAStore(format!("it has only {} bytes", device.size_bytes())));
+/// Zeroes a range with ordinary writes, which every drive supports and which make a thin device allocate the range.
+pub(crate) async fn write_zero_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<(), Error> {
+    let zeroes = vec![0; len.min(ZEROES_PIECE) as usize];
+    for done in (0..len).step_by(ZEROES_PIECE as usize) {
+        device.write(offset + done, &zeroes[..(len - done).min(ZEROES_PIECE) as usize]).await?;
     }
-    Ok(device.read(0, len as usize).await?)
+    Ok(())
 }
 
-/// Writes a super block.
-pub(crate) async fn write_super(device: &dyn Device, super_block: &SuperBlock) -> Result<(), Error> {
-    let mut bytes = super_block.emit();
-    let block = device.block_size() as usize;
-    bytes.resize(bytes.len().next_multiple_of(block), 0);
-    Ok(device.write(0, &bytes).await?)
-}
-
-/// Reads one mask's pages.
-pub(crate) async fn read_mask(device: &dyn Device, geometry: &Geometry, kind: MaskKind) -> Result<Vec<u8>, Error> {
-    let (offset, len) = geometry.region_bytes(geometry.mask(kind));
-    let mut bytes = Vec::with_capacity(len as usize);
-    while (bytes.len() as u64) < len {
-        let at = bytes.len() as u64;
-        bytes.extend(device.read(offset + at, (len - at).min(READ_PIECE) as usize).await?);
-    }
-    Ok(bytes)
-}
-
-/// Reads an ascending list of pages in few requests, and calls `each` with the index and bytes of every page, in order.
-pub(crate) async fn read_pages(
-    device: &dyn Device,
-    geometry: &Geometry,
-    pages: &[u32],
-    mut each: impl FnMut(u32, &[u8]),
-) -> Result<(), Error> {
-    let size = u64::from(geometry.md_page_size);
-    let reads = neighbours(pages, (READ_GAP / size).max(1), (READ_PIECE / size).max(1)).map(|group| async move {
-        let first = group[0];
-        let last = group[group.len() - 1];
-        let len = (u64::from(last - first) + 1) * size;
-        Ok::<_, Error>((group, device.read(geometry.page_offset(first), len as usize).await?))
-    });
-    let mut reads = futures::stream::iter(reads).buffered(READS);
-    let mut result = Ok(());
-    while let Some(read) = reads.next().await {
-        match read {
-            Ok((group, bytes)) => group.iter().for_each(|page| {
-                let at = (page - group[0]) as usize * size as usize;
-                each(*page, &bytes[at..at + PAGE_SIZE]);
-            }),
-            // Wait for the in-flight reads before returning the error.
-            Err(error) => result = result.and(Err(error)),
-        }
-    }
-    result
-}
-
-/// Splits an ascending list into groups that span at most `most` pages, with at most `gap` from one to the next.
-fn neighbours(mut rest: &[u32], gap: u64, most: u64) -> impl Iterator<Item = &[u32]> {
-    std::iter::from_fn(move || {
-        let first = *rest.first()?;
-        let near = |pair: &[u32]| u64::from(pair[1] - pair[0]) <= gap && u64::from(pair[1] - first) < most;
-        let (group, later) = rest.split_at(1 + rest.windows(2).take_while(|pair| near(pair)).count());
-        rest = later;
-        Some(group)
-    })
-}
+/// The byte offsets of a page's copies, which are equal if it has only one, and its new content.
+pub(super) type Copies = ([u64; 2], Vec<u8>);
 
 impl Inner {
-    /// Encodes `content` and pads it to the metadata page size.
-    fn page_bytes(&self, content: &MdPage) -> Vec<u8> {
-        let mut bytes = content.emit();
-        bytes.resize(self.geometry().md_page_size as usize, 0);
-        bytes
+    /// Writes one copy of a page, padded to the page size.
+    pub(crate) async fn write_copy(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        self.check_not_failed()?;
+        let mut padded = bytes.to_vec();
+        padded.resize(self.geometry().md_page_size as usize, 0);
+        let written = self.device.write(offset, &padded).await;
+        let suspects = &mut self.state.borrow_mut().suspect_copies;
+        if written.is_ok() {
+            suspects.remove(&offset)
+        } else {
+            suspects.insert(offset)
+        };
+        Ok(written?)
     }
 
-    /// Writes one metadata page.
+    /// Replaces pages as the module documentation describes.
+    pub(super) async fn replace_copies(&self, mut pages: Vec<Copies>) -> Result<(), Error> {
+        for (offsets, _) in &mut pages {
+            if self.state.borrow().suspect_copies.contains(&offsets[1]) {
+                offsets.reverse();
+            }
+        }
+        all(IN_FLIGHT, pages.iter().map(|([first, _], bytes)| self.write_copy(*first, bytes))).await?;
+        pages.retain(|([first, second], _)| first != second);
+        if pages.is_empty() {
+            return Ok(());
+        }
+        let written = async {
+            if !injected::is(Bug::BothCopiesAtOnce) {
+                self.flush().await?;
+            }
+            all(IN_FLIGHT, pages.iter().map(|([_, second], bytes)| self.write_copy(*second, bytes))).await
+        };
+        let written = written.await;
+        if written.is_err() {
+            // The caller may restore the previous version without a flush of its own.
+            self.flush().await?;
+        }
+        written
+    }
+
+    fn locate(&self, index: u32, bytes: Vec<u8>) -> Result<Copies, Error> {
+        let state = self.state.borrow();
+        let offsets = state.segments.directory.offsets(index, &state.geometry);
+        Ok((offsets.ok_or_else(|| Error::Damaged(format!("metadata page {index} does not exist")))?, bytes))
+    }
+
+    /// Replaces the super block.
+    pub(crate) async fn write_super(&self, super_block: &SuperBlock) -> Result<(), Error> {
+        let second = if super_block.version == REDUNDANT_VERSION { super_block.md_page_size.into() } else { 0 };
+        self.replace_copies(vec![([0, second], super_block.emit())]).await
+    }
+
+    /// Replaces one metadata page.
     pub(crate) async fn write_page(&self, index: u32, content: &MdPage) -> Result<(), Error> {
-        let bytes = self.page_bytes(content);
-        Ok(self.device.write(self.geometry().page_offset(index), &bytes).await?)
+        self.replace_copies(vec![self.locate(index, content.emit())?]).await
     }
 
-    /// Writes several metadata pages, in any order.
+    /// Replaces several metadata pages, in any order.
     pub(crate) async fn write_pages(&self, pages: &[(u32, MdPage)]) -> Result<(), Error> {
-        all(super::IN_FLIGHT, pages.iter().map(|(index, page)| self.write_page(*index, page))).await
+        let pages = pages.iter().map(|(index, page)| self.locate(*index, page.emit()));
+        self.replace_copies(pages.collect::<Result<_, _>>()?).await
     }
 
-    /// Zeroes one metadata page, in one write.
+    /// Writes pages that nothing references yet, and whose copies therefore need no order.
+    pub(crate) async fn write_new_pages(&self, pages: &[(u32, MdPage)]) -> Result<(), Error> {
+        let writes = pages.iter().map(|(index, page)| async {
+            let ([first, second], bytes) = self.locate(*index, page.emit())?;
+            self.write_copy(first, &bytes).await?;
+            if first == second { Ok(()) } else { self.write_copy(second, &bytes).await }
+        });
+        all(IN_FLIGHT, writes).await
+    }
+
+    /// Replaces one metadata page with zeroes.
     pub(crate) async fn zero_page(&self, index: u32) -> Result<(), Error> {
-        let geometry = self.geometry();
-        let bytes = vec![0; geometry.md_page_size as usize];
-        Ok(self.device.write(geometry.page_offset(index), &bytes).await?)
+        self.replace_copies(vec![self.locate(index, Vec::new())?]).await
     }
 
-    /// Zeroes and frees pages that are durably unreferenced. Errors are ignored because the content no longer matters.
+    /// Frees pages that are durably unreferenced. As in SPDK, a single copy is zeroed first, although nothing depends on that.
     pub(crate) async fn retire_pages(&self, pages: Vec<u32>) {
-        let _ = all(super::IN_FLIGHT, pages.iter().map(|page| self.zero_page(*page))).await;
+        if !self.geometry().is_redundant() {
+            let _ = all(IN_FLIGHT, pages.iter().map(|page| self.zero_page(*page))).await;
+        }
         if injected::is(Bug::LeakPages) {
             return;
         }
@@ -140,7 +137,7 @@ impl Inner {
             super_block.size = self.geometry().size;
         }
         if !injected::is(Bug::StaysClean) {
-            write_super(&*self.device, &super_block).await?;
+            self.write_super(&super_block).await?;
             self.flush().await?;
         }
         let mut state = self.state.borrow_mut();
@@ -149,26 +146,38 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes the three masks and then the super block with the clean mark.
+    /// Writes the masks, if the format has them, and then the super block with the clean mark.
     pub(crate) async fn write_clean(&self) -> Result<(), Error> {
         let _guard = self.super_lock.lock().await;
         let geometry = self.geometry();
         // As in SPDK, a device that was overwritten while in use must not get this store's masks and super block.
-        let found = SuperBlock::parse(&read_super(&*self.device).await?).ok();
+        let found = match read_label(&*self.device).await {
+            Err(error @ Error::Device(_)) => return Err(error),
+            found => found.ok(),
+        };
         let layout = |block: &SuperBlock| (block.cluster_size, block.md_start, block.md_len);
         if found.as_ref().map(layout) != Some(layout(&self.state.borrow().super_block)) {
             return Err(Error::Damaged("the super block was overwritten while the store was loaded".to_owned()));
         }
+        let mut blobids = Bits::new(geometry.md_len);
+        {
+            let state = self.state.borrow();
+            for root in
+                state.blobs.keys().chain(state.excluded.keys()).chain([&state.super_blob.id]).filter_map(|id| id.page())
+            {
+                blobids.set(root);
+            }
+        }
         for kind in [MaskKind::Pages, MaskKind::BlobIds, MaskKind::Clusters] {
             let (offset, room) = geometry.region_bytes(geometry.mask(kind));
-            if room == 0 {
+            if room == 0 || geometry.is_redundant() {
                 continue;
             }
             let bytes = {
                 let state = self.state.borrow();
                 let bits = match kind {
                     MaskKind::Pages => state.pages.used(),
-                    MaskKind::BlobIds => &state.blobids,
+                    MaskKind::BlobIds => &blobids,
                     MaskKind::Clusters => state.clusters.used(),
                 };
                 mask::emit(kind, bits, room as usize).map_err(|e| Error::Damaged(e.to_string()))?
@@ -178,7 +187,7 @@ impl Inner {
         self.flush().await?;
         let mut super_block = self.state.borrow().super_block.clone();
         super_block.clean = 1;
-        write_super(&*self.device, &super_block).await?;
+        self.write_super(&super_block).await?;
         self.flush().await?;
         let mut state = self.state.borrow_mut();
         state.super_block = super_block;
@@ -204,17 +213,4 @@ pub(crate) fn check_blocks(device: &Rc<dyn Device>, geometry: &Geometry) -> Resu
         )));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::neighbours;
-
-    #[test]
-    fn nearby_pages_are_read_in_one_request() {
-        let pages = [0, 1, 3, 30, 31, 32, 33, 34, 35, 36];
-        let groups: Vec<&[u32]> = neighbours(&pages, 2, 5).collect();
-        assert_eq!(groups, [&[0, 1, 3][..], &[30, 31, 32, 33, 34], &[35, 36]]);
-        assert_eq!(neighbours(&[], 2, 5).count(), 0);
-    }
 }

@@ -2,9 +2,9 @@
 //!
 //! Sequence: zero the super block → flush (any previous store is now gone) → zero the metadata region → clear the rest
 //! as requested → flush → write the super blob with name and UUID → flush → write the super block → flush. The store
-//! exists only after the last write.
+//! exists only after the last write. A redundant store zeroes only its journal and its first segment of metadata pages.
 
-use super::{Inner, Phase, State, Store, disk::check_blocks, write_super};
+use super::{Inner, Phase, Segments, State, Store, check_blocks, write_zero_bytes};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
@@ -17,6 +17,7 @@ use crate::{
 };
 use blobstore_format::{
     Bits, Geometry, Metadata,
+    directory::{Directory, DirectoryPage},
     extent::ExtentTable,
     geometry::{GeometryError, Plan},
     lvs::{self, StoreNames},
@@ -24,12 +25,14 @@ use blobstore_format::{
     superblock::BsType,
 };
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     rc::Rc,
 };
 
 /// Maximum bytes per clear request.
 const PIECE: u64 = 1 << 30;
+/// Bytes at the start of a device that hold the super blocks of any earlier store, and the signatures of most other software.
+const HEAD: u64 = 128 << 10;
 
 impl Store {
     /// Creates a store, destroying the device's content. The super block is written last, so a partial format is not a
@@ -45,18 +48,16 @@ impl Store {
         let mut super_block = geometry.super_block(BsType::LVOLSTORE);
         super_block.super_blob = md.id;
 
-        wipe_super(&*device, &geometry).await?;
+        let block = u64::from(device.block_size());
+        wipe_head(&*device, HEAD.min(device.size_bytes() / block * block)).await?;
         let zeroed = clear(&*device, &geometry, options.clear_method).await?;
-        flush(&*device).await?;
-        let mut page = md.emit().map_err(|e| Error::Invalid(e.to_string()))?.swap_remove(0).emit();
-        page.resize(geometry.md_page_size as usize, 0);
-        device.write(geometry.page_offset(0), &page).await?;
-        flush(&*device).await?;
-        write_super(&*device, &super_block).await?;
-        flush(&*device).await?;
-
-        let mut pages = Bits::new(geometry.md_len);
-        pages.set(0);
+        let root = md.emit().map_err(|e| Error::Invalid(e.to_string()))?.swap_remove(0);
+        let (directory, pages) = match geometry.is_redundant() {
+            true => {
+                (Directory::new(DirectoryPage::default(), &geometry).map_err(|e| Error::Invalid(e.to_string()))?, 0)
+            }
+            false => (Directory::default(), geometry.md_len),
+        };
         let mut clusters = Clusters::new(geometry.total_clusters, geometry.md_clusters());
         if zeroed {
             clusters.all_free_are_zeroed();
@@ -65,12 +66,14 @@ impl Store {
         let super_blob = Blob::new(md, Table::new(0, Backing::Zeroes), true, Vec::new(), vec![0], Parent::None);
         let state = State {
             geometry,
-            super_block,
+            super_block: super_block.clone(),
             dirty: true,
             uncertain: false,
             clusters,
-            pages: Pages::from_used(pages.clone()),
-            blobids: pages,
+            pages: Pages::from_used(Bits::new(pages)),
+            segments: Segments::new(directory),
+            suspect_copies: BTreeSet::new(),
+            excluded: BTreeMap::new(),
             super_blob: Rc::new(super_blob),
             blobs: BTreeMap::new(),
             names: HashMap::new(),
@@ -79,14 +82,30 @@ impl Store {
             name: options.name,
             uuid: options.uuid,
         };
-        Ok(Self { inner: Rc::new(Inner::new(device, hooks, state, Journal::of(&geometry, 0, 0))) })
+        let inner = Inner::new(device, hooks, state, Journal::of(&geometry, 0, 0));
+        inner.flush().await?;
+        if geometry.is_redundant() {
+            inner.add_segments(1).await?;
+        }
+        inner.write_new_pages(&[(0, root)]).await?;
+        inner.flush().await?;
+        if geometry.is_redundant() {
+            inner.write_directory().await?;
+        } else {
+            inner.write_super(&super_block).await?;
+            inner.flush().await?;
+        }
+        let first = inner.state.borrow_mut().pages.take();
+        debug_assert_eq!(first, Some(0));
+        Ok(Self { inner: Rc::new(inner) })
     }
 
     /// Zeroes the super block, then clears what the volumes used.
     pub(super) async fn wipe(&self) -> Result<(), Error> {
         let inner = &self.inner;
         debug_assert_eq!(inner.phase.get(), Phase::Unloading);
-        wipe_super(&*inner.device, &inner.geometry()).await?;
+        let copies = if inner.geometry().is_redundant() { 2 } else { 1 };
+        wipe_head(&*inner.device, copies * u64::from(inner.geometry().md_page_size)).await?;
         let blobs: Vec<_> = inner.state.borrow().blobs.values().cloned().collect();
         for blob in blobs {
             blob.removed.set(true);
@@ -113,6 +132,7 @@ fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Er
         md_pages: lvs::md_pages(options.md_pages_per_cluster_ratio, total),
     };
     let with_journal = |geometry: Geometry| match options.journal_pages {
+        pages if options.redundant => geometry.with_journal(pages)?.with_redundancy(),
         0 => Ok(geometry),
         pages => geometry.with_journal(pages),
     };
@@ -131,20 +151,22 @@ async fn clear(device: &dyn Device, geometry: &Geometry, method: ClearMethod) ->
     let metadata = geometry.page_offset(0) + u64::from(geometry.md_len) * u64::from(geometry.md_page_size);
     let block = u64::from(device.block_size());
     let end = device.size_bytes() / block * block;
-    for (offset, len) in split(0, metadata) {
+    let zeroed_end = if geometry.is_redundant() { 0 } else { metadata };
+    for (offset, len) in split(0, zeroed_end) {
         device.write_zeroes(offset, len).await?;
     }
-    if geometry.is_journaled() {
-        // A thin device allocates the journal now, so that writing it needs neither time nor space for that.
-        let (offset, len) = geometry.region_bytes(geometry.journal);
-        device.write(offset, &vec![0; len as usize]).await?;
-    }
+    // A thin device allocates the journal now, so that writing it needs neither time nor space for that.
+    let (offset, len) = geometry.region_bytes(geometry.journal);
+    write_zero_bytes(device, offset, len).await?;
     match method {
         ClearMethod::None => Ok(false),
         ClearMethod::Default | ClearMethod::Unmap if !device.can_unmap() => Ok(false),
         ClearMethod::Default | ClearMethod::Unmap => {
             for (offset, len) in split(metadata, end) {
-                device.unmap(offset, len).await?;
+                if let Err(error) = device.unmap(offset, len).await {
+                    tracing::warn!(%error, offset, "the device rejects discards; the format continues without them");
+                    return Ok(false);
+                }
             }
             Ok(device.unmap_reads_zeroes())
         }
@@ -161,11 +183,7 @@ fn split(start: u64, end: u64) -> impl Iterator<Item = (u64, u64)> {
     (start..end).step_by(PIECE as usize).map(move |at| (at, PIECE.min(end - at)))
 }
 
-async fn wipe_super(device: &dyn Device, geometry: &Geometry) -> Result<(), Error> {
-    device.write(0, &vec![0; geometry.md_page_size as usize]).await?;
-    flush(device).await
-}
-
-async fn flush(device: &dyn Device) -> Result<(), Error> {
+async fn wipe_head(device: &dyn Device, len: u64) -> Result<(), Error> {
+    write_zero_bytes(device, 0, len).await?;
     if device.write_cache() { Ok(device.flush().await?) } else { Ok(()) }
 }

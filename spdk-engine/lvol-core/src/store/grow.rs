@@ -3,7 +3,7 @@
 //! The super block is written once, with the new size and cluster mask length and without the clean flag, and then
 //! flushed. The new clusters are free from then on. The mask need not be written, because the store is not clean.
 
-use super::{Store, check_blocks, write_super};
+use super::{Store, check_blocks};
 use crate::error::Error;
 use blobstore_format::geometry::GeometryError;
 
@@ -41,13 +41,14 @@ impl Store {
         super_block.clean = 0;
         super_block.size = geometry.size;
         super_block.used_cluster_mask = geometry.used_cluster_mask;
-        write_super(&*inner.device, &super_block).await?;
+        inner.write_super(&super_block).await?;
         inner.flush().await?;
         let mut state = inner.state.borrow_mut();
         state.clusters.grow(geometry.total_clusters);
         state.geometry = geometry;
         state.super_block = super_block;
         state.dirty = true;
+        state.refill_spare_clusters();
         Ok(())
     }
 }

@@ -7,10 +7,11 @@
 //! operation that has locked two blobs may hold both of their mutexes. A checkpoint takes `md` mutexes, so their holders
 //! must not change entries through the journal.
 
+use super::{Excluded, Segments};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
-    device::Device,
+    device::{Device, DeviceError},
     error::Error,
     hooks::Hooks,
     journal::Journal,
@@ -19,10 +20,10 @@ use crate::{
     sync::{Epochs, Gate, LocalMutex, WaitList},
     types::*,
 };
-use blobstore_format::{Bits, Geometry, SuperBlock};
+use blobstore_format::{Geometry, SuperBlock};
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     rc::Rc,
     sync::Arc,
 };
@@ -56,7 +57,11 @@ pub(crate) struct State {
     pub(crate) uncertain: bool,
     pub(crate) clusters: Clusters,
     pub(crate) pages: Pages,
-    pub(crate) blobids: Bits,
+    pub(crate) segments: Segments,
+    /// Byte offsets of the copies whose last write failed. Such a copy is replaced before the other one.
+    pub(crate) suspect_copies: BTreeSet<u64>,
+    /// The blobs that could not be loaded.
+    pub(crate) excluded: BTreeMap<BlobId, Excluded>,
     pub(crate) super_blob: Rc<Blob>,
     pub(crate) blobs: BTreeMap<BlobId, Rc<Blob>>,
     /// Names in use, including those of volumes being created.
@@ -82,6 +87,10 @@ pub(crate) struct Inner {
     pub(crate) hooks: Rc<dyn Hooks>,
     pub(crate) state: RefCell<State>,
     pub(crate) phase: Cell<Phase>,
+    /// The disk may lack writes that the state in memory relies on, so nothing may be written until the next load.
+    pub(crate) has_failed: Cell<bool>,
+    /// The format is being changed, which excludes all other operations.
+    pub(crate) is_upgrading: Cell<bool>,
     /// Operations in progress.
     pub(crate) operations: Gate,
     /// In-flight disk accesses of this crate's data path that are based on a map lookup.
@@ -103,6 +112,8 @@ impl Inner {
             lost: Lost::of(&state),
             state: RefCell::new(state),
             phase: Cell::new(Phase::Loaded),
+            has_failed: Cell::new(false),
+            is_upgrading: Cell::new(false),
             operations: Gate::default(),
             accesses: Epochs::default(),
             super_lock: LocalMutex::default(),
@@ -113,7 +124,11 @@ impl Inner {
     }
 
     pub(crate) fn check_loaded(&self) -> Result<(), Error> {
-        if self.phase.get() == Phase::Loaded { Ok(()) } else { Err(Error::Unloaded) }
+        if self.phase.get() == Phase::Loaded { self.check_not_failed() } else { Err(Error::Unloaded) }
+    }
+
+    pub(crate) fn check_not_failed(&self) -> Result<(), Error> {
+        if self.has_failed.get() { Err(DeviceError::Io.into()) } else { Ok(()) }
     }
 
     pub(crate) fn geometry(&self) -> Geometry {
@@ -134,7 +149,11 @@ impl Inner {
     }
 
     /// Makes all completed writes durable, if they are not already. Concurrent callers share flushes.
+    ///
+    /// A failed flush stops the store, because the drive may have dropped its cache (rule 35). Only a lack of space is
+    /// known to lose nothing.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
+        self.check_not_failed()?;
         if !self.device.write_cache() {
             self.journal_flush_succeeded(self.journal_flush_begins());
             return Ok(());
@@ -153,6 +172,7 @@ impl Inner {
                     }
                 })
                 .await;
+            self.check_not_failed()?;
             if done {
                 return Ok(());
             }
@@ -167,6 +187,8 @@ impl Inner {
             if result.is_ok() {
                 self.journal_flush_succeeded(journal);
                 flushes.completed.set(number);
+            } else if result != Err(DeviceError::NoSpace) {
+                self.has_failed.set(true);
             }
             flushes.waiting.wake_all();
             result?;

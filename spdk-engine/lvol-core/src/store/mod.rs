@@ -6,12 +6,19 @@
 
 mod convert;
 mod disk;
+mod excluded;
 mod format;
 mod grow;
 mod inner;
+mod read;
+mod segments;
+mod upgrade;
 
-pub(crate) use disk::{READS, check_blocks, read_mask, read_pages, read_super, write_super};
+pub(crate) use disk::{check_blocks, write_zero_bytes};
+pub(crate) use excluded::Excluded;
 pub(crate) use inner::{IN_FLIGHT, Inner, Phase, State};
+pub(crate) use read::{READ_PIECE, READS, read_if_readable, read_label, read_pages, read_tolerantly};
+pub(crate) use segments::{Purpose, Segments, existing_pages};
 
 use crate::{
     device::{Device, LocalFuture},
@@ -22,11 +29,7 @@ use crate::{
     map::External,
     types::*,
 };
-use blobstore_format::{
-    SuperBlock, lvs,
-    metadata::Parent,
-    superblock::{BsType, SuperError},
-};
+use blobstore_format::{directory, lvs, metadata::Parent};
 use std::{collections::HashSet, rc::Rc};
 use uuid::Uuid;
 
@@ -79,8 +82,13 @@ impl Store {
         find: FindExternal<'_>,
         progress: &dyn Fn(LoadProgress),
     ) -> Result<(Self, LoadReport), Error> {
-        let (inner, report) = load::load(device, hooks, options, progress).await?;
+        let (inner, report) = load::load(device, hooks, &options, progress).await?;
         let store = Self { inner: Rc::new(inner) };
+        if options.salvage.is_some() {
+            for blob in &report.damaged {
+                store.delete_damaged(blob.id).await?;
+            }
+        }
         for id in store.missing_externals() {
             if let Some(device) = find(&id).await {
                 store.attach_external(&id, device).await;
@@ -149,14 +157,16 @@ impl Store {
 
     /// Rejects new operations and I/O, and waits for those in flight.
     async fn stop(&self) -> Result<(), Error> {
-        self.inner.check_loaded()?;
+        if self.inner.phase.get() != Phase::Loaded {
+            return Err(Error::Unloaded);
+        }
         self.inner.phase.set(Phase::Unloading);
         let _none = self.inner.operations.close().await;
         let blobs: Vec<_> = self.inner.state.borrow().blobs.values().cloned().collect();
         for blob in blobs {
             let _quiet = blob.io.close().await;
         }
-        Ok(())
+        self.inner.check_not_failed().inspect_err(|_| self.abandon())
     }
 
     /// The device that the store is on.
@@ -168,14 +178,15 @@ impl Store {
     pub fn info(&self) -> StoreInfo {
         let state = self.inner.state.borrow();
         let geometry = &state.geometry;
+        let capacity = geometry.data_clusters().saturating_sub(directory::budget(geometry));
         StoreInfo {
             uuid: state.uuid,
             name: state.name.clone(),
             cluster_size: geometry.cluster_size,
             io_unit_size: geometry.io_unit_size,
             md_page_size: geometry.md_page_size,
-            total_data_clusters: geometry.data_clusters().into(),
-            free_clusters: state.clusters.free().into(),
+            total_data_clusters: capacity.into(),
+            free_clusters: state.clusters.free().min(capacity).into(),
             total_md_pages: geometry.md_len,
             free_md_pages: state.pages.free(),
             max_growable_size: geometry.max_growable_size(),
@@ -188,19 +199,10 @@ impl Store {
         }
     }
 
-    /// Changes a journaled store to the redundant format.
-    pub async fn upgrade(&self) -> Result<(), Error> {
-        Err(Error::Invalid("the redundant format is not available".into()))
-    }
-
-    /// Returns the blobs that the load has excluded.
-    pub fn damaged(&self) -> Vec<DamagedBlob> {
-        Vec::new()
-    }
-
-    /// Deletes a blob that the load has excluded.
-    pub async fn delete_damaged(&self, id: BlobId) -> Result<(), Error> {
-        Err(Error::NotFound(format!("the damaged blob {id}")))
+    /// Whether the store has stopped itself, for example after a failed flush. It then fails every request, and must be
+    /// loaded again.
+    pub fn has_failed(&self) -> bool {
+        self.inner.has_failed.get()
     }
 
     /// Renames the store. The caller must ensure that the name is unique among stores.
@@ -294,17 +296,4 @@ impl Store {
         }
         state.blobs.values().filter(|blob| found.contains(&blob.id)).map(|b| Lvol::new(&self.inner, b)).collect()
     }
-}
-
-/// Reads and checks the super block of an lvstore.
-pub(crate) async fn read_label(device: &dyn Device) -> Result<SuperBlock, Error> {
-    let bytes = read_super(device).await?;
-    let super_block = SuperBlock::parse(&bytes).map_err(|error| match error {
-        SuperError::Signature(_) | SuperError::Short(_) => Error::NotAStore(error.to_string()),
-        SuperError::Version(_) | SuperError::Crc { .. } => Error::Damaged(error.to_string()),
-    })?;
-    if super_block.bstype != BsType::LVOLSTORE {
-        return Err(Error::NotAStore(format!("it is a blobstore of the type {:?}", super_block.bstype)));
-    }
-    Ok(super_block)
 }

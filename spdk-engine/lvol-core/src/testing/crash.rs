@@ -68,6 +68,7 @@ pub fn setup(seed: u64) -> Setup {
         // Else metadata takes the whole device.
         md_pages_per_cluster_ratio: if cluster_size < 16384 { 25 } else { 100 },
         journal_pages: 0,
+        redundant: false,
         is_maintained: false,
         external_clusters,
         shape,
@@ -98,6 +99,19 @@ pub fn journaled_setup(seed: u64) -> Setup {
     layout.is_maintained = rng.percent(50);
     layout.external_clusters = layout.external_clusters.map(|clusters| clusters.min(shape.clusters));
     layout.shape = shape;
+    Setup { disk, layout }
+}
+
+/// Like [`journaled_setup`], but for a redundant store, whose metadata is torn between any two sectors. Some stores outgrow
+/// their metadata region.
+pub fn redundant_setup(seed: u64) -> Setup {
+    let Setup { mut disk, mut layout } = journaled_setup(seed);
+    disk.size += 16 * u64::from(layout.cluster_size);
+    layout.journal_pages = 8;
+    layout.redundant = true;
+    if Rng::new(mix(seed ^ 0x2ED)).percent(40) {
+        layout.md_pages_per_cluster_ratio = 5;
+    }
     Setup { disk, layout }
 }
 
@@ -196,7 +210,7 @@ impl Crash<'_> {
         let main = async {
             // There is nothing to verify before the store is formatted.
             world.format().await?;
-            disk.set_tear_border(world.data_offset()?);
+            world.limit_tearing()?;
             ready.set(true);
             world.run(program).await?;
             world.check_contents().await?;

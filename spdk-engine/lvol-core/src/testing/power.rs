@@ -6,13 +6,13 @@
 //! torn at the boundaries given by [`Tear`]. A cut does not affect the disk, so one run can be cut after each
 //! operation.
 //!
-//! *Assumptions.* A unit of [`Tear`]'s size is written atomically, as the format assumes of a metadata page.
+//! *Assumptions.* A unit of [`Tear`]'s size is written atomically, as the formats with one copy assume of a metadata page.
 //!
-//! *Failures.* An operation beyond the end fails. Errors injected by [`PowerDisk::fail_next`] leave the disk unchanged.
-//! A powered-off disk completes no operations.
+//! *Failures.* An operation beyond the end fails. A write that fails with an injected I/O error is applied in part, and such a
+//! flush drops the cache. Sectors can be unreadable until they are written, and bits can flip.
 
 use std::cell::{Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -36,7 +36,7 @@ pub enum Unmapped {
 
 /// Atomic write units: `coarse` bytes below offset `coarse_until`, and `fine` bytes above it.
 ///
-/// The format needs atomic metadata pages; data may be torn between any two blocks.
+/// The formats with one copy need atomic metadata pages; data may be torn between any two blocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Tear {
     /// Size of the pieces in the metadata, in bytes.
@@ -181,7 +181,9 @@ struct State {
     rng: Rng,
     counts: Counts,
     failures: Vec<DiskFailure>,
-    flush_fails: bool,
+    flush_failure: Option<DiskFailure>,
+    /// Byte offsets of the unreadable sectors.
+    bad_sectors: BTreeSet<u64>,
     gone: bool,
     log: Option<Vec<DiskOp>>,
 }
@@ -248,6 +250,8 @@ struct Survival {
     newest: bool,
 }
 
+const HALF: Survival = Survival { percent: 50, torn: true, newest: false };
+
 impl PowerDisk {
     /// A disk that was never written.
     pub fn new(options: PowerOptions) -> Self {
@@ -270,7 +274,8 @@ impl PowerDisk {
             rng,
             counts: Counts::default(),
             failures: Vec::new(),
-            flush_fails: false,
+            flush_failure: None,
+            bad_sectors: BTreeSet::new(),
             gone: false,
             log: None,
         })))
@@ -314,9 +319,27 @@ impl PowerDisk {
         self.0.borrow_mut().failures.push(failure);
     }
 
-    /// Makes the next flush fail without making anything durable.
-    pub fn fail_next_flush(&self) {
-        self.0.borrow_mut().flush_fails = true;
+    /// Makes the next flush fail. Unless it fails for lack of space, the disk loses its cache as in a power loss.
+    pub fn fail_next_flush(&self, failure: DiskFailure) {
+        self.0.borrow_mut().flush_failure = Some(failure);
+    }
+
+    /// Makes the sector at this byte offset unreadable until it is written.
+    pub fn add_bad_sector(&self, offset: u64) {
+        self.0.borrow_mut().bad_sectors.insert(offset);
+    }
+
+    /// Number of unreadable sectors.
+    pub fn bad_sectors(&self) -> usize {
+        self.0.borrow().bad_sectors.len()
+    }
+
+    /// Inverts the lowest bit of a byte on the medium.
+    pub fn flip_bit(&self, offset: u64) {
+        let State { current, durable, .. } = &mut *self.0.borrow_mut();
+        for image in [current, durable] {
+            image.write(offset, &[image.read_vec(offset, 1)[0] ^ 1]);
+        }
     }
 
     /// Removes the disk: all pending and future operations fail.
@@ -369,6 +392,7 @@ impl PowerDisk {
         new.current = state.current.clone();
         new.volatile = state.volatile.clone();
         new.counts = state.counts;
+        new.bad_sectors = state.bad_sectors.clone();
         for waiting in &state.waiting {
             if new.rng.percent(50) {
                 let _ = new.execute(waiting);
@@ -441,14 +465,25 @@ impl State {
     fn execute(&mut self, waiting: &Waiting) -> Result<Vec<u8>, DiskFailure> {
         self.check(&waiting.op)?;
         match &waiting.op {
+            DiskOp::Read { offset: from, len } | DiskOp::Copy { from, len, .. }
+                if self.bad_sectors.range(*from..from + len).next().is_some() =>
+            {
+                return Err(DiskFailure::Io);
+            }
             DiskOp::Read { offset, len } => {
                 self.counts.reads += 1;
                 self.counts.read_bytes += len;
                 return Ok(self.current.read_vec(*offset, usize::try_from(*len).unwrap_or(usize::MAX)));
             }
             DiskOp::Flush => {
-                if std::mem::take(&mut self.flush_fails) {
-                    return Err(DiskFailure::Io);
+                if let Some(failure) = self.flush_failure.take() {
+                    if failure != DiskFailure::NoSpace {
+                        for change in std::mem::take(&mut self.volatile) {
+                            survive(&mut self.durable, &change, HALF, self.options.tear, &mut self.rng);
+                        }
+                        self.current = self.durable.clone();
+                    }
+                    return Err(failure);
                 }
                 self.counts.flushes += 1;
                 self.make_durable(waiting.after);
@@ -456,11 +491,19 @@ impl State {
             }
             _ => {}
         }
-        if !self.failures.is_empty() {
-            return Err(self.failures.remove(0));
+        let failure = (!self.failures.is_empty()).then(|| self.failures.remove(0));
+        let mut op = waiting.op.clone();
+        match (failure, &mut op) {
+            (None, _) => {}
+            (Some(DiskFailure::Io), DiskOp::Write { offset, bytes }) => {
+                let end = self.options.tear.next_border(*offset + self.rng.below(bytes.len() as u64));
+                *bytes = bytes[..bytes.len().min((end - *offset) as usize)].into();
+            }
+            (Some(failure), _) => return Err(failure),
         }
         self.counts.changes += 1;
-        if let Some(change) = self.change_of(&waiting.op, self.counts.changes) {
+        if let Some(change) = self.change_of(&op, self.counts.changes) {
+            self.bad_sectors.retain(|sector| !(change.offset..change.offset + change.len()).contains(sector));
             change.apply(&mut self.current);
             if self.options.write_cache {
                 self.volatile.push(change);
@@ -468,7 +511,7 @@ impl State {
                 change.apply(&mut self.durable);
             }
         }
-        Ok(Vec::new())
+        failure.map_or(Ok(Vec::new()), Err)
     }
 
     fn make_durable(&mut self, up_to: u64) {

@@ -19,7 +19,7 @@ use super::program::{Kind, Numbers, Op, Shape};
 use crate::device::{Device, LocalFuture};
 use crate::entry::{SUBCLUSTERS, mask_of, runs_of};
 use crate::map::Place;
-use crate::{ClearMethod, CopyPart, CreateOptions, Error, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
+use crate::{ClearMethod, CopyPart, CreateOptions, Error, Format, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
 
 /// The UUID of the external device.
 pub const EXTERNAL_ID: &str = "1f0bd2a4-7c43-4d7c-9c37-5a1b3b1c0e55";
@@ -38,6 +38,8 @@ pub struct Layout {
     pub md_pages_per_cluster_ratio: u32,
     /// Length of the journal in pages; 0 for SPDK's format.
     pub journal_pages: u32,
+    /// Whether the store has two copies of its metadata.
+    pub redundant: bool,
     /// Whether the store is maintained after each I/O, as in the engine. Otherwise its journal fills up.
     pub is_maintained: bool,
     /// Size of the external device in clusters. Without one, no external clones are created.
@@ -140,14 +142,18 @@ impl World {
         self.store.borrow().clone().ok_or_else(|| "the store is not loaded".to_owned())
     }
 
-    /// Where the metadata of the store ends, in bytes.
+    /// Makes the disk write metadata pages atomically if the store's format requires that.
     ///
     /// # Errors
-    /// When it is not loaded.
-    pub fn data_offset(&self) -> Result<u64, String> {
-        let info = self.store()?.info();
-        let cluster_size = u64::from(info.cluster_size);
-        Ok((self.disk.options().size / cluster_size - info.total_data_clusters) * cluster_size)
+    /// When the store is not loaded.
+    pub fn limit_tearing(&self) -> Result<(), String> {
+        let geometry = self.store()?.inner.geometry();
+        self.disk.set_tear_border(if geometry.is_redundant() {
+            0
+        } else {
+            geometry.cluster_offset(geometry.md_clusters())
+        });
+        Ok(())
     }
 
     fn block_size(&self) -> usize {
@@ -164,6 +170,7 @@ impl World {
         options.md_page_size = self.layout.md_page_size;
         options.md_pages_per_cluster_ratio = self.layout.md_pages_per_cluster_ratio;
         options.journal_pages = self.layout.journal_pages;
+        options.redundant = self.layout.redundant;
         let store = Store::format(Rc::new(self.disk.clone()), self.gates.clone(), options).await;
         *self.store.borrow_mut() = Some(store.map_err(|error| format!("the store is not made: {error}"))?);
         Ok(())
@@ -250,11 +257,25 @@ impl World {
     async fn convert(&self) -> Result<(), String> {
         let (free, _) = self.free()?;
         let needed: u64 = self.ledger.borrow().model().volumes.values().map(|volume| volume.clusters).sum();
+        let inner = self.store()?.inner;
+        let geometry = inner.geometry();
+        let exceeds_region = inner
+            .state
+            .borrow()
+            .blobs
+            .values()
+            .flat_map(|blob| blob.pages())
+            .any(|page| page + FEW_PAGES >= geometry.md_len);
+        // The clean mark is written in SPDK's format, which needs atomic pages.
+        self.disk.set_tear_border(geometry.cluster_offset(geometry.md_clusters()));
         let result = self.store()?.convert_to_spdk(&|_| {}).await;
         self.load_again(false).await?;
         match (result, self.store()?.info().journaled) {
             (Ok(()), false) => Ok(()),
             (Err(Error::NoSpace(_)), true) if needed > free => Ok(()),
+            (Err(Error::NoSpace(_) | Error::NotPermitted(_)), true) if geometry.is_redundant() && exceeds_region => {
+                Ok(())
+            }
             (result, journaled) => Err(format!("the conversion ends with {result:?} (journaled: {journaled})")),
         }
     }
@@ -372,7 +393,10 @@ impl World {
         let info = self.store()?.info();
         let volumes = self.ledger.borrow().model().volumes.len() as u32;
         let set_aside = if info.journaled { volumes * PAGES_SET_ASIDE } else { 0 };
-        Ok((info.free_clusters, info.free_md_pages.saturating_sub(set_aside)))
+        // A redundant store turns any two free clusters into a segment.
+        let segments = if info.format == Format::Redundant { info.free_clusters as u32 / 2 } else { 0 };
+        let pages = info.free_md_pages + segments * (info.cluster_size / info.md_page_size);
+        Ok((info.free_clusters, pages.saturating_sub(set_aside)))
     }
 
     fn slack(&self) -> u64 {
@@ -791,7 +815,6 @@ pub fn defined_units(lvol: &Lvol, model: &Model) -> BTreeSet<u64> {
 /// # Errors
 /// The first difference.
 pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
-    let info = store.info();
     let mut owned = BTreeSet::new();
     for lvol in store.lvols() {
         let vol = lvol.info().uuid.map_or(0, vol_of);
@@ -805,8 +828,13 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
         }
         model.take_allocation(vol, &defined_units(&lvol, model))?;
     }
-    store.inner.state.borrow().clusters.check_invariants(owned.iter().copied())?;
-    let used = info.total_data_clusters - info.free_clusters;
+    let state = store.inner.state.borrow();
+    let mut metadata = state.segments.directory.clusters().chain(state.segments.spare.iter().copied());
+    if let Some(at) = metadata.find(|at| !owned.insert(*at)) {
+        return Err(format!("cluster {at} of the disk holds metadata and has another owner"));
+    }
+    state.clusters.check_invariants(owned.iter().copied())?;
+    let used = u64::from(state.geometry.data_clusters() - state.clusters.free());
     if used == owned.len() as u64 {
         Ok(())
     } else {

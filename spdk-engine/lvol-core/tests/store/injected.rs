@@ -1,7 +1,7 @@
 //! Verifies the crash tests: each injected bug is detected at some crash point of some operation sequence.
 
 use lvol_core::injected::{Bug, plant};
-use lvol_core::testing::crash::{Setup, journaled_setup, setup};
+use lvol_core::testing::crash::{Setup, journaled_setup, redundant_setup, setup};
 use lvol_core::testing::program::Workload;
 use lvol_core::testing::{Kind, Op, Shape};
 
@@ -83,4 +83,19 @@ fn writes_and_checkpoints(seed: u64) -> (Setup, Vec<Op>) {
 #[test]
 fn every_injected_bug_of_the_journal_is_found() {
     assert_all_found(&Bug::OF_JOURNAL, writes_and_checkpoints, 1);
+}
+
+#[test]
+fn every_injected_bug_of_the_redundant_format_is_found() {
+    let draw = |seed| {
+        let (journaled, program) = writes_and_checkpoints(seed);
+        let mut setup = redundant_setup(seed);
+        setup.layout.shape = journaled.layout.shape;
+        (setup, program)
+    };
+    assert_all_found(
+        &[Bug::BothCopiesAtOnce, Bug::NoSecondCopy, Bug::AtomicJournalPage, Bug::NoMetadataGrowth],
+        draw,
+        1,
+    );
 }

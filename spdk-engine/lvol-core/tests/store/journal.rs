@@ -29,9 +29,16 @@ fn disk(clusters: u64, seed: u64) -> PowerDisk {
     })
 }
 
+/// From this length of the journal on, [`format`] creates a redundant store.
+const REDUNDANT: u32 = 32;
+
 async fn format(disk: &PowerDisk, journal_pages: u32) -> Store {
-    let options =
-        FormatOptions { cluster_size: CLUSTER as u32, journal_pages, ..FormatOptions::new("store", uuid("store")) };
+    let options = FormatOptions {
+        cluster_size: CLUSTER as u32,
+        journal_pages,
+        redundant: journal_pages >= REDUNDANT,
+        ..FormatOptions::new("store", uuid("store"))
+    };
     Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), options).await.unwrap()
 }
 
@@ -111,9 +118,9 @@ fn concurrent_first_writes_share_writes_of_the_journal() {
 #[test]
 fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {
     const BLOCKS: [usize; 6] = [0, 1, 2, 33, 34, 35];
-    for seed in 0..75 {
+    for seed in 0..100 {
         let disk = disk(20, seed);
-        let store = on(&disk, format(&disk, 4));
+        let store = on(&disk, format(&disk, if seed < 75 { 4 } else { REDUNDANT }));
         let (lvol, _) = on(&disk, filled_with_snapshot(&store, 2));
         let flushed = Cell::new(0_u64);
         let write = async |block: usize| {
@@ -173,7 +180,7 @@ fn the_memory_of_sparse_snapshots_is_bounded() {
     const CLUSTERS: u64 = (1 << 40) / CLUSTER;
     let disk = disk(4096, 1);
     let live = on(&disk, async {
-        let store = format(&disk, 16).await;
+        let store = format(&disk, REDUNDANT).await;
         let lvol = create(&store, "a", CLUSTERS).await.unwrap();
         for round in 0..SNAPSHOTS {
             for n in 0..WRITES {
@@ -251,7 +258,7 @@ fn flushed_writes_survive_while_an_unmaintained_journal_wraps() {
 /// A recovery reads metadata from the disk's cache, and reuses the space that this metadata has released.
 #[test]
 fn a_recovery_makes_what_it_has_read_durable() {
-    for journal_pages in [0, 4] {
+    for journal_pages in [0, 4, REDUNDANT] {
         let disk = disk(40, 1);
         on(&disk, async {
             let lvol = create(&format(&disk, journal_pages).await, "a", 2).await.unwrap();
@@ -347,14 +354,19 @@ async fn change_everything(store: &Store) -> Vec<u8> {
 
 #[test]
 fn a_failed_device_request_loses_no_data_and_no_space() {
+    fail_each_request(4);
+    fail_each_request(REDUNDANT);
+}
+
+fn fail_each_request(journal_pages: u32) {
     for failing in 0.. {
         let disk = disk(40, failing);
-        let store = on(&disk, format(&disk, 4));
+        let store = on(&disk, format(&disk, journal_pages));
         let mut requests = 0;
         let ended = Exec::new(failing, &[&disk]).run_with(change_everything(&store), |_, op| {
             // The next request of the same kind fails.
             if requests == failing && *op == DiskOp::Flush {
-                disk.fail_next_flush();
+                disk.fail_next_flush(DiskFailure::NoSpace);
             } else if requests == failing {
                 disk.fail_next(DiskFailure::Io);
             }

@@ -1,10 +1,11 @@
 //! The store as a whole, on disks whose power can be cut.
 //!
 //! By default a share of it runs, in less than a minute; `LVOL_TESTS=full` runs all of it.
-//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs. Odd seeds use a journaled store.
+//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs. The seeds take turns among the three formats.
 #![allow(clippy::unwrap_used)]
 
 mod crash;
+mod drives;
 mod duplicates;
 mod golden;
 mod holes;
