@@ -15,7 +15,8 @@
 //! * A completed flush makes durable all writes that completed before it was submitted. Without a volatile cache
 //!   ([`crate::Device::write_cache`]), completed writes are durable and no flush is sent.
 //! * Any subset of later writes may survive, in any order.
-//! * **Metadata page writes are atomic.** Root pages, extent pages and the super block are rewritten in place. A page
+//! * A redundant store needs only atomic sectors. **The other formats need atomic metadata pages.**
+//!   Root pages, extent pages and the super block are rewritten in place. A page
 //!   torn within its 4096 bytes fails its CRC, and the format has no backup of a root page. SPDK makes the same
 //!   assumption. It is true for devices with 4096-byte physical blocks; on devices with larger blocks, metadata pages
 //!   have the block size. A batch of pages may be torn between pages.
@@ -29,7 +30,7 @@
 //!    page, flush, then clear and free. In-flight I/O to it has completed by then (grace period).
 //! 4. A structural change commits with a single write of one root page. An extent page whose entry count or owner
 //!    changes is written to a new location, which that root page references. Extent pages are rewritten in place only
-//!    to fill or punch holes, where the entries are independent of each other.
+//!    to fill or punch holes, where the entries are independent of each other, and under a removal mark.
 //! 5. When two blobs change (creating or deleting a snapshot), the snapshot carries a durable mark with the ID of the
 //!    other blob for as long as both reference the same clusters. Recovery checks whether that blob has the snapshot as
 //!    its parent.
@@ -86,11 +87,17 @@
 //! data and the record. A crash of the process loses nothing that was acknowledged. Journal pages are rewritten in place
 //! and must be atomic, like metadata pages.
 //!
+//! # Redundant stores
+//! Every replacement of a page in the tables becomes "one copy, F; the other copy", which makes it atomic. A load makes
+//! the two copies equal before it writes anything else. Each sector of the journal is valid by itself. The modules
+//! `store::segments` and `store::upgrade` give the sequences that add metadata pages and change the format.
+//!
 //! # When a write fails
 //! If a metadata write or the following flush fails, the on-disk state is unknown, so the previous version of the page
 //! is rewritten. If that succeeds, the operation has no effect and its allocations are freed. If it also fails,
 //! everything that either version references stays reserved, and [`crate::Store::unload`] does not mark the store
-//! clean, so the next load runs recovery. A failed flush makes nothing durable.
+//! clean, so the next load runs recovery. A flush that fails for another reason than a lack of space may have dropped
+//! the cache, so the store then writes nothing until it is loaded again.
 //!
 //! # Zeroes
 //! A free cluster may contain old data: if unmap does not guarantee zeroes, after a crash, or if other software wrote

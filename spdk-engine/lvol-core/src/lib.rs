@@ -2,7 +2,8 @@
 //!
 //! A [`Store`] is an lvstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. The
 //! on-disk format is SPDK's, so disks are interchangeable. A *journaled* store extends it with subclusters, which make
-//! copy-on-write 32 times finer, and must be [converted](Store::convert_to_spdk) before SPDK opens it. This crate does not depend on the engine: the
+//! copy-on-write 32 times finer, and must be [converted](Store::convert_to_spdk) before SPDK opens it. A
+//! *redundant* store also keeps two copies of its metadata. This crate does not depend on the engine: the
 //! device is a trait, [`Hooks`] pause I/O where necessary, and [`Map`] shares a volume's cluster map with the reactors.
 //!
 //! | Module | Contents |

@@ -30,7 +30,7 @@ pub use claims::{Blobs, Claims, Conflict};
 pub use map::ClusterMap;
 pub use problem::{PageProblem, Problem};
 pub use replay::Replay;
-pub use scan::{Damaged, Scan};
+pub use scan::{Damaged, Scan, read_super};
 
 use std::collections::BTreeMap;
 use std::io;

@@ -204,7 +204,8 @@ pub(super) fn read(src: &(impl ReadAt + ?Sized), offset: u64, len: usize) -> Res
     Ok(bytes)
 }
 
-fn read_super(src: &(impl ReadAt + ?Sized)) -> Result<SuperBlock, ImageError> {
+/// Reads the copy of the super block that counts.
+pub fn read_super(src: &(impl ReadAt + ?Sized)) -> Result<SuperBlock, ImageError> {
     let head = read_tolerantly(src, 0, src.size().min(HEAD as u64) as usize)?;
     // An unreadable super block is an I/O error, not a missing one.
     SuperBlock::find(&head).or_else(|error| read(src, 0, SIZE).and(Err(error.into())))

@@ -1,10 +1,12 @@
-//! `addax-engine blob`: offline inspection and conversion of a blobstore on a device or in a file.
+//! `addax-engine blob`: offline inspection, repair and conversion of a blobstore on a device or in a file.
 //!
 //! `check` exits with 0 if the blobstore is consistent, 1 if it is not, and 2 if the image is unreadable or contains no
-//! blobstore. `dump` and `convert` exit with 0 or 2. Only `convert` writes. The results of the others are unreliable if an
+//! blobstore. The other commands exit with 0 or 2. Only `convert` and `repair` write. The results of the others are unreliable if an
 //! engine has the blobstore open, because it can change while it is being read.
 
 mod convert;
+mod device;
+mod repair;
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -19,6 +21,7 @@ use blobstore_format::read::beyond;
 use clap::{Args, Subcommand, ValueEnum};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
+use repair::Repair;
 
 /// Exit code when inconsistencies were found.
 const FINDINGS: u8 = 1;
@@ -39,6 +42,10 @@ pub enum BlobTool {
     /// An interrupted conversion can be repeated. Exits with 0, or 2 if the conversion fails.
     #[command(after_help = "Example: addax-engine blob convert /dev/disk/by-id/nvme-SSD_S1")]
     Convert(Input),
+    /// List the damaged blobs of an lvstore that does not open, and drop them. Release the disk from its node first. Exits
+    /// with 0, or 2 if the lvstore cannot be repaired.
+    #[command(after_help = "Example: addax-engine blob repair /dev/disk/by-id/nvme-SSD_S1 --yes")]
+    Repair(Repair),
 }
 
 /// Blobstore location and output format.
@@ -62,11 +69,17 @@ enum Output {
 
 /// Runs the tool.
 pub fn run(tool: &BlobTool) -> ExitCode {
-    let (BlobTool::Check(input) | BlobTool::Dump(input) | BlobTool::Convert(input)) = tool;
+    let (BlobTool::Check(input)
+    | BlobTool::Dump(input)
+    | BlobTool::Convert(input)
+    | BlobTool::Repair(Repair { input, .. })) = tool;
     let done = match tool {
         BlobTool::Check(_) => run_check(input),
         BlobTool::Dump(_) => run_dump(input),
         BlobTool::Convert(_) => run_convert(input),
+        BlobTool::Repair(repair) => {
+            repair.run().and_then(|outcome| print(input.output, &outcome)).map(|()| ExitCode::SUCCESS)
+        }
     };
     done.unwrap_or_else(|error| {
         eprintln!("addax-engine: {}: {error}", input.image.display());

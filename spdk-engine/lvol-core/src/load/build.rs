@@ -23,7 +23,7 @@ impl Loader<'_> {
         mut self,
         hooks: Rc<dyn Hooks>,
         journal: Option<Journal>,
-        repairs: Vec<Repair>,
+        mut repairs: Vec<Repair>,
     ) -> Result<(Inner, LoadReport), Error> {
         let report = LoadReport {
             recovered: self.options.force_recovery || self.super_block.clean == 0,
@@ -33,7 +33,7 @@ impl Loader<'_> {
         };
         let Self { progress, geometry, clean, resets_journal, cut_directory, .. } = self;
         let rewrites = std::mem::take(&mut self.rewrites);
-        let _unverified = std::mem::take(&mut self.unverified);
+        let unverified = std::mem::take(&mut self.unverified);
         let lost_pages = if clean { BTreeMap::new() } else { std::mem::take(&mut self.lost_pages) };
         let inner = self.build(hooks, journal)?;
         if !clean {
@@ -63,6 +63,12 @@ impl Loader<'_> {
         if let Some(page) = cut_directory {
             inner.cut_directory(page).await?;
         }
+        // The marks may take pages that a removal frees, and must precede the checkpoint that settles their records.
+        let removals = repairs.partition_point(|repair| matches!(repair, Repair::Remove(_)));
+        for removal in repairs.drain(..removals) {
+            inner.repair(removal).await?;
+        }
+        inner.mark_lost(&unverified).await?;
         let total = repairs.len() as u64;
         for (n, repair) in repairs.into_iter().enumerate() {
             progress(LoadProgress { stage: LoadStage::Repair, done: n as u64, total });

@@ -32,6 +32,7 @@ use crate::{
     error::Error,
     hooks::Hooks,
     journal::Journal,
+    lost::Span,
     map::Table,
     store::{Excluded, Inner, READ_PIECE, check_blocks, read_label, read_pages},
     types::*,
@@ -42,7 +43,6 @@ use blobstore_format::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
     rc::Rc,
 };
 
@@ -84,8 +84,8 @@ pub(crate) struct Loader<'a> {
     pub(crate) lost_pages: BTreeMap<u32, bool>,
     /// Whether the journal of a clean store must be zeroed before it is used.
     pub(crate) resets_journal: bool,
-    /// Bytes of the device whose unsettled records cannot be verified, because a part of them is unreadable.
-    pub(crate) unverified: Vec<Range<u64>>,
+    /// The data of unsettled records that cannot be verified, because a part of it is unreadable.
+    pub(crate) unverified: Vec<Span>,
     pub(crate) repaired: Vec<String>,
     /// The chunks that the journal has changed.
     pub(crate) replayed: BTreeSet<(BlobId, usize)>,

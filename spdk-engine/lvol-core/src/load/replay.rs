@@ -5,6 +5,7 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     journal::Journal,
+    lost::Span,
     map::CHUNK,
     store::{IN_FLIGHT, read_if_readable, read_tolerantly},
     sync::all,
@@ -97,12 +98,17 @@ impl Loader<'_> {
         for index in unreadable.into_inner() {
             // The write may have been flushed, or may never have replaced another volume's data. Only an error is safe.
             let record = &contents.records[index];
-            let start = geometry.cluster_offset(record.entry.cluster());
+            let at = record.entry.cluster();
+            let start = geometry.cluster_offset(record.cluster);
             let offset = |subcluster| start + u64::from(subcluster) * u64::from(geometry.subcluster_size());
             if geometry.is_redundant() {
-                self.unverified.extend(runs_of(record.written).map(|run| offset(run.start)..offset(run.end)));
+                self.unverified.extend(runs_of(record.written).map(|run| Span {
+                    at,
+                    start: offset(run.start),
+                    end: offset(run.end),
+                }));
             } else {
-                self.accept_journal_loss(format!("the journal's data in the cluster at byte {start} is unreadable"))?;
+                self.accept_journal_loss(format!("the journal's data in cluster {at} is unreadable"))?;
                 lost.insert(index);
             }
         }

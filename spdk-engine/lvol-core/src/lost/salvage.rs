@@ -11,7 +11,7 @@ use crate::{
     device::{Device, DeviceError},
     error::Error,
     injected::{self, Bug},
-    store::Inner,
+    store::{Inner, require_responsive},
     types::BlobId,
 };
 use std::{
@@ -81,21 +81,12 @@ impl Inner {
         Ok(read.inspect_err(|_| self.lost.shared.suspect(span))?)
     }
 
-    /// Fails unless the device can read one of its first two pages.
-    async fn require_responsive(&self) -> Result<(), DeviceError> {
-        let page = self.geometry().md_page_size;
-        if self.device.read(0, page as usize).await.is_err() {
-            self.device.read(page.into(), page as usize).await?;
-        }
-        Ok(())
-    }
-
     /// Reads one block, or returns `None` if it is unreadable.
     async fn read_block(&self, block: Span) -> Result<Option<Vec<u8>>, Error> {
         for _ in 0..ATTEMPTS {
             match self.read_span(block).await {
                 Err(Error::Unreadable(_)) => break,
-                Err(Error::Device(DeviceError::Io)) => self.require_responsive().await?,
+                Err(Error::Device(DeviceError::Io)) => require_responsive(&*self.device).await?,
                 read => return read.map(Some),
             }
         }

@@ -17,7 +17,9 @@ mod upgrade;
 pub(crate) use disk::{check_blocks, write_zero_bytes};
 pub(crate) use excluded::Excluded;
 pub(crate) use inner::{IN_FLIGHT, Inner, Phase, State};
-pub(crate) use read::{READ_PIECE, READS, read_if_readable, read_label, read_pages, read_tolerantly};
+pub(crate) use read::{
+    READ_PIECE, READS, read_if_readable, read_label, read_pages, read_tolerantly, require_responsive,
+};
 pub(crate) use segments::{Purpose, Segments, existing_pages};
 
 use crate::{

@@ -30,6 +30,15 @@ fn page_len(device: &dyn Device) -> usize {
     PAGE_SIZE.next_multiple_of(device.block_size().max(1) as usize)
 }
 
+/// Fails unless the device can read one of its first two pages.
+pub(crate) async fn require_responsive(device: &dyn Device) -> Result<(), DeviceError> {
+    let page = page_len(device);
+    if device.read(0, page).await.is_err() {
+        device.read(page.max(device.physical_block_size() as usize) as u64, page).await?;
+    }
+    Ok(())
+}
+
 /// Reads a range, or returns `None` if it is unreadable although the device works.
 pub(crate) async fn read_if_readable(device: &dyn Device, offset: u64, len: usize) -> Result<Option<Vec<u8>>, Error> {
     for _ in 0..ATTEMPTS {
@@ -38,10 +47,7 @@ pub(crate) async fn read_if_readable(device: &dyn Device, offset: u64, len: usiz
             Err(DeviceError::Gone) => return Err(DeviceError::Gone.into()),
             Err(_) => {}
         }
-        let page = page_len(device);
-        if device.read(0, page).await.is_err() {
-            device.read(page as u64, page).await?;
-        }
+        require_responsive(device).await?;
     }
     Ok(None)
 }

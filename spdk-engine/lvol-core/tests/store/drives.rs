@@ -550,3 +550,19 @@ fn small_trims_add_up() {
         });
     }
 }
+
+#[test]
+fn a_recent_write_that_recovery_cannot_read_stays_an_error() {
+    let disk = drive(100);
+    on(&disk, async {
+        let lvol = create(&format(&disk, Format::Redundant, 50).await, "a", 1).await.unwrap();
+        lvol.write(3 * CLUSTER, &[1; 1024]).await.unwrap();
+        lvol.flush().await.unwrap();
+        disk.add_bad_sector(u64::from(lvol.map().view().entry(3).cluster()) * CLUSTER);
+        load(&disk).await;
+        let lvol = load(&disk).await.lvol_by_name("a").unwrap();
+        assert!(matches!(lvol.read(3 * CLUSTER + SECTOR, 512).await, Err(Error::Unreadable(_))));
+        lvol.write(3 * CLUSTER, &[2; 1024]).await.unwrap();
+        assert_eq!(lvol.read(3 * CLUSTER, 1024).await.unwrap(), [2; 1024]);
+    });
+}
