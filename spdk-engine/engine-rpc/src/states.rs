@@ -145,7 +145,7 @@ impl From<&mirror_core::DropReason> for DropReason {
             Core::RolledBack => Self::RolledBack,
             Core::MetaFailed(_) => Self::MetaFailed,
             Core::CopyFailed(_) => Self::CopyFailed,
-            Core::NoSource => Self::NoSource,
+            Core::NoSource | Core::CannotMarkLost(_) => Self::NoSource,
             Core::SnapshotMissed => Self::SnapshotMissed,
             Core::RevertMissed => Self::RevertMissed,
             Core::Slow => Self::Slow,

@@ -36,6 +36,8 @@
 //!   imply equal blocks.
 //! - If a write of [`Payload::Copy`] runs out of space, still write every block that can be written. Report
 //!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27).
+//! - Report [`LegError::Unreadable`] only for a read of data, and only if the rest of the disk works. Return an
+//!   unreadable block of a metadata area as [`crate::format::UNREADABLE_BLOCK`] (rule 35).
 //! - Time out a hung transport and report it as `LegLost`. The mirror itself detects a hung disk behind a live
 //!   transport and requests [`Action::LegReset`].
 
@@ -83,7 +85,7 @@ pub struct LegIo {
 }
 
 /// A range of consecutive logical blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BlockRange {
     /// The address of the first block.
     pub lba: u64,
@@ -96,6 +98,11 @@ impl BlockRange {
     pub const EMPTY: Self = Self { lba: 0, blocks: 0 };
     /// The range that a probe reads.
     pub const PROBE: Self = Self { lba: 0, blocks: 1 };
+
+    /// Returns the address after the last block.
+    pub(crate) fn end(self) -> u64 {
+        self.lba + u64::from(self.blocks)
+    }
 }
 
 /// A read whose data must be verified against checksums.
@@ -126,13 +133,16 @@ pub enum Op {
     Unmap,
     /// Write zeroes.
     WriteZeroes,
+    /// Mark the blocks as lost, so that reads fail until they are overwritten (rule 35). Only the mirror issues this
+    /// operation. A leg that does not support it fails with [`LegError::Other`].
+    WriteUncorrectable,
 }
 
 impl Op {
     /// Whether the command changes blocks.
     #[must_use]
     pub fn changes_blocks(self) -> bool {
-        matches!(self, Op::Write { .. } | Op::Unmap | Op::WriteZeroes)
+        matches!(self, Op::Write { .. } | Op::Unmap | Op::WriteZeroes | Op::WriteUncorrectable)
     }
 }
 
@@ -158,13 +168,14 @@ pub enum MetaOp {
 /// Data buffer of an I/O on a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Payload {
-    /// The buffer of this host command. For operations without data, the ID only identifies the command.
+    /// The buffer of this host command. For operations without data, the ID only identifies the command. A read
+    /// may cover a part of the command's range, and then fills the corresponding part of the buffer.
     Host(HostId),
     /// A copy buffer.
     Copy(CopySlot),
     /// One block whose content is ignored. The driver provides a separate buffer for each such read.
     Probe,
-    /// No data. Used for flushes that the mirror itself issues.
+    /// No data. Used for the flushes that the mirror itself issues, and for [`Op::WriteUncorrectable`].
     None,
 }
 
@@ -174,9 +185,12 @@ pub enum LegError {
     /// The connection is lost; whether the replica executed the I/O is unknown.
     #[error("connection lost")]
     Gone,
-    /// The disk cannot read or write these blocks.
+    /// The disk failed the I/O, and may be failing as a whole.
     #[error("media error")]
     Media,
+    /// The disk works, but at least one block of the range cannot be read (rule 35).
+    #[error("unreadable block")]
+    Unreadable,
     /// The data that was read does not match its checksum.
     ///
     /// Only the mirror produces this error, when it verifies a read for a host, a rebuild or a scrub. A driver must not
@@ -263,6 +277,8 @@ pub enum DropReason {
     CopyFailed(LegError),
     /// No in-sync replica could read the blocks to copy.
     NoSource,
+    /// These blocks are lost, and the replica cannot record that (rule 35).
+    CannotMarkLost(BlockRange),
     /// The replica failed to take a snapshot that the other in-sync replicas have (rule 19).
     SnapshotMissed,
     /// The replica could not create the new head of a revert (rule 19).
@@ -289,7 +305,7 @@ impl DropReason {
             Self::RolledBack => "rolled_back",
             Self::MetaFailed(_) => "meta_failed",
             Self::CopyFailed(_) => "copy_failed",
-            Self::NoSource => "no_source",
+            Self::NoSource | Self::CannotMarkLost(_) => "no_source",
             Self::SnapshotMissed => "snapshot_missed",
             Self::RevertMissed => "revert_missed",
             Self::Slow => "slow",
@@ -614,7 +630,7 @@ pub enum Event {
         /// The error.
         error: LegError,
     },
-    /// Data corruption was detected on a leg.
+    /// A leg has corrupt or unreadable blocks.
     Rot {
         /// The leg.
         leg: LegId,

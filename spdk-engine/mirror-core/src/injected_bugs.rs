@@ -28,6 +28,19 @@ macro_rules! injected_bugs {
 }
 
 #[cfg(feature = "injected-bugs")]
+thread_local! {
+    pub(crate) static PLANTED: std::cell::Cell<Option<InjectedBug>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(feature = "injected-bugs")]
+impl InjectedBug {
+    /// Injects the bug into the default options on this thread, for tests in which an engine creates the mirror.
+    pub fn plant(self) {
+        PLANTED.set(Some(self));
+    }
+}
+
+#[cfg(feature = "injected-bugs")]
 injected_bugs! {
 /// Deliberate rule violations that the simulator must detect.
 pub enum InjectedBug {
@@ -158,6 +171,16 @@ pub enum InjectedBug {
     Rule33RolledBackCounts,
     /// The wait for the read lease may start at the fence of a replica that the old engine has ejected.
     Rule33LeaseFromRecordedSet,
+    /// An unreadable block is read from another replica, but is not rewritten.
+    Rule35NoRepair,
+    /// Repaired and lost blocks are not reported.
+    Rule35NotReported,
+    /// An unreadable block is taken from any connected replica, even one that is stale or was rolled back.
+    Rule35RepairFromAnyReplica,
+    /// A lost block becomes zeroes on the target of a rebuild.
+    Rule35LostBecomesZeroes,
+    /// A lost block stops a rebuild.
+    Rule35LostStopsRebuild,
     /// The bit of a region is cleared before its checksum page is durable.
     SumsClearedBeforeSaved,
     /// A checksum page is trusted although its region has changed since.

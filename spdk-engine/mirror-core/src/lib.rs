@@ -67,7 +67,8 @@
 //!   ([`io::space`]).
 //! - *A replica is persistently slower than its peers*: reads avoid it, and it is ejected if enough others are fast
 //!   ([`slow`]).
-//! - *A read fails*: it is retried on another replica. The host gets an error only if all fail.
+//! - *A read fails*: it is retried on another replica. The host gets an error only if all fail. Unreadable blocks
+//!   are located and repaired, or stay errors on every replica ([`integrity::unreadable`]).
 //! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the latest update is resent
 //!   until the store has it.
 //! - *A replica reports that the engine is fenced*, or the stored record has another epoch, incarnation ID or lineage:

@@ -30,6 +30,7 @@ pub mod opcode {
         pub const FLUSH: u8 = 0x00;
         pub const WRITE: u8 = 0x01;
         pub const READ: u8 = 0x02;
+        pub const WRITE_UNCORRECTABLE: u8 = 0x04;
         pub const COMPARE: u8 = 0x05;
         pub const WRITE_ZEROES: u8 = 0x08;
         pub const DATASET_MANAGEMENT: u8 = 0x09;
@@ -299,6 +300,8 @@ pub enum IoCommand {
     Compare(BlockRange),
     /// Verify (NVM 1.0, 3.2.5).
     Verify(BlockRange),
+    /// Write Uncorrectable (NVM 1.0, 3.2.7).
+    WriteUncorrectable(BlockRange),
     /// Write Zeroes (NVM 1.0, 3.2.8).
     WriteZeroes {
         /// Blocks to zero.
@@ -353,6 +356,7 @@ impl IoCommand {
             opcode::io::FLUSH => Self::Flush,
             opcode::io::READ => Self::Read(BlockRange::parse(sqe)),
             opcode::io::WRITE => Self::Write(BlockRange::parse(sqe)),
+            opcode::io::WRITE_UNCORRECTABLE => Self::WriteUncorrectable(BlockRange::parse(sqe)),
             opcode::io::COMPARE => Self::Compare(BlockRange::parse(sqe)),
             opcode::io::VERIFY => Self::Verify(BlockRange::parse(sqe)),
             opcode::io::WRITE_ZEROES => {
@@ -383,6 +387,7 @@ impl IoCommand {
             Self::Flush => opcode::io::FLUSH,
             Self::Read(_) => opcode::io::READ,
             Self::Write(_) => opcode::io::WRITE,
+            Self::WriteUncorrectable(_) => opcode::io::WRITE_UNCORRECTABLE,
             Self::Compare(_) => opcode::io::COMPARE,
             Self::Verify(_) => opcode::io::VERIFY,
             Self::WriteZeroes { .. } => opcode::io::WRITE_ZEROES,
@@ -400,7 +405,11 @@ impl IoCommand {
         let mut sqe = Sqe::new(self.opcode(), cid, nsid, sgl);
         match self {
             Self::Flush => {}
-            Self::Read(range) | Self::Write(range) | Self::Compare(range) | Self::Verify(range) => {
+            Self::Read(range)
+            | Self::Write(range)
+            | Self::WriteUncorrectable(range)
+            | Self::Compare(range)
+            | Self::Verify(range) => {
                 range.put(&mut sqe, 0);
             }
             Self::WriteZeroes { range, deallocate } => range.put(&mut sqe, flag(*deallocate, DEALLOCATE)),

@@ -215,6 +215,7 @@ impl EffectsLog {
             (io::WRITE, 0, WRITES),
             (io::READ, 0, effect::SUPPORTED),
             (io::COMPARE, bit::COMPARE, effect::SUPPORTED),
+            (io::WRITE_UNCORRECTABLE, bit::WRITE_UNCORRECTABLE, WRITES),
             (io::WRITE_ZEROES, bit::WRITE_ZEROES, WRITES),
             (io::DATASET_MANAGEMENT, bit::DATASET_MANAGEMENT, WRITES),
             (io::RESERVATION_REGISTER, bit::RESERVATIONS, effect::SUPPORTED),

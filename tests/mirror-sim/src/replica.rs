@@ -158,6 +158,8 @@ impl Replica {
         match io.op {
             Op::Read if now < self.read_errors_until => Err(LegError::Media),
             Op::Read => Ok(self.media.read(from, to - from)),
+            // These disks fail only as a whole. `dataplane-sim` simulates unreadable blocks.
+            Op::WriteUncorrectable => Err(LegError::Other),
             Op::Flush => {
                 self.flush();
                 Ok(Vec::new())

@@ -174,7 +174,7 @@ impl ErrorChannel {
     fn fault(&self, op: IoOp) -> Option<Fault> {
         let kind = match op {
             IoOp::Read | IoOp::Compare | IoOp::Hash => Kind::Read,
-            IoOp::Write { .. } | IoOp::WriteZeroes => Kind::Write,
+            IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::WriteUncorrectable => Kind::Write,
             IoOp::Unmap => Kind::Unmap,
             IoOp::Flush => Kind::Flush,
             IoOp::Reset => return None,

@@ -35,7 +35,7 @@ impl IoType {
             IoOp::Reset => Self::Reset,
             IoOp::WriteZeroes => Self::WriteZeroes,
             IoOp::Compare => Self::Compare,
-            IoOp::Hash => return None,
+            IoOp::Hash | IoOp::WriteUncorrectable => return None,
         })
     }
 }

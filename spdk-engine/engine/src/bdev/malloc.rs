@@ -124,7 +124,7 @@ impl MallocChannel {
                     at += buf.len();
                 }
             }
-            IoOp::Hash => return Status::INVALID_OPCODE.with_dnr(),
+            IoOp::Hash | IoOp::WriteUncorrectable => return Status::INVALID_OPCODE.with_dnr(),
             IoOp::Flush | IoOp::Reset => {}
         }
         Status::SUCCESS

@@ -15,7 +15,9 @@
 //! *Failures.* Errors are NVMe statuses, and those of a remote drive pass through unchanged. A device that is out of
 //! resources queues the I/O, bounded by the queue depths of the upper layers. It never fails an I/O for lack of memory.
 
+pub mod activity;
 pub mod awaited;
+mod claim;
 pub mod crypto;
 pub mod delay;
 pub mod error;
@@ -98,6 +100,9 @@ pub enum IoOp {
     /// Deallocates the range. It reads as zeroes afterwards if the device guarantees that.
     Unmap,
     WriteZeroes,
+    /// Marks the range as lost. Reads of it fail with Unrecovered Read Error until it is written, zeroed or unmapped. The
+    /// mark is durable after a flush. A device that cannot record it fails with Invalid Opcode and changes nothing.
+    WriteUncorrectable,
     /// Compares the range with the buffers, and fails with Compare Failure if they differ.
     Compare,
     /// Hashes the range (see [`hash`]). The buffers are the output and the key.
@@ -315,6 +320,8 @@ pub struct IoTypes {
     pub reset: bool,
     /// Native support only. Write-zeroes is emulated for other writable devices.
     pub write_zeroes: bool,
+    /// The device may still reject the operation, because an lvol's support depends on the current format of its disk.
+    pub write_uncorrectable: bool,
     pub compare: bool,
     pub compare_and_write: bool,
     pub abort: bool,
@@ -337,6 +344,7 @@ impl IoTypes {
         flush: false,
         reset: false,
         write_zeroes: false,
+        write_uncorrectable: false,
         compare: false,
         compare_and_write: false,
         abort: false,
@@ -359,6 +367,7 @@ impl IoTypes {
             flush: self.flush && other.flush,
             reset: self.reset && other.reset,
             write_zeroes: self.write_zeroes && other.write_zeroes,
+            write_uncorrectable: self.write_uncorrectable && other.write_uncorrectable,
             compare: self.compare && other.compare,
             compare_and_write: self.compare_and_write && other.compare_and_write,
             abort: self.abort && other.abort,
@@ -609,6 +618,7 @@ impl Chan {
             IoOp::Write { .. } => self.io_types.write,
             IoOp::Unmap => self.io_types.unmap,
             IoOp::Compare => self.io_types.compare,
+            IoOp::WriteUncorrectable => self.io_types.write_uncorrectable,
             _ => true,
         };
         if !supported {

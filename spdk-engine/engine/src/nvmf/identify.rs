@@ -68,9 +68,11 @@ pub fn optional_commands(controller: &Controller) -> u16 {
         .with_namespaces(|all| all.values().map(|n| n.info().io_types).fold(everything, IoTypes::and));
     let bit = |has: bool, bit: u16| if has { bit } else { 0 };
     let reserves = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.reservation_manager.is_some()));
+    let marks = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.info().io_types.write_uncorrectable));
     // Write zeroes is emulated for every device that can be written.
     oncs::COMPARE
         | oncs::VERIFY
+        | bit(marks, oncs::WRITE_UNCORRECTABLE)
         | bit(reserves, oncs::RESERVATIONS)
         | bit(common.unmap, oncs::DATASET_MANAGEMENT)
         | bit(common.write, oncs::WRITE_ZEROES | oncs::COPY)

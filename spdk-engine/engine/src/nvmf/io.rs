@@ -159,6 +159,15 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
             let blocks = u64::from(range.blocks);
             Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks, bufs: Bufs::new() })
         }
+        IoCommand::WriteUncorrectable(range) => {
+            check_range(&range, num_blocks)?;
+            Ok(Plan::Io {
+                op: IoOp::WriteUncorrectable,
+                lba: range.slba,
+                blocks: range.blocks.into(),
+                bufs: Bufs::new(),
+            })
+        }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
         IoCommand::DatasetManagement { ranges, .. } => plan_unmap(queue, slot, ranges, num_blocks),
         command @ (IoCommand::ReservationRegister(_)

@@ -38,7 +38,9 @@ impl Span {
     /// namespace.
     fn written_by(subsystem: u64, sqe: &Sqe) -> Option<Self> {
         let blocks = match IoCommand::parse(sqe).ok().filter(|_| sqe.fuse() == Fuse::Normal)? {
-            IoCommand::Write(range) | IoCommand::WriteZeroes { range, .. } => range.slba..range.end()?,
+            IoCommand::Write(range) | IoCommand::WriteUncorrectable(range) | IoCommand::WriteZeroes { range, .. } => {
+                range.slba..range.end()?
+            }
             IoCommand::DatasetManagement { deallocate: true, .. } | IoCommand::Copy { .. } => 0..u64::MAX,
             _ => return None,
         };

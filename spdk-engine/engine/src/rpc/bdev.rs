@@ -141,7 +141,7 @@ fn io_types(t: IoTypes) -> Value {
         "write_zeroes": t.write, "zcopy": t.zcopy, "get_zone_info": false, "zone_management": false,
         "zone_append": false, "compare": t.compare, "compare_and_write": t.compare_and_write, "abort": t.abort,
         "seek_hole": t.seek_hole, "seek_data": t.seek_data, "copy": t.copy, "nvme_iov_md": false,
-        "nvme_nssr": false, "write_uncorrectable": false })
+        "nvme_nssr": false, "write_uncorrectable": t.write_uncorrectable })
 }
 
 #[derive(Deserialize)]

@@ -143,7 +143,7 @@ impl Medium {
                 }
             }
             IoOp::Unmap | IoOp::WriteZeroes => bytes[at..at + io.blocks as usize * size].fill(0),
-            IoOp::Compare | IoOp::Hash | IoOp::Flush | IoOp::Reset => {}
+            IoOp::Compare | IoOp::Hash | IoOp::Flush | IoOp::Reset | IoOp::WriteUncorrectable => {}
         }
         Status::SUCCESS
     }

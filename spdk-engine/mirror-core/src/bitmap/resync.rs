@@ -25,7 +25,8 @@
 //! reconnection made the region dirty (see [`crate::rollback::reconnect`]). A slot never holds its lock while it waits
 //! for a leg, so it cannot block a rebuild.
 //!
-//! *Failures.* If the source cannot be read, another is tried. If none can be read, all but one are ejected. The
+//! *Failures.* A window with an unreadable block is split into units (see [`crate::integrity::unreadable`]).
+//! If the source fails otherwise, another is tried. If none can be read, all but one are ejected. The
 //! remaining replica then has no peers and needs no resync. A replica that is out of space becomes the source, because
 //! its own data needs no new space. A replica that cannot be written is ejected. If all remaining replicas may lack
 //! acknowledged writes, there is no source. The mirror then stops before it sends the membership update that would
@@ -35,8 +36,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::HASH_BYTES;
-use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload, StopReason};
+use crate::events::{
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, LegError, LegId, Op, Payload, StopReason,
+};
 use crate::format::RegionBits;
+use crate::integrity::unreadable::mark_failure;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
@@ -64,9 +68,21 @@ struct Slot {
     full: LegMask,
     /// Replicas that could not be read.
     tried: LegMask,
+    /// Legs that have an unreadable block in the window.
+    unreadable: LegMask,
+    /// Windows before this block have the size of one unit.
+    narrowed_until: u64,
+    /// No source can read the window, so it is marked instead of written.
+    is_lost: bool,
     need: LegMask,
     sent: LegMask,
     done: LegMask,
+}
+
+impl Slot {
+    fn range(&self) -> BlockRange {
+        BlockRange { lba: self.lba, blocks: self.blocks }
+    }
 }
 
 const FREE: Slot = Slot {
@@ -79,6 +95,9 @@ const FREE: Slot = Slot {
     next_source: None,
     full: LegMask::EMPTY,
     tried: LegMask::EMPTY,
+    unreadable: LegMask::EMPTY,
+    narrowed_until: 0,
+    is_lost: false,
     need: LegMask::EMPTY,
     sent: LegMask::EMPTY,
     done: LegMask::EMPTY,
@@ -168,6 +187,7 @@ impl Regions {
         self.reconnected.remove(leg);
         for slot in &mut self.slots {
             slot.tried.remove(leg);
+            slot.unreadable.remove(leg);
             slot.full.remove(leg);
             slot.need.remove(leg);
             slot.done.remove(leg);
@@ -248,13 +268,14 @@ impl Mirror {
 
     fn lock_window(&mut self, slot: usize, lba: u64) {
         let Some(bitmap) = self.bitmap.as_ref() else { return };
-        let end = bitmap.geometry.range_of(self.regions.slots[slot].region).1;
-        let blocks = u64::from(self.copies.window()).min(end.saturating_sub(lba));
+        let Slot { region, narrowed_until, .. } = self.regions.slots[slot];
+        let left = u32::try_from(bitmap.geometry.range_of(region).1.saturating_sub(lba)).unwrap_or(u32::MAX);
+        let whole = BlockRange { lba, blocks: self.copies.window().min(left) };
+        let range = if lba < narrowed_until { self.unit_at(whole, 0) } else { whole };
         let owner = LockOwner::Region(u32::try_from(slot).unwrap_or(u32::MAX));
-        let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Resync, owner);
-        let window = &mut self.regions.slots[slot];
-        *window = Slot { stage: Stage::Locking, lba, lock: Some(key), region: window.region, ..FREE };
-        window.blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
+        let (key, granted) = self.locks.acquire(lba, range.end(), LockKind::Resync, owner);
+        self.regions.slots[slot] =
+            Slot { stage: Stage::Locking, lba, blocks: range.blocks, lock: Some(key), region, narrowed_until, ..FREE };
         if granted {
             self.ready.push_back(owner);
         }
@@ -296,7 +317,7 @@ impl Mirror {
                     window.done.insert(id);
                 }
             }
-            (Err(LegError::Gone | LegError::Media | LegError::NoSpace), ..) | (.., None) => {}
+            (Err(LegError::Gone | LegError::Media | LegError::Unreadable | LegError::NoSpace), ..) | (.., None) => {}
             (.., Some(leg)) => leg.hashless = true,
         }
         if !window.sent.is_empty() {
@@ -326,11 +347,25 @@ impl Mirror {
         if !self.may_resync() {
             return self.requeue_region(slot);
         }
+        if !window.unreadable.is_empty() && window.lba >= window.narrowed_until {
+            let Slot { region, lba, lock, .. } = window;
+            let blocks = self.unit_at(window.range(), 0).blocks;
+            let narrowed_until = window.range().end();
+            self.regions.slots[slot as usize] =
+                Slot { stage: Stage::Locking, region, lba, blocks, lock, narrowed_until, ..FREE };
+            return self.hash_region(slot, out);
+        }
         let mut choose = |not: LegMask| self.legs.choose_source(self.options.prefer_local, not);
         let chosen =
             source.or_else(|| choose(window.tried.or(self.regions.reconnected))).or_else(|| choose(window.tried));
         let Some(source) = chosen else {
-            self.no_region_source(window.tried);
+            let failing = window.tried.without(window.unreadable);
+            if failing.is_empty() && !window.tried.is_empty() {
+                self.regions.slots[slot as usize].is_lost = true;
+                self.report_blocks(window.tried, window.range(), CorruptionOutcome::Lost, out);
+                return self.write_region(slot, out);
+            }
+            self.no_region_source(failing);
             return self.requeue_region(slot);
         };
         let live = &mut self.regions.slots[slot as usize];
@@ -339,8 +374,7 @@ impl Mirror {
         live.next_source = None;
         live.sent = LegMask::of(source);
         let payload = self.region_buffer(slot);
-        let range = BlockRange { lba: window.lba, blocks: window.blocks };
-        self.send(source, Owner::Region { slot }, Op::Read, range, payload, out);
+        self.send(source, Owner::Region { slot }, Op::Read, window.range(), payload, out);
     }
 
     /// Ejects the replicas that could not read a region. If one cannot be ejected, the rebuild targets are dropped,
@@ -361,13 +395,13 @@ impl Mirror {
         }
         let window = &mut self.regions.slots[slot as usize];
         window.stage = Stage::Writing;
-        window.need = self.expected.without(LegMask::of(window.source));
+        window.need = self.expected.without(if window.is_lost { window.tried } else { LegMask::of(window.source) });
         window.sent = window.need;
         window.done = LegMask::EMPTY;
-        let Slot { need, lba, blocks, .. } = *window;
-        let payload = self.region_buffer(slot);
+        let Slot { need, lba, blocks, is_lost, .. } = *window;
+        let (op, payload) = self.copy_write(self.region_buffer(slot), is_lost);
         for leg in need.iter() {
-            self.send(leg, Owner::Region { slot }, Op::Write { fua: false }, BlockRange { lba, blocks }, payload, out);
+            self.send(leg, Owner::Region { slot }, op, BlockRange { lba, blocks }, payload, out);
         }
         if need.is_empty() {
             self.window_resynced(slot, out);
@@ -383,6 +417,9 @@ impl Mirror {
     ) {
         let Some(window) = self.regions.slots.get_mut(slot as usize).filter(|w| w.sent.contains(leg)) else { return };
         window.sent.remove(leg);
+        if result == Err(LegError::Unreadable) {
+            window.unreadable.insert(leg);
+        }
         match (window.stage, result) {
             (Stage::Hashing, result) => self.region_hashed(slot, leg, result, out),
             (Stage::Reading, Ok(())) => self.write_region(slot, out),
@@ -402,9 +439,18 @@ impl Mirror {
     fn region_written(&mut self, slot: u32, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         let member = self.legs.get(leg).is_some_and(Leg::is_source);
         let window = &mut self.regions.slots[slot as usize];
+        let range = window.range();
         match result {
-            Ok(()) => window.done.insert(leg),
+            Ok(()) => {
+                window.done.insert(leg);
+                if window.unreadable.contains(leg) && !window.is_lost {
+                    self.report_blocks(LegMask::of(leg), range, CorruptionOutcome::Repaired, out);
+                }
+            }
             Err(LegError::Gone) => {}
+            Err(error) if window.is_lost => {
+                self.eject_or_drop(leg, mark_failure(range, error));
+            }
             Err(LegError::NoSpace) if member && !window.full.contains(leg) => window.next_source = Some(leg),
             Err(error) => {
                 self.eject_or_drop(leg, DropReason::WriteFailed(error));
@@ -436,7 +482,8 @@ impl Mirror {
     }
 
     fn window_resynced(&mut self, slot: u32, out: &mut Vec<Action>) {
-        let Slot { region, lba, blocks, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
+        let Slot { region, lba, blocks, lock, narrowed_until, .. } =
+            std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
         if let Some(key) = lock {
             self.release_lock(key);
         }
@@ -444,7 +491,7 @@ impl Mirror {
         let (Some(bitmap), now) = (self.bitmap.as_mut(), self.now) else { return };
         let next = lba + u64::from(blocks);
         if next < bitmap.geometry.range_of(region).1 {
-            self.regions.slots[slot as usize].region = region;
+            self.regions.slots[slot as usize] = Slot { region, narrowed_until, ..FREE };
             return self.lock_window(slot as usize, next);
         }
         bitmap.mark_resynced(region, is_durable, now);

@@ -38,6 +38,8 @@ pub use superblock::{CHECKPOINTS_MAX, INSTANCE_BYTES_MAX, ReplicaState, Superblo
 
 /// Size of a metadata block in bytes.
 pub const META_BLOCK_BYTES: usize = 4096;
+/// The content that stands for an unreadable metadata block. It fails every checksum, so the block counts as corrupt.
+pub const UNREADABLE_BLOCK: [u8; META_BLOCK_BYTES] = [0xFF; META_BLOCK_BYTES];
 /// Number of superblock slots, each one block.
 pub const SUPERBLOCK_SLOTS: u64 = 2;
 /// Maximum number of regions per volume.
@@ -237,6 +239,11 @@ fn put(bytes: &mut [u8], at: usize, field: &[u8]) {
     if let Some(place) = bytes.get_mut(at..at.saturating_add(field.len())) {
         place.copy_from_slice(field);
     }
+}
+
+/// Whether one of these metadata blocks could not be read.
+pub(crate) fn has_unreadable_block(blocks: &[u8]) -> bool {
+    blocks.chunks(META_BLOCK_BYTES).any(|block| block == UNREADABLE_BLOCK)
 }
 
 #[cfg(test)]

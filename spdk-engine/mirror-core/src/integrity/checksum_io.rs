@@ -29,7 +29,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload, ReadToVerify};
-use crate::format::{PageId, Stamp, decode_page, page_in_series, page_series};
+use crate::format::{PageId, Stamp, decode_page, has_unreadable_block, page_in_series, page_series};
 use crate::integrity::checksums::{Check, Sums};
 use crate::mirror::legs::{IoEntry, Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
@@ -182,10 +182,10 @@ impl Mirror {
         match entry.owner {
             Owner::Host { slot, generation } => {
                 let op = self.host.get(slot).filter(|o| o.generation == generation)?;
-                Some(ReadToVerify { range: op.range(), payload: Payload::Host(op.id) })
+                Some(ReadToVerify { range: self.range_to_read(op), payload: Payload::Host(op.id) })
             }
             Owner::Copy { slot } => {
-                let range = self.copies.checked_part(slot)?;
+                let range = self.checked_part(slot)?;
                 Some(ReadToVerify { range, payload: Payload::Copy(slot) })
             }
             Owner::Scrub => {
@@ -267,6 +267,10 @@ impl Mirror {
         self.probe_page_space(out);
         for read in std::mem::take(&mut self.pages.unchecked) {
             self.check_read(read, out);
+        }
+        if !self.pages.missing.is_empty() {
+            // A completed save must end first, because an idle volume has no further input that would start the next.
+            self.pump_saves(out);
         }
         self.save_missing();
         self.pump_saves(out);
@@ -355,7 +359,11 @@ impl Mirror {
     /// Handles the completion of a page read.
     pub(crate) fn page_read(&mut self, leg: LegId, region: u32, result: Result<(), LegError>) {
         let series = self.legs.get(leg).and_then(series_of);
-        let data = self.meta.take_read().filter(|data| Some(page_series(data)) == series);
+        let data = self.meta.take_read();
+        if data.as_deref().is_some_and(has_unreadable_block) {
+            self.pages.lacks(region);
+        }
+        let data = data.filter(|data| Some(page_series(data)) == series);
         let Some(at) = self.pages.loads.iter().position(|l| l.region == region && l.leg == Some(leg)) else { return };
         let load = &mut self.pages.loads[at];
         load.leg = None;

@@ -1,7 +1,7 @@
 //! Scrub: verifies the data of the in-sync replicas and repairs it.
 //!
-//! The scrub processes one window at a time. Ranges in which a read found corruption come first, followed by the whole
-//! volume while a *pass* is in progress:
+//! The scrub processes one window at a time. Ranges in which a read found corrupt or unreadable blocks come first,
+//! followed by the whole volume while a *pass* is in progress:
 //! ```text
 //! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ evaluated ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
 //!        (range lock: Copy)  │  every replica reads and                 └ from a good replica to the bad ones
@@ -17,8 +17,8 @@
 //! [`crate::rebuild::throttle`] controls the rate of a pass.
 //!
 //! *Failures.* If a leg is lost, the window is abandoned and restarts when the leg has reconnected or been ejected.
-//! Unreadable blocks are repaired from another replica. A replica that fails the write is ejected, unless it is out of
-//! space.
+//! A replica with an unreadable block is asked again for each checksum block (see [`super::unreadable`]). A replica
+//! that fails the write is ejected, unless it is out of space.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ struct Window {
     blocks: u32,
     lock: Option<LockKey>,
     sent: LegMask,
-    responses: Vec<(LegId, Option<Arc<[u32]>>)>,
+    /// The checksums that each replica has returned so far. Blocks that it could not read are `None` or missing.
+    responses: Vec<(LegId, Vec<Option<u32>>)>,
     /// Parts to repair, processed from the end.
     parts: Vec<Part>,
     tries: u32,
@@ -215,7 +216,7 @@ fn evaluate_block(right: u32, held: &[(LegId, Option<u32>)]) -> Finding {
 
 impl Mirror {
     /// Returns the number of blocks per checksum, or `None` if the driver provides no checksums.
-    fn sum_blocks(&self) -> Option<u32> {
+    pub(crate) fn sum_blocks(&self) -> Option<u32> {
         self.options.sums.map(|sums| sums.blocks.max(1)).filter(|unit| *unit <= self.copies.window())
     }
 
@@ -237,7 +238,7 @@ impl Mirror {
     }
 
     /// Whether all replicas are connected and in sync, and no other copy is in progress.
-    fn may_scrub(&self) -> bool {
+    pub(crate) fn may_scrub(&self) -> bool {
         let member = |l: &Leg| l.is_source() && l.role == Role::Member;
         self.life == Lifecycle::Running
             && self.copies.has_no_jobs()
@@ -342,10 +343,8 @@ impl Mirror {
                     return self.retry_window();
                 }
                 self.scrub.window.stage = Stage::Asking;
-                self.scrub.window.sent = self.legs.mask(Leg::is_source);
-                for leg in self.scrub.window.sent.iter() {
-                    let ids = self.record_sent(LegMask::of(leg), Owner::ScrubChecksums, Op::Read, None);
-                    out.push(Action::SumIo { leg, io: ids.on(leg), lba, blocks });
+                for leg in self.legs.mask(Leg::is_source).iter() {
+                    self.request_checksums(leg, BlockRange { lba, blocks }, out);
                 }
             }
             Stage::Asking if self.scrub.window.sent.is_empty() => {
@@ -359,6 +358,12 @@ impl Mirror {
         }
     }
 
+    fn request_checksums(&mut self, leg: LegId, BlockRange { lba, blocks }: BlockRange, out: &mut Vec<Action>) {
+        self.scrub.window.sent.insert(leg);
+        let ids = self.record_sent(LegMask::of(leg), Owner::ScrubChecksums, Op::Read, None);
+        out.push(Action::SumIo { leg, io: ids.on(leg), lba, blocks });
+    }
+
     /// Evaluates a window after all replicas have returned their checksums.
     fn evaluate_window(&mut self, out: &mut Vec<Action>) {
         let Window { lba, blocks, .. } = self.scrub.window;
@@ -369,7 +374,7 @@ impl Mirror {
         let mut runs: Vec<(Finding, u64, u32)> = Vec::new();
         let mut learned = false;
         for (i, right) in right.iter().enumerate() {
-            let of = |sums: &Option<Arc<[u32]>>| sums.as_ref().and_then(|sums| sums.get(i).copied());
+            let of = |sums: &[Option<u32>]| sums.get(i).copied().flatten();
             let held: Vec<(LegId, Option<u32>)> = responses.iter().map(|(leg, sums)| (*leg, of(sums))).collect();
             let verdict = evaluate_block(*right, &held);
             let at = lba + i as u64 * u64::from(unit);
@@ -393,6 +398,7 @@ impl Mirror {
         let start = lba;
         for (verdict, lba, blocks) in runs.into_iter().rev() {
             match verdict {
+                Finding::Repair { .. } if injected!(self.options, Rule35NoRepair) => {}
                 Finding::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
                 Finding::Report { legs, outcome } => {
                     let first = usize::try_from((lba - start) / u64::from(unit)).unwrap_or(usize::MAX);
@@ -419,13 +425,14 @@ impl Mirror {
             CorruptionOutcome::Lost => found.lost += count,
             CorruptionOutcome::Undecided => found.undecided += count,
         });
-        out.extend(legs.iter().map(|leg| Action::Event(Event::Rot { leg, lba, blocks, outcome })));
+        self.report_blocks(legs, BlockRange { lba, blocks }, outcome, out);
     }
 
     /// Reads the next part to repair, or ends the window.
     fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
         let Some(part) = self.scrub.window.parts.last().copied() else { return self.end_window() };
-        if !self.legs.get(part.from).is_some_and(Leg::is_source) {
+        // A source that has reconnected since it was asked may lack writes until the resync has ended (rule 24).
+        if !self.legs.get(part.from).is_some_and(Leg::is_source) || self.inherited_left() > 0 {
             return self.retry_window();
         }
         self.scrub.window.stage = Stage::Reading;
@@ -492,8 +499,26 @@ impl Mirror {
         if result == Err(LegError::Gone) {
             return self.retry_window();
         }
-        self.scrub.window.responses.push((leg, arrived.filter(|_| result.is_ok())));
-        self.step_scrub(out);
+        let unit = self.sum_blocks().unwrap_or(1);
+        let window = &mut self.scrub.window;
+        let mut sums = arrived.iter().flat_map(|sums| sums.iter().copied());
+        let units_done = match window.responses.iter_mut().find(|(id, _)| *id == leg) {
+            Some((_, narrowed)) => {
+                narrowed.push(sums.next());
+                u32::try_from(narrowed.len()).ok()
+            }
+            None => {
+                window.responses.push((leg, sums.map(Some).collect()));
+                (result == Err(LegError::Unreadable) && window.blocks > unit).then_some(0)
+            }
+        };
+        let Some(done) = units_done.filter(|done| *done < window.blocks / unit) else { return self.step_scrub(out) };
+        let next = BlockRange { lba: window.lba + u64::from(done * unit), blocks: unit };
+        if self.legs.get(leg).is_some_and(Leg::is_source) {
+            self.request_checksums(leg, next, out);
+        } else {
+            self.retry_window();
+        }
     }
 
     pub(crate) fn scrub_io_done(

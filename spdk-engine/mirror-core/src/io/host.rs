@@ -17,7 +17,8 @@
 //! *Failures.* See the crate documentation and [`Mirror::handle_failures`].
 
 use crate::events::{
-    Action, BlockRange, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos, Op, Payload,
+    Action, BlockRange, CorruptionOutcome, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos,
+    Op, Payload,
 };
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner};
@@ -54,7 +55,10 @@ pub(crate) struct HostOp {
     pub(crate) failed: LegMask,
     /// The subset of `failed` that ran out of space.
     pub(crate) full: LegMask,
+    /// The latest error. A read keeps [`LegError::Unreadable`], because narrowing may still complete it.
     pub(crate) error: Option<LegError>,
+    /// Offset of the current unit of a read that is narrowed (see [`crate::integrity::unreadable`]).
+    pub(crate) narrowed: Option<u32>,
     /// Deadline of a read that waits for the lease.
     pub(crate) hold_until: Nanos,
     /// The lock is settled. A rebuild may have read the range, so a repair can no longer undo the write.
@@ -80,6 +84,7 @@ impl HostOp {
             failed: LegMask::EMPTY,
             full: LegMask::EMPTY,
             error: None,
+            narrowed: None,
             hold_until: Nanos::MAX,
             settled: false,
             marked: false,
@@ -207,7 +212,12 @@ impl HostOps {
 pub(crate) fn host_error(error: LegError) -> HostError {
     match error {
         LegError::NoSpace => HostError::NoSpace,
-        LegError::Gone | LegError::Media | LegError::Corrupt | LegError::Fenced | LegError::Other => HostError::Media,
+        LegError::Gone
+        | LegError::Media
+        | LegError::Unreadable
+        | LegError::Corrupt
+        | LegError::Fenced
+        | LegError::Other => HostError::Media,
     }
 }
 
@@ -318,6 +328,11 @@ impl Mirror {
         if self.must_park(op.op, op.lba, op.blocks) {
             // A region of this read has become dirty since the read started, and must be resynchronized first.
             self.host.set_stage(slot, Stage::Waiting);
+            // The resync may change the units that were read, and repair those that were not.
+            if let Some(live) = self.host.get_mut(slot).filter(|o| o.error == Some(LegError::Unreadable)) {
+                live.narrowed = None;
+                live.failed = LegMask::EMPTY;
+            }
             return self.ready.push_back(LockOwner::Host(slot));
         }
         self.want_pages(op.lba, op.blocks);
@@ -326,15 +341,39 @@ impl Mirror {
                 live.sent.insert(leg);
             }
             let owner = Owner::Host { slot, generation: op.generation };
-            self.send(leg, owner, Op::Read, op.range(), Payload::Host(op.id), out);
+            self.send(leg, owner, Op::Read, self.range_to_read(&op), Payload::Host(op.id), out);
             return;
         }
         let eligible =
             self.legs.mask(|l| l.role == crate::mirror::legs::Role::Member && l.eject.is_none() && !l.unequal);
+        if op.error == Some(LegError::Unreadable) && op.narrowed.is_none() {
+            // Each replica may lack different blocks.
+            return self.read_unit(slot, 0, out);
+        }
         if eligible.without(op.failed).is_empty() {
+            if op.narrowed.is_some() && !self.may_scrub() {
+                // The scrub would report the loss, but it may have to wait for a long rebuild.
+                self.report_blocks(op.failed, self.range_to_read(&op), CorruptionOutcome::Lost, out);
+            }
             let error = op.error.map_or(HostError::Media, host_error);
             self.answer(slot, Err(error), out);
         }
+    }
+
+    /// Returns the blocks that a read currently requests from a replica.
+    #[inline]
+    pub(crate) fn range_to_read(&self, op: &HostOp) -> BlockRange {
+        op.narrowed.map_or(op.range(), |offset| self.unit_at(op.range(), offset))
+    }
+
+    /// Continues a narrowed read with the unit at `offset`, or completes it after the last unit.
+    fn read_unit(&mut self, slot: u32, offset: u32, out: &mut Vec<Action>) {
+        let Some(op) = self.host.get_mut(slot).filter(|op| offset < op.blocks) else {
+            return self.complete_read(slot, out);
+        };
+        op.narrowed = Some(offset);
+        op.failed = LegMask::EMPTY;
+        self.send_read(slot, out);
     }
 
     pub(crate) fn host_io_done(
@@ -361,22 +400,26 @@ impl Mirror {
                 if error == LegError::NoSpace {
                     op.full.insert(leg);
                 }
-                op.error = Some(error);
+                if op.error != Some(LegError::Unreadable) {
+                    op.error = Some(error);
+                }
             }
         }
         if op.op != Op::Read {
             self.try_complete(slot, out);
             return;
         }
-        match result {
-            Ok(()) => self.complete_read(slot, out),
-            Err(error) => {
-                let lba = op.lba;
-                let blocks = op.blocks;
+        let range = op.range();
+        match (result, op.narrowed) {
+            (Ok(()), None) => self.complete_read(slot, out),
+            (Ok(()), Some(offset)) => self.read_unit(slot, offset + self.unit_at(range, offset).blocks, out),
+            (Err(_), Some(_)) => self.send_read(slot, out),
+            (Err(error), None) => {
+                let BlockRange { lba, blocks } = range;
                 if error != LegError::Gone {
                     out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
                 }
-                if error == LegError::Corrupt {
+                if matches!(error, LegError::Corrupt | LegError::Unreadable) {
                     self.scrub.want(lba, blocks);
                 }
                 self.send_read(slot, out);

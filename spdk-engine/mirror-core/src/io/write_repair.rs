@@ -15,10 +15,14 @@
 //! are ejected, so that all reads see the same data. A replica that has no space for a window writes the blocks that
 //! fit and then becomes the source of that window. If a full replica cannot overwrite a block, its data for that block
 //! is therefore copied to all other replicas. A leg that fails the write for any other reason is ejected.
+//! Unreadable blocks eject no replica: their window is copied unit by unit (see [`crate::integrity::unreadable`]).
 
 use std::collections::VecDeque;
 
-use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, HostError, LegError, LegId, Op, Payload};
+use crate::events::{
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, HostError, LegError, LegId, Op, Payload,
+};
+use crate::integrity::unreadable::mark_failure;
 use crate::io::host::host_error;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -37,6 +41,14 @@ struct Active {
     source: LegId,
     /// Number of blocks repaired so far.
     offset: u64,
+    /// The current window.
+    range: BlockRange,
+    /// Windows before this block have the size of one unit.
+    narrowed_until: u64,
+    /// Replicas on which the current unit is unreadable.
+    unreadable: LegMask,
+    /// No source can read the unit, so it is marked instead of written.
+    is_lost: bool,
     tried: LegMask,
     sent: LegMask,
     done: LegMask,
@@ -82,6 +94,7 @@ impl Repairs {
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         if let Some(active) = &mut self.active {
             active.tried.remove(leg);
+            active.unreadable.remove(leg);
             active.sent.remove(leg);
             active.done.remove(leg);
             active.full.remove(leg);
@@ -154,6 +167,7 @@ impl Mirror {
         };
         let window = u64::from(self.copies.window()).min(u64::from(op.blocks) - active.offset);
         let range = BlockRange { lba: op.lba + active.offset, blocks: u32::try_from(window).unwrap_or(u32::MAX) };
+        let range = if range.lba < active.narrowed_until { self.unit_at(range, 0) } else { range };
         match active.stage {
             Stage::Read if self.repair_targets(active.source).is_empty() => self.settle_repair(active),
             Stage::Read => self.repair_read(active, range, out),
@@ -166,13 +180,32 @@ impl Mirror {
         if active.tried.contains(active.source) || !self.legs.get(active.source).is_some_and(stays) {
             return self.change_source(active);
         }
+        if active.unreadable.contains(active.source) {
+            return self.change_unit_source(active, out);
+        }
         if !self.legs.get(active.source).is_some_and(Leg::is_sendable) {
             return false; // Wait until the source reconnects or is ejected.
         }
-        self.repairs.active = Some(Active { stage: Stage::Reading, ..active });
+        self.repairs.active = Some(Active { stage: Stage::Reading, range, ..active });
         let payload = Payload::Copy(CopySlot(self.copies.depth()));
         self.send(active.source, Owner::Repair, Op::Read, range, payload, out);
         false
+    }
+
+    /// Continues with another source, or marks the unit if it is lost. A failed write may leave a mixture of old and new
+    /// blocks, so earlier windows remain valid.
+    fn change_unit_source(&mut self, active: Active, out: &mut Vec<Action>) -> bool {
+        let not = active.tried.or(active.unreadable);
+        if let Some(source) = self.repair_source(active.slot, not) {
+            self.repairs.active = Some(Active { source, ..active });
+            return true;
+        }
+        if !self.legs.mask(|l| stays(l) && !l.unequal).without(not).is_empty() {
+            return false; // Lost replicas may still reconnect.
+        }
+        self.report_blocks(active.unreadable, active.range, CorruptionOutcome::Lost, out);
+        self.repairs.active = Some(Active { stage: Stage::Writing, is_lost: true, done: active.unreadable, ..active });
+        true
     }
 
     /// Restarts the repair from another source.
@@ -203,9 +236,16 @@ impl Mirror {
         {
             // The full replica needs no new space for its own data. It therefore becomes the source, and its data is
             // copied to the other replicas.
-            let Active { offset, skipped, .. } = active;
+            let Active { offset, skipped, narrowed_until, unreadable, .. } = active;
             let sources = active.sources.or(LegMask::of(active.source));
-            self.repairs.active = Some(Active { offset, skipped, sources, ..fresh(active.slot, leg, active.tried) });
+            self.repairs.active = Some(Active {
+                offset,
+                skipped,
+                sources,
+                narrowed_until,
+                unreadable,
+                ..fresh(active.slot, leg, active.tried)
+            });
             return true;
         }
         let targets = self.repair_targets(active.source);
@@ -213,8 +253,8 @@ impl Mirror {
         for leg in targets.without(active.done.or(sent).or(active.full)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                let payload = Payload::Copy(CopySlot(self.copies.depth()));
-                self.send(leg, Owner::Repair, Op::Write { fua: false }, range, payload, out);
+                let (op, payload) = self.copy_write(Payload::Copy(CopySlot(self.copies.depth())), active.is_lost);
+                self.send(leg, Owner::Repair, op, range, payload, out);
             }
         }
         if !targets.without(active.done).is_empty() {
@@ -224,7 +264,9 @@ impl Mirror {
         let offset = active.offset + u64::from(range.blocks);
         if offset < total {
             let skipped = active.skipped.or(self.pending_removals());
-            self.repairs.active = Some(Active { offset, skipped, ..fresh(active.slot, active.source, active.tried) });
+            let narrowed_until = active.narrowed_until;
+            self.repairs.active =
+                Some(Active { offset, skipped, narrowed_until, ..fresh(active.slot, active.source, active.tried) });
             return true;
         }
         self.settle_repair(active)
@@ -289,15 +331,27 @@ impl Mirror {
                 return;
             }
             active.stage = if result.is_ok() { Stage::Writing } else { Stage::Read };
+            match result {
+                Err(LegError::Unreadable) if active.range.lba < active.narrowed_until => active.unreadable.insert(leg),
+                Err(LegError::Unreadable) => active.narrowed_until = active.range.end(),
+                _ => {}
+            }
             self.repairs.active = Some(active);
-            if result.is_err_and(|e| e != LegError::Gone) {
+            if result.is_err_and(|e| !matches!(e, LegError::Gone | LegError::Unreadable)) {
                 self.change_source(active);
             }
         } else if active.stage == Stage::Writing && active.sent.contains(leg) {
             active.sent.remove(leg);
             match result {
-                Ok(()) => active.done.insert(leg),
+                Ok(()) => {
+                    active.done.insert(leg);
+                    let repaired = active.unreadable.and(LegMask::of(leg));
+                    self.report_blocks(repaired, active.range, CorruptionOutcome::Repaired, out);
+                }
                 Err(LegError::Gone) => {}
+                Err(error) if active.is_lost => {
+                    self.eject_or_drop(leg, mark_failure(active.range, error));
+                }
                 Err(LegError::NoSpace) if self.may_be_source(active, leg) => active.full.insert(leg),
                 Err(error) => {
                     self.eject_or_drop(leg, DropReason::WriteFailed(error));
@@ -311,7 +365,8 @@ impl Mirror {
 
 impl Mirror {
     fn may_be_source(&self, active: Active, leg: LegId) -> bool {
-        !active.tried.or(active.sources).contains(leg) && self.legs.get(leg).is_some_and(|l| stays(l) && !l.unequal)
+        !active.tried.or(active.sources).or(active.unreadable).contains(leg)
+            && self.legs.get(leg).is_some_and(|l| stays(l) && !l.unequal)
     }
 }
 
@@ -327,6 +382,10 @@ fn fresh(slot: u32, source: LegId, tried: LegMask) -> Active {
         stage: Stage::Read,
         source,
         offset: 0,
+        range: BlockRange::EMPTY,
+        narrowed_until: 0,
+        unreadable: none,
+        is_lost: false,
         tried,
         sent: none,
         done: none,

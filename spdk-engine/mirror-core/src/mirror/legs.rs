@@ -293,7 +293,7 @@ impl Legs {
         if let (Ok(()), Some(covers)) = (result, entry.covers) {
             leg.changes_flushed = leg.changes_flushed.max(covers);
         }
-        if matches!(result, Ok(()) | Err(LegError::Media | LegError::NoSpace)) {
+        if matches!(result, Ok(()) | Err(LegError::Media | LegError::Unreadable | LegError::NoSpace)) {
             // Uses the send time, because another engine may have been activated before the completion arrived.
             leg.confirmed = Some(leg.confirmed.unwrap_or(0).max(entry.sent));
         }

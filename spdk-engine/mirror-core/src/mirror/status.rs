@@ -132,12 +132,12 @@ impl Mirror {
         self.io.get(io, leg).map(|(_, entry)| entry.sent)
     }
 
-    /// Returns the host command whose buffer receives the data of an in-flight read.
+    /// Returns the host command whose whole buffer receives the data of an in-flight read.
     #[must_use]
     pub fn host_read(&self, leg: LegId, io: IoId) -> Option<HostId> {
         let (_, entry) = self.io.get(io, leg).filter(|(_, entry)| entry.reads)?;
         let Owner::Host { slot, generation } = entry.owner else { return None };
-        self.host.get(slot).filter(|op| op.generation == generation).map(|op| op.id)
+        self.host.get(slot).filter(|op| op.generation == generation && op.narrowed.is_none()).map(|op| op.id)
     }
 
     /// Whether a scrub pass is in progress.

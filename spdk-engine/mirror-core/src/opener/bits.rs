@@ -29,7 +29,8 @@ use super::power::{Recorded, Sources, is_changed, sources};
 use super::{MetaUnreadable, OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
 use crate::events::{LegId, Nanos};
 use crate::format::{
-    Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
+    Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits,
+    has_unreadable_block, newest_superblock,
 };
 use crate::io::flushes::may_have_lost_flushed;
 use crate::membership::record::{Config, ReplicaId};
@@ -113,6 +114,9 @@ impl Opener {
         let Some(geometry) = self.geometry() else { return MemberBits::Unreadable };
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
         let superblock = newest_superblock(bytes.get(..slots).unwrap_or_default());
+        if bytes.get(..slots).is_some_and(has_unreadable_block) {
+            self.partly_read.insert(replica.clone());
+        }
         let trusted = superblock.as_ref().is_some_and(|s| self.is_trusted(s, replica, &geometry));
         if let Some(superblock) = superblock.filter(|s| self.is_own(s, replica)) {
             let closed = superblock.state == ReplicaState::ClosedClean;

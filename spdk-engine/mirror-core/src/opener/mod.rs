@@ -58,7 +58,7 @@ mod reread;
 mod types;
 mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use quorum::witnesses_needed;
 pub use types::*;
@@ -151,6 +151,8 @@ pub struct Opener {
     hosts_must_detach: bool,
     /// Superblocks of the in-sync replicas.
     superblocks: BTreeMap<ReplicaId, Superblock>,
+    /// Replicas with an unreadable superblock slot, which may have held their newest superblock.
+    partly_read: BTreeSet<ReplicaId>,
     inherited: Option<RegionBits>,
     give_up_at: Nanos,
     next_cas: u64,
@@ -180,6 +182,7 @@ impl Opener {
             recorded: BTreeMap::new(),
             hosts_must_detach: false,
             superblocks: BTreeMap::new(),
+            partly_read: BTreeSet::new(),
             inherited: None,
             give_up_at: Nanos::MAX,
             next_cas: 0,

@@ -8,6 +8,9 @@
 //! newest set changes the wait for the read lease, the opener returns to activating replicas. It keeps what it has read,
 //! and reactivates the replicas that did not respond (see [`super::reread`]).
 //!
+//! A replica with an unreadable superblock slot may hide an ejection, so it is no witness unless every replica of the
+//! set was read (rule 35).
+//!
 //! *Invariant.* The newest set need not be committed. Its replicas have every acknowledged write in either case.
 //!
 //! *Failures.* The open fails with [`OpenError::NoQuorum`] once no further replica can be activated, or at its timeout.
@@ -144,9 +147,12 @@ impl Opener {
 
     /// Returns what is missing if too few replicas of the newest set count.
     fn shortfall(&self, newest: &Config, counted: &BTreeSet<ReplicaId>) -> Option<Shortfall> {
-        let usable: BTreeSet<ReplicaId> = newest.in_sync.intersection(counted).cloned().collect();
+        let mut usable: BTreeSet<ReplicaId> = newest.in_sync.intersection(counted).cloned().collect();
         if self.params.log.is_some() {
             return self.lacks_majority(&usable);
+        }
+        if usable != newest.in_sync {
+            usable.retain(|replica| !self.partly_read.contains(replica));
         }
         let needed = witnesses_needed(newest.in_sync.len());
         let is_waived = self.follows_clean_close || injected!(self.params.options, Rule33OneReplicaOpens);

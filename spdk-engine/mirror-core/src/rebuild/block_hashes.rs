@@ -222,7 +222,10 @@ impl Mirror {
                 comparison.answers.push((id, data));
             }
             (Err(LegError::Gone), _) => comparison.forget(id),
-            (Err(LegError::Media | LegError::NoSpace), _) => {
+            (Err(error @ (LegError::Media | LegError::Unreadable | LegError::NoSpace)), _) => {
+                if error == LegError::Unreadable && comparison.source == Some(id) {
+                    self.scrub.want(window.lba, window.blocks);
+                }
                 comparison.forget(id);
                 comparison.failed.insert(id);
             }

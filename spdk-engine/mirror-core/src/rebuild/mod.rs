@@ -27,7 +27,8 @@
 //!
 //! *Failures.* The windows of a lost target wait until it reconnects or is dropped. If a target with a metadata area
 //! reconnects, its rebuild restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source.
-//! If all sources fail, or if a write fails, the rebuild ends and the target is dropped. The volume stays available.
+//! Unreadable blocks do not stop the rebuild (see [`crate::integrity::unreadable`]). If all sources fail otherwise, or if
+//! a write fails, the rebuild ends and the target is dropped. The volume stays available.
 
 mod block_hashes;
 pub(crate) mod generations;
@@ -36,8 +37,9 @@ pub(crate) mod throttle;
 
 use std::sync::Arc;
 
-use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload};
+use crate::events::{Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, LegError, LegId, Op, Payload};
 use crate::format::RegionBits;
+use crate::integrity::unreadable::mark_failure;
 use crate::invariants::{Violation, ensure};
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -85,6 +87,32 @@ pub(crate) struct Window {
     pub(crate) corrupt: LegMask,
     /// No source has correct data, so the window is copied unverified. The checksums continue to flag the corruption.
     pub(crate) unverified: bool,
+    /// The subset of `tried` that has an unreadable block.
+    unreadable: LegMask,
+    /// The current unit, if the part is narrowed.
+    narrowed: Option<Unit>,
+}
+
+/// One unit of a narrowed part.
+#[derive(Debug, Clone, Copy)]
+struct Unit {
+    /// Block offset in the part.
+    offset: u32,
+    /// Targets that need the part.
+    targets: LegMask,
+    is_lost: bool,
+}
+
+impl Window {
+    /// Starts reading a unit, or a whole part, for `need`. Earlier failures do not apply to it.
+    fn read_next(&mut self, narrowed: Option<Unit>, need: LegMask) {
+        let Self { run, targets, sent, lba, blocks, part, lock, .. } = *self;
+        *self = Self { stage: Stage::Read, run, targets, need, sent, lba, blocks, part, lock, narrowed, ..FREE };
+    }
+
+    fn is_lost(&self) -> bool {
+        self.narrowed.is_some_and(|unit| unit.is_lost)
+    }
 }
 
 pub(crate) const FREE: Window = Window {
@@ -100,6 +128,8 @@ pub(crate) const FREE: Window = Window {
     tried: LegMask::EMPTY,
     corrupt: LegMask::EMPTY,
     unverified: false,
+    unreadable: LegMask::EMPTY,
+    narrowed: None,
 };
 
 /// The copy of one region to its targets.
@@ -291,6 +321,7 @@ impl Copies {
         self.windows.iter_mut().for_each(|w| {
             w.tried.remove(leg);
             w.corrupt.remove(leg);
+            w.unreadable.remove(leg);
         });
     }
 
@@ -306,12 +337,6 @@ impl Copies {
 
     fn job_mut(&mut self, leg: LegId) -> Option<&mut Job> {
         self.jobs.iter_mut().find(|j| j.leg == leg)
-    }
-
-    /// Returns the range that a window is reading, if it must be verified.
-    pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<BlockRange> {
-        let window = self.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.unverified)?;
-        Some(BlockRange { lba: window.lba + u64::from(window.part.0), blocks: window.part.1 })
     }
 
     /// Completes a run after its last window.
@@ -503,11 +528,22 @@ impl Mirror {
         }
     }
 
+    /// Returns the part or unit that a window is copying.
+    fn range_to_copy(&self, window: &Window) -> BlockRange {
+        let part = BlockRange { lba: window.lba + u64::from(window.part.0), blocks: window.part.1 };
+        window.narrowed.map_or(part, |unit| self.unit_at(part, unit.offset))
+    }
+
+    /// Returns the range that a window is reading, if it must be verified.
+    pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<BlockRange> {
+        let window = self.copies.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.unverified)?;
+        Some(self.range_to_copy(window))
+    }
+
     /// Sends the window's next I/O, to legs that can take it.
     pub(crate) fn step_copy(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
-        let (offset, blocks) = window.part;
-        let range = BlockRange { lba: window.lba + u64::from(offset), blocks };
+        let range = self.range_to_copy(&window);
         let payload = Payload::Copy(CopySlot(slot));
         let owner = Owner::Copy { slot: CopySlot(slot) };
         match window.stage {
@@ -518,8 +554,13 @@ impl Mirror {
                 // sources that do not have that write yet.
                 let behind = self.behind_settled(window.lba, window.blocks);
                 // Rotate among all sources. A local replica alone would limit the rebuild to its own speed.
-                let Some(source) = self.legs.choose_source(false, window.tried.or(behind)) else {
-                    return if self.fall_back_to_unverified(slot) {
+                let not = window.tried.or(behind);
+                let source = self.legs.choose_source(false, not).or_else(|| {
+                    let connected = self.unit_sources().and(self.legs.mask(Leg::is_sendable));
+                    window.narrowed.and(connected.without(not).iter().next())
+                });
+                let Some(source) = source else {
+                    return if self.narrow_or_mark(slot, out) || self.fall_back_to_unverified(slot) {
                         self.step_copy(slot, out)
                     } else {
                         self.no_source(window)
@@ -529,15 +570,48 @@ impl Mirror {
                 self.send(source, owner, Op::Read, range, payload, out);
             }
             Stage::Writing => {
+                let (op, payload) = self.copy_write(payload, window.is_lost());
                 for leg in window.need.without(window.sent).iter() {
                     if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                         self.copies.windows[slot as usize].sent.insert(leg);
-                        self.send(leg, owner, Op::Write { fua: false }, range, payload, out);
+                        self.send(leg, owner, op, range, payload, out);
                     }
                 }
             }
             _ => {}
         }
+    }
+
+    /// Returns the legs that may supply a unit, whether or not they are connected. The targets of a full resync are among
+    /// them, because they too have every acknowledged write.
+    fn unit_sources(&self) -> LegMask {
+        if injected!(self.options, Rule35RepairFromAnyReplica) {
+            return self.expected;
+        }
+        let has_writes = |l: &Leg| !l.unequal || (self.barrier.is_some() && !l.changed);
+        self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && has_writes(l))
+    }
+
+    /// Narrows a part that has unreadable blocks, or starts marking a lost unit. Returns `false` if neither applies.
+    fn narrow_or_mark(&mut self, slot: u32, out: &mut Vec<Action>) -> bool {
+        let sources = self.unit_sources();
+        let range = self.range_to_copy(&self.copies.windows[slot as usize]);
+        let window = &mut self.copies.windows[slot as usize];
+        if window.unreadable.and(sources).is_empty() {
+            return false;
+        }
+        let Some(unit) = &mut window.narrowed else {
+            window.read_next(Some(Unit { offset: 0, targets: window.need, is_lost: false }), window.need);
+            return true;
+        };
+        if !sources.without(window.unreadable).is_empty() || injected!(self.options, Rule35LostStopsRebuild) {
+            return false;
+        }
+        unit.is_lost = true;
+        window.stage = Stage::Writing;
+        window.need = window.need.without(sources);
+        self.report_blocks(sources, range, CorruptionOutcome::Lost, out);
+        true
     }
 
     /// Switches to an unverified copy if no source has correct data but some return corrupt data, so that corruption
@@ -555,6 +629,9 @@ impl Mirror {
 
     /// Handles a window that no connected source can read. It waits for lost sources, and otherwise ends the jobs.
     fn no_source(&mut self, window: Window) {
+        if window.narrowed.is_some() && !self.unit_sources().without(window.tried).is_empty() {
+            return;
+        }
         if window.need.iter().any(|id| self.legs.get(id).is_some_and(|l| l.unequal)) {
             // In a resync, the target also has every acknowledged write, so eject the source and choose another.
             for leg in window.tried.iter() {
@@ -577,10 +654,11 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
-        let Some(window) = self.copies.windows.get_mut(slot.0 as usize) else { return };
+        let Some(range) = self.copies.windows.get(slot.0 as usize).map(|w| self.range_to_copy(w)) else { return };
+        let window = &mut self.copies.windows[slot.0 as usize];
         let written = window.sent.contains(leg);
         window.sent.remove(leg);
-        let blocks = window.part.1;
+        let BlockRange { lba, blocks } = range;
         match (window.stage, result) {
             (Stage::Draining, _) if window.sent.is_empty() => window.stage = Stage::Free,
             (Stage::Reading, Ok(())) => window.stage = Stage::Writing,
@@ -588,39 +666,54 @@ impl Mirror {
             (Stage::Reading, Err(error)) => {
                 window.stage = Stage::Read;
                 window.tried.insert(leg);
-                let lba = window.lba + u64::from(window.part.0);
-                if error == LegError::Corrupt {
-                    window.corrupt.insert(leg);
-                    self.scrub.want(lba, blocks);
+                match error {
+                    LegError::Corrupt => window.corrupt.insert(leg),
+                    LegError::Unreadable => window.unreadable.insert(leg),
+                    _ => {}
                 }
-                out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
+                if window.narrowed.is_none() {
+                    if matches!(error, LegError::Corrupt | LegError::Unreadable) {
+                        self.scrub.want(lba, blocks);
+                    }
+                    out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
+                }
             }
             (Stage::Writing, Ok(())) if written => {
                 window.need.remove(leg);
                 self.copies.healed.copied += u64::from(blocks);
             }
             (Stage::Writing, Err(error)) if written && error != LegError::Gone => {
-                self.eject_or_drop(leg, DropReason::CopyFailed(error));
+                let reason = if window.is_lost() { mark_failure(range, error) } else { DropReason::CopyFailed(error) };
+                self.eject_or_drop(leg, reason);
             }
             _ => {}
         }
         self.step_copy(slot.0, out);
     }
 
-    /// Advances to the next part that differs, or completes the window.
+    /// Advances to the next unit, or to the next part that differs, or completes the window.
     pub(crate) fn next_part(&mut self, slot: u32, out: &mut Vec<Action>) {
+        let copied = self.range_to_copy(&self.copies.windows[slot as usize]).blocks;
         let copies = &mut self.copies;
         let window = &mut copies.windows[slot as usize];
-        let next = window.part.0 + window.part.1;
-        let Some((part, need)) = copies.comparisons[slot as usize].part(next, window, copies.hash_blocks) else {
-            return self.window_copied(CopySlot(slot), out);
+        let unit = window
+            .narrowed
+            .map(|unit| Unit {
+                offset: unit.offset + copied,
+                targets: unit.targets.and(window.targets),
+                is_lost: false,
+            })
+            .filter(|unit| unit.offset < window.part.1 && !unit.targets.is_empty());
+        let next = match unit {
+            Some(unit) => Some((window.part, unit.targets)),
+            None => copies.comparisons[slot as usize].part(window.part.0 + window.part.1, window, copies.hash_blocks),
         };
+        let Some((part, need)) = next else { return self.window_copied(CopySlot(slot), out) };
         if !window.sent.is_empty() {
             return; // A write to a dropped leg is still using the buffer.
         }
-        window.stage = Stage::Read;
         window.part = part;
-        window.need = need;
+        window.read_next(unit, need);
         self.step_copy(slot, out);
     }
 

@@ -242,6 +242,9 @@ impl Any {
                     self.finish_meta(&meta, result)
                 } else {
                     let (leg, io) = self.ios.remove(pick);
+                    // A read needs no space.
+                    let is_unreadable = result == Err(LegError::NoSpace) && self.core.reads_data(leg, io);
+                    let result = if is_unreadable { Err(LegError::Unreadable) } else { result };
                     Input::LegDone { leg, io, result }
                 }
             }

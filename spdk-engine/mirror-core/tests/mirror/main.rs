@@ -27,4 +27,5 @@ mod rules_snapshot;
 mod rules_space;
 mod rules_straggler;
 mod rules_sums;
+mod rules_unreadable;
 mod rules_verdict;

@@ -1,6 +1,6 @@
 //! Tests of opens that must account for ejections that the record lacks (rule 33).
 
-use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
+use mirror_core::format::{META_BLOCK_BYTES, Superblock, UNREADABLE_BLOCK, encode_bits};
 use mirror_core::{
     Checkpoint, Config, ConfigNumber, Epoch, LegId, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenerParams,
     PromoteError, ReplicaFacts, Shortfall, UnservedEpoch, UpdateLog, UpdateOutcome,
@@ -96,6 +96,22 @@ fn rule_33_a_replica_that_restarts_after_its_activation_completes_the_quorum() {
     b.connect_all();
     assert_eq!(b.bits_asked(), 1);
     read(&mut b, 0, &stored("a", 0, ALL));
+    assert_eq!(b.asked().unwrap().1.in_sync, set(&["a", "b"]));
+}
+
+#[test]
+fn rule_35_an_unreadable_superblock_slot_does_not_hide_an_ejection() {
+    let mut b = open(&after(0, ALL), &[stored("c", 0, ALL)]);
+    activate(&mut b, "a");
+    b.connect_all();
+    let mut bytes = stored("a", 0, ALL).encode().unwrap();
+    bytes.extend(UNREADABLE_BLOCK);
+    encode_bits(&regions(&[]), 0, &mut bytes);
+    b.bits(1, Ok(bytes.into()));
+    assert!(b.asked().is_none());
+    activate(&mut b, "b");
+    b.connect_all();
+    read(&mut b, 2, &stored("b", 1, &["a", "b"]));
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a", "b"]));
 }
 

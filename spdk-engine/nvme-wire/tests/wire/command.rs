@@ -107,7 +107,7 @@ fn the_other_commands_set_each_bit_in_its_place() {
 #[test]
 fn unknown_opcodes_and_actions_are_refused() {
     let with = |opcode: u8, cdw10: u32| Sqe { opcode, cdw10: cdw10.into(), ..Sqe::default() };
-    for opcode in [0x03, 0x04, 0x0B, 0x7D, 0x7F, 0x80, 0xFF] {
+    for opcode in [0x03, 0x06, 0x0B, 0x7D, 0x7F, 0x80, 0xFF] {
         assert_eq!(IoCommand::parse(&with(opcode, 0)), Err(Status::INVALID_OPCODE), "{opcode:#x}");
     }
     for opcode in [0x00, 0x01, 0x04, 0x05, 0x0D, 0x7F, 0x80] {
@@ -230,6 +230,7 @@ fn io_command() -> impl Strategy<Value = IoCommand> {
         block_range().prop_map(IoCommand::Write),
         block_range().prop_map(IoCommand::Compare),
         block_range().prop_map(IoCommand::Verify),
+        block_range().prop_map(IoCommand::WriteUncorrectable),
         (block_range(), any::<bool>()).prop_map(|(range, deallocate)| IoCommand::WriteZeroes { range, deallocate }),
         (1..=256u16, any::<bool>())
             .prop_map(|(ranges, deallocate)| IoCommand::DatasetManagement { ranges, deallocate }),

@@ -63,7 +63,9 @@ impl Channel for CryptoChannel {
     fn submit(&self, core: &Core, io: Io) {
         match io.op {
             IoOp::Write { .. } => self.0.write(core, io),
-            IoOp::WriteZeroes | IoOp::Compare => core.complete(io, Status::INVALID_OPCODE.with_dnr()),
+            IoOp::WriteZeroes | IoOp::Compare | IoOp::WriteUncorrectable => {
+                core.complete(io, Status::INVALID_OPCODE.with_dnr())
+            }
             _ => {
                 let bufs = io.bufs.clone();
                 self.0.submit_to_base(core, io, bufs);

@@ -17,9 +17,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::MetadataBlocks;
 use engine_rpc::request::{LegParams, ReadMetadata};
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
+use nvme_wire::Status;
 use serde_json::{Value, json};
 
 use super::device::LegChans;
+use super::device::unreadable::reread_meta;
 use super::{drop_leg, refuse};
 use crate::app::App;
 use crate::bdev::awaited;
@@ -151,6 +153,7 @@ fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Resul
 }
 
 /// `addax_mirror_read_metadata`: reads blocks of a metadata area that no mirror uses yet, and returns them as base64.
+/// An unreadable block is returned as [`mirror_core::format::UNREADABLE_BLOCK`].
 pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
     let request: ReadMetadata = decode(params, invalid_parameters)?;
     if !(1..=READ_BLOCKS_MAX).contains(&request.blocks) {
@@ -184,7 +187,10 @@ async fn read_here(core: &Core, entry: &Entry, block: u64, blocks: u32) -> Resul
     let mut data = vec![0; blocks as usize * META_BLOCK_BYTES];
     let into = Buf::alloc_unpooled(data.len()).into_slice();
     let range = (block * per_block, u64::from(blocks) * per_block);
-    let status = awaited::run(core, &chan, IoOp::Read, range, smallvec::smallvec![into.clone()]).await;
+    let mut status = awaited::run(core, &chan, IoOp::Read, range, smallvec::smallvec![into.clone()]).await;
+    if status.is(Status::UNRECOVERED_READ_ERROR) {
+        status = reread_meta(core, &|| Some(chan.clone()), block, &into).await.err().unwrap_or(Status::SUCCESS);
+    }
     chan.close(core);
     if !status.is_success() {
         tracing::warn!(bdev = entry.bdev.info().name, ?status, "cannot read the metadata area");

@@ -28,7 +28,7 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
     fn submit(&self, core: &Core, mut io: Io) {
         match io.op {
             IoOp::Write { .. } => io.op = IoOp::Write { fua: true },
-            IoOp::Unmap | IoOp::WriteZeroes => {
+            IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable => {
                 let op = io.op;
                 let lba = io.lba;
                 let blocks = io.blocks;

@@ -51,6 +51,8 @@ impl NvmeBdev {
                 write: !namespace.read_only,
                 unmap: namespace.unmap && !namespace.read_only,
                 write_zeroes: namespace.write_zeroes && !namespace.read_only,
+                // The target rejects the command if it lacks support, which may change when it restarts with another version.
+                write_uncorrectable: !namespace.read_only,
                 flush: write_cache,
                 reset: true,
                 compare: namespace.compare,

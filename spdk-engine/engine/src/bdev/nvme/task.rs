@@ -139,6 +139,7 @@ impl Task {
             IoOp::Write { fua } => (IoCommand::Write(BlockRange { fua, ..range }), Data::Send(part())),
             IoOp::Compare => (IoCommand::Compare(range), Data::Send(part())),
             IoOp::WriteZeroes => (IoCommand::WriteZeroes { range, deallocate: false }, Data::None),
+            IoOp::WriteUncorrectable => (IoCommand::WriteUncorrectable(range), Data::None),
             IoOp::Unmap => {
                 let range = DsmRange { attributes: 0, blocks: blocks as u32, slba };
                 let list = Buf::copy_of(&range.encode()).into_slice();

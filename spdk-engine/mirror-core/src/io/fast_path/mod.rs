@@ -101,7 +101,7 @@ impl Mirror {
             return None;
         }
         let op = self.host.get(slot).filter(|o| o.generation == generation)?;
-        if op.stage != Stage::Running || op.settled || op.op == Op::Flush || !op.failed.is_empty() {
+        if op.stage != Stage::Running || op.settled || op.op == Op::Flush || op.error.is_some() {
             return None;
         }
         let mut ok = op.ok;

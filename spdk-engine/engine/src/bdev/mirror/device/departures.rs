@@ -15,7 +15,14 @@ pub(super) struct Departures(VecDeque<Departure>);
 impl Departures {
     /// Records why a leg was dropped, unless that was on request. `hung` means that the straggler check had ended its session.
     /// `slow` is the result of [`slowness`], if the leg was slow.
-    pub(super) fn record(&mut self, replica: &str, reason: DropReason, hung: bool, slow: Option<String>) {
+    pub(super) fn record(
+        &mut self,
+        replica: &str,
+        reason: DropReason,
+        hung: bool,
+        slow: Option<String>,
+        block_size: u32,
+    ) {
         use DropReason as R;
         let (cause, message) = match reason {
             R::Removed | R::Stopped | R::Refused => return,
@@ -40,6 +47,15 @@ impl Departures {
             R::CacheLost => (FailureCause::DataLost, "the replica's disk lost writes that were not flushed".to_owned()),
             R::RolledBack => (FailureCause::DataLost, "the replica was rolled back to an earlier image".to_owned()),
             R::NoSource => (FailureCause::NoSource, "no in-sync replica could read the data to be copied".to_owned()),
+            R::CannotMarkLost(range) => {
+                let offset = range.lba * u64::from(block_size);
+                let length = u64::from(range.blocks) * u64::from(block_size);
+                let message = format!(
+                    "{length} bytes at offset {offset} are unreadable on every in-sync replica, and this replica's disk \
+                     cannot record lost blocks; overwrite the range, or upgrade the disk with `addax disk upgrade`"
+                );
+                (FailureCause::NoSource, message)
+            }
             R::Slow => (FailureCause::Slow, slow.unwrap_or_default()),
             R::SnapshotMissed => {
                 (FailureCause::OperationMissed, "the replica did not take a snapshot that the others took".to_owned())

@@ -45,6 +45,7 @@ pub(super) fn leg_op(op: Op) -> IoOp {
         Op::Write { fua } => IoOp::Write { fua },
         Op::Flush => IoOp::Flush,
         Op::Unmap | Op::WriteZeroes => IoOp::WriteZeroes,
+        Op::WriteUncorrectable => IoOp::WriteUncorrectable,
     }
 }
 

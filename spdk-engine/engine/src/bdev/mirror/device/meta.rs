@@ -48,7 +48,7 @@ impl Device {
                 let into = Buf::alloc_unpooled(blocks as usize * META_BLOCK_BYTES).into_slice();
                 let range = BlockRange { lba: block * u64::from(per_block), blocks: blocks * per_block };
                 let bufs = smallvec::smallvec![into.clone()];
-                self.send(core, &chan, LegRun::new(core, target, Part::MetaRead(into)), IoOp::Read, range, bufs);
+                self.send(core, &chan, LegRun::new(core, target, Part::MetaRead(into, block)), IoOp::Read, range, bufs);
             }
             MetaOp::Write { block, data } => {
                 let blocks = (data.len() / META_BLOCK_BYTES) as u32;

@@ -30,6 +30,7 @@ mod revert;
 mod snapshot;
 mod split;
 pub(super) mod sums;
+pub(super) mod unreadable;
 mod verdicts;
 
 use std::cell::{Cell, RefCell};
@@ -57,6 +58,7 @@ use super::gate::Gate;
 use super::sectors::Sectors;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
+use crate::nvme::data::each_part;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
 use crate::reactor::{CONTROL, Core};
@@ -125,7 +127,8 @@ enum Part {
     Data,
     /// A write from a copy buffer, with its starting LBA.
     Copy(BufSlice, u64),
-    MetaRead(BufSlice),
+    /// A read of the metadata area, with its first block.
+    MetaRead(BufSlice, u64),
     Hashes(BufSlice),
     /// A read for a scrub, with its starting LBA.
     Sums(BufSlice, u64),
@@ -542,7 +545,9 @@ impl Device {
             IoOp::Unmap => Op::Unmap,
             IoOp::WriteZeroes => Op::WriteZeroes,
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare | IoOp::Hash => return core.complete(io, Status::INVALID_OPCODE.with_dnr()),
+            IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => {
+                return core.complete(io, Status::INVALID_OPCODE.with_dnr());
+            }
         };
         if self.state.get() == MirrorState::Stopped {
             return core.complete(io, Status::INTERNAL_PATH_ERROR);
@@ -677,15 +682,15 @@ impl Device {
         if let (IoOp::Write { .. }, Payload::Host(id)) = (op, payload) {
             self.note_write(id, lba, blocks);
         }
+        let range = BlockRange { lba, blocks };
         let bufs = match (op, payload) {
-            (IoOp::Read | IoOp::Write { .. }, Payload::Host(id)) => self.host_bufs(id),
+            (IoOp::Read | IoOp::Write { .. }, Payload::Host(id)) => self.host_bufs(id, range),
             (IoOp::Read | IoOp::Write { .. }, Payload::Copy(slot)) => self.copy_bufs(slot, blocks),
             (IoOp::Read, Payload::Probe) => {
                 smallvec::smallvec![Buf::alloc_unpooled(self.block_size as usize).into_slice()]
             }
             _ => Bufs::new(),
         };
-        let range = BlockRange { lba, blocks };
         let (IoOp::Write { .. }, Payload::Copy(_), Some(data)) = (op, payload, bufs.first()) else {
             return self.send_data(core, target, op, range, bufs);
         };
@@ -723,8 +728,17 @@ impl Device {
         }
     }
 
-    fn host_bufs(&self, id: HostId) -> Bufs {
-        self.hosts.borrow().get(id.0 as usize).map(|io| share(&io.bufs)).unwrap_or_default()
+    /// Returns the part of a host command's buffers that belongs to `range`.
+    fn host_bufs(&self, id: HostId, range: BlockRange) -> Bufs {
+        let hosts = self.hosts.borrow();
+        let Some(io) = hosts.get(id.0 as usize) else { return Bufs::new() };
+        if io.blocks == u64::from(range.blocks) {
+            return share(&io.bufs);
+        }
+        let size = self.block_size as usize;
+        let mut bufs = Bufs::new();
+        each_part(&io.bufs, (range.lba - io.lba) as usize * size, range.blocks as usize * size, |part| bufs.push(part));
+        bufs
     }
 
     fn copy_bufs(&self, slot: CopySlot, blocks: u32) -> Bufs {
@@ -777,7 +791,7 @@ impl Device {
         dropped.chans.close(core);
         self.count_rebuilds();
         tracing::warn!(mirror = self.name, replica = dropped.replica, ?reason, "leg dropped");
-        self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung, dropped.slow);
+        self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung, dropped.slow, self.block_size);
         let replica = dropped.replica.clone();
         self.event(core, |name| RpcEvent::Leg { name, replica, state: LegState::Out, reason: Some((&reason).into()) });
         let name = self.name.clone();
@@ -927,6 +941,14 @@ impl IoSink for Device {
 impl Device {
     /// Handles the completion of a leg I/O.
     fn run_done(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
+        if status.is(Status::UNRECOVERED_READ_ERROR) {
+            self.read_failed(core, run);
+        } else {
+            self.finish_run(core, run, status);
+        }
+    }
+
+    fn finish_run(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
         if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.target()) {
             return;
         }
@@ -951,7 +973,7 @@ impl Device {
             self.reset_leg(core, leg);
         }
         match (run.part, result) {
-            (Part::MetaRead(into), Ok(())) => {
+            (Part::MetaRead(into, _), Ok(())) => {
                 self.input_at(core, now, Input::MetaRead { leg, io, data: into.to_vec().into() });
             }
             (Part::Hashes(out), Ok(())) => {

@@ -59,13 +59,29 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    fn note(&mut self, place: CorruptedRange, outcome: CorruptionOutcome) {
-        self.damaged |= outcome != CorruptionOutcome::Repaired;
-        if self.places.contains(&place) {
+    /// Records a range. A copy reports lost blocks one by one, so lost ranges that touch are merged.
+    fn note(&mut self, mut place: CorruptedRange) {
+        use engine_rpc::CorruptionOutcome::{Lost, Repaired};
+        self.damaged |= place.outcome != Repaired;
+        let end = |range: &CorruptedRange| range.offset + range.length;
+        let is_like = |a: &CorruptedRange, b: &CorruptedRange| a.replica == b.replica && a.outcome == b.outcome;
+        if self.places.iter().any(|old| is_like(old, &place) && old.offset <= place.offset && end(&place) <= end(old)) {
             return;
         }
+        self.places.retain(|old| {
+            let merges =
+                old.outcome == Lost && is_like(old, &place) && old.offset <= end(&place) && place.offset <= end(old);
+            if merges {
+                let merged_end = end(old).max(end(&place));
+                place.offset = place.offset.min(old.offset);
+                place.length = merged_end - place.offset;
+            }
+            !merges
+        });
         if self.places.len() == CORRUPT_RANGES_MAX {
-            self.places.pop_front();
+            // Repaired ranges are dropped first, because the user must act on the others.
+            let oldest = self.places.iter().position(|old| old.outcome == Repaired).unwrap_or(0);
+            self.places.remove(oldest);
         }
         self.places.push_back(place);
     }
@@ -127,7 +143,8 @@ impl Device {
             Some(ReadToVerify { range, payload: Payload::Host(id) }) => {
                 let hosts = self.hosts.borrow();
                 let Some(host) = hosts.get(id.0 as usize) else { return true };
-                machine.is_right(range.lba, range.blocks, &self.checksums_at(&host.bufs, range.lba))
+                host.blocks == u64::from(range.blocks)
+                    && machine.is_right(range.lba, range.blocks, &self.checksums_at(&host.bufs, range.lba))
             }
             Some(_) => false,
         }
@@ -138,7 +155,7 @@ impl Device {
         let checked = self.machine.borrow().to_check(leg, io);
         let Some(ReadToVerify { range, payload }) = checked else { return Input::LegDone { leg, io, result: Ok(()) } };
         let bufs = match payload {
-            Payload::Host(id) => self.host_bufs(id),
+            Payload::Host(id) => self.host_bufs(id, range),
             Payload::Copy(slot) => self.copy_bufs(slot, range.blocks),
             Payload::Probe | Payload::None => return Input::LegDone { leg, io, result: Ok(()) },
         };
@@ -208,9 +225,9 @@ impl Device {
         let offset = lba * u64::from(self.block_size);
         let length = u64::from(blocks) * u64::from(self.block_size);
         let outcome = rpc_outcome(result);
-        tracing::error!(mirror = self.name, replica, offset, length, %outcome, "data corruption detected on a replica");
+        tracing::error!(mirror = self.name, replica, offset, length, %outcome, "a replica has corrupt or unreadable data");
         let place = CorruptedRange { replica, offset, length, outcome };
-        self.findings.borrow_mut().note(place.clone(), result);
+        self.findings.borrow_mut().note(place.clone());
         self.event(core, |name| Event::Corruption { name, range: place });
     }
 
@@ -245,6 +262,18 @@ impl Device {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lost_ranges_are_merged_and_outlast_repaired_ones() {
+        use engine_rpc::CorruptionOutcome::{Lost, Repaired};
+        let range = |offset, length, outcome| CorruptedRange { replica: "a".to_owned(), offset, length, outcome };
+        let mut findings = Findings::default();
+        [1, 3, 2, 2].into_iter().for_each(|offset| findings.note(range(offset, 1, Lost)));
+        assert_eq!(findings.places, [range(1, 3, Lost)]);
+        (4..100).for_each(|offset| findings.note(range(offset, 1, Repaired)));
+        assert_eq!(findings.places.len(), CORRUPT_RANGES_MAX);
+        assert_eq!(findings.places[0], range(1, 3, Lost));
+    }
 
     #[test]
     fn checksums_cover_whole_units_however_the_payload_is_cut() {

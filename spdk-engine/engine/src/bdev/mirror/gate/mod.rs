@@ -113,7 +113,7 @@ fn kind_of(op: IoOp) -> Option<DemandKind> {
         IoOp::Read | IoOp::Compare | IoOp::Hash => Some(DemandKind::Read),
         IoOp::Write { .. } => Some(DemandKind::Write),
         IoOp::Unmap | IoOp::WriteZeroes => Some(DemandKind::Discard),
-        IoOp::Flush | IoOp::Reset => None,
+        IoOp::Flush | IoOp::Reset | IoOp::WriteUncorrectable => None,
     }
 }
 

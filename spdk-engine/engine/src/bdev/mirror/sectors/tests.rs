@@ -106,3 +106,28 @@ fn deleting_the_mirror_completes_all_waiting_writes() {
     world.until(|| pending.iter().all(|io| io.status().is_some()));
     assert!(pending.last().unwrap().status().unwrap().is(Status::INTERNAL_PATH_ERROR));
 }
+
+#[test]
+fn rule_35_an_unaligned_read_combines_replicas_with_different_bad_sectors() {
+    let (mut world, media) = mirror();
+    let data: Vec<u8> = (0..bytes(SECTORS)).map(|at| (at / 512) as u8).collect();
+    media.iter().for_each(|medium| medium.put(0, &data));
+    media[0].fail_reads(1..2);
+    media[1].fail_reads(27..28);
+    let read = world.open("m", 1).read(3, 40);
+    assert!(succeeds(&mut world, &read));
+    assert!(read.bytes() == data[bytes(3)..bytes(43)]);
+}
+
+#[test]
+fn rule_35_a_late_write_succeeds_although_the_probe_reads_a_bad_sector() {
+    let (mut world, media) = mirror();
+    let host = world.open("m", 1);
+    for medium in &media {
+        medium.fail_reads(0..1);
+        medium.late_ns.store(1_500_000_000, Relaxed);
+    }
+    for write in Vec::from_iter((1..16).map(|block| host.write(block * PER_BLOCK, PER_BLOCK, 1))) {
+        assert!(succeeds(&mut world, &write));
+    }
+}
