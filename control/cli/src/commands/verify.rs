@@ -2,8 +2,6 @@
 //!
 //! *Invariants.* The result is always printed. If corruption remains, the command also fails.
 
-use std::time::Duration;
-
 use addax_api::Volume;
 use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyRequest, VerifyStatus};
 use addax_api::volume::VolumeState;
@@ -12,6 +10,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::json;
 
+use super::limit::Limit;
 use super::{api, existing, merge_spec, request_id, wait_until};
 use crate::context::Context;
 use crate::output::{Format, bytes};
@@ -31,7 +30,7 @@ struct Outcome {
 }
 
 /// Requests a verification, waits for it and prints the result.
-pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duration, bar: &ProgressBar) -> Result<()> {
+pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Limit<'_>, bar: &ProgressBar) -> Result<()> {
     let volumes = api::<Volume>(&cx.client);
     let found = existing::<Volume>(&cx.client, volume).await?;
     let state = found.status.as_ref().map(|status| status.state).unwrap_or_default();
@@ -66,7 +65,7 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duratio
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
     if cx.format == Format::Table && !outcome.corruptions.is_empty() {
-        cx.print(&DAMAGE_HEADER, &outcome.corruptions, place)?;
+        print_corruptions(cx, &outcome.corruptions)?;
         println!();
     }
     cx.print(&HEADER, &[outcome], row)?;
@@ -76,8 +75,8 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Duratio
     let lost = bytes(verify.lost);
     let undecided = bytes(verify.undecided);
     bail!(
-        "{volume}: {lost} of data is corrupted on all replicas, and {undecided} differs between replicas with \
-     no way to determine which is correct"
+        "{volume}: {lost} of data is unreadable or corrupted on all replicas, and {undecided} differs between \
+         replicas with no way to determine which is correct"
     )
 }
 
@@ -90,7 +89,11 @@ fn progress_text(verify: &VerifyStatus, size: i64) -> String {
 }
 
 const HEADER: [&str; 6] = ["volume", "state", "compared", "repaired", "lost", "undecided"];
-const DAMAGE_HEADER: [&str; 4] = ["copy", "offset", "length", "outcome"];
+
+/// Prints the table of unreadable and corrupted ranges.
+pub(super) fn print_corruptions(cx: &Context, ranges: &[Corruption]) -> Result<()> {
+    cx.print(&["replica", "offset", "length", "outcome"], ranges, place)
+}
 
 fn row(outcome: &Outcome) -> Vec<String> {
     let verify = &outcome.verify;

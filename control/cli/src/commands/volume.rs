@@ -19,6 +19,7 @@ use super::backup::loading;
 use super::backup::restore::{self, RestoreArgs, Source};
 use super::backup::wait::{STALL_SECONDS, WaitArgs};
 use super::instructions::{self, Host, KeyStore};
+use super::limit::{Limit, Work};
 use super::recovery::{self, RecoveryParams};
 use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
@@ -119,8 +120,9 @@ pub enum VolumeCommand {
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
         #[arg(long)]
         no_wait: bool,
-        /// Maximum time to wait for the replicas, in seconds. Defaults to 60, or to 600 with --backing-image. With
-        /// --from-backup, it is also the maximum time to wait without progress of the restore, which defaults to 600.
+        /// Maximum time to wait for the replicas, in seconds. By default, the command fails only after 60 seconds without
+        /// progress, or after 600 with --backing-image.
+        /// With --from-backup, it is also the maximum time to wait without progress of the restore, which defaults to 600.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: Option<u64>,
     },
@@ -190,8 +192,9 @@ pub enum VolumeCommand {
         #[arg(long)]
         full: bool,
         /// Maximum time to wait for the snapshot, and then for the new volume, in seconds.
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=604800))]
+        timeout: Option<u64>,
     },
     /// Change the spec of a volume. Addax then adds, moves or removes replicas as needed. It adds a replica only if the
     /// volume is attached or offline rebuilding is enabled.
@@ -318,8 +321,9 @@ pub enum VolumeCommand {
         #[arg(long)]
         cancel: bool,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=86400))]
-        timeout: u64,
+        /// By default, the command fails only after 3600 seconds without progress.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        timeout: Option<u64>,
     },
     /// Verify all replicas of an attached volume against their checksums, and repair corrupted data.
     ///
@@ -337,8 +341,9 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 0)]
         mib_per_second: u32,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 86400, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
-        timeout: u64,
+        /// By default, the command fails only after 86400 seconds without progress.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+        timeout: Option<u64>,
     },
     /// Export the volume's file system over NFS, and print the command that mounts it. A blank volume is formatted.
     ///
@@ -438,8 +443,9 @@ pub enum VolumeCommand {
         #[command(flatten)]
         keys: KeyStore,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
 }
 
@@ -479,7 +485,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             write_through,
             mut sector_size,
             no_wait,
-            mut timeout,
+            timeout,
         } => {
             name::validate_volume_name(&name)?;
             let from_snapshot = clone::source(client, from_snapshot).await?;
@@ -487,11 +493,12 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
                 Some(url) => Some(Box::new(loading::import_source(client, url, import_node).await?)),
                 None => None,
             };
+            let mut default_timeout = 60;
             if let (Some(image), None) = (&backing_image, &from_backup) {
                 let (bytes, inherited) = super::backing_image::geometry(cx, image, size, sector_size).await?;
                 size = Some(bytes);
                 // The image may have to be copied to the disks of the replicas first.
-                timeout.get_or_insert(STALL_SECONDS);
+                default_timeout = STALL_SECONDS;
                 sector_size = Some(inherited);
             }
             let (size, from_backup) = match from_backup {
@@ -546,7 +553,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             adopt::warn_of_orphans(client, &name).await;
             if !no_wait && !restores_image && !is_imported {
                 let bar = cx.progress(format!("{name}: creating {replicas} replicas"));
-                wait_created(client, &name, Duration::from_secs(timeout.unwrap_or(60))).await?;
+                wait_created(client, &name, Work::Volume(&name).limit(timeout, default_timeout)).await?;
                 wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
             }
@@ -564,7 +571,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
         VolumeCommand::Follow { name, backup, wait } => restore::choose_source(cx, &name, &backup, &wait).await,
         VolumeCommand::Activate { name, force, wait } => restore::activate(cx, &name, force, &wait).await,
         VolumeCommand::Clone { source, name, replicas, full, timeout } => {
-            let limit = Duration::from_secs(timeout);
+            let limit = Work::Volume(&name).limit(timeout, 60);
             let bar = cx.progress(format!("{name}: cloning from {source}"));
             clone::run(client, &source, &name, (replicas, full), limit).await?;
             bar.finish_and_clear();
@@ -612,7 +619,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             print_one(cx, &name).await
         }
         VolumeCommand::Flatten { name, cancel, timeout } => {
-            super::flatten::run(cx, &name, cancel, Duration::from_secs(timeout)).await?;
+            super::flatten::run(cx, &name, cancel, Work::Volume(&name).limit(timeout, 3600)).await?;
             print_one(cx, &name).await
         }
         VolumeCommand::Share(args) => super::share::share(cx, args).await,
@@ -626,7 +633,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
         }
         VolumeCommand::Verify { name, mib_per_second, timeout } => {
             let bar = cx.progress(format!("{name}: verifying replicas"));
-            verify::run(cx, &name, mib_per_second, Duration::from_secs(timeout), &bar).await
+            verify::run(cx, &name, mib_per_second, Work::Verification(&name).limit(timeout, 86400), &bar).await
         }
         VolumeCommand::Adopt(args) => adopt::run(cx, args).await,
         VolumeCommand::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
@@ -640,7 +647,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
         }
         VolumeCommand::Keep { name, timeout } => super::deletion::keep(cx, &name, timeout).await,
         VolumeCommand::Rm { name, yes, keys, timeout } => {
-            super::deletion::remove(cx, &name, yes, Duration::from_secs(timeout)).await?;
+            super::deletion::remove(cx, &name, yes, Work::Volume(&name).limit(timeout, 60)).await?;
             keys.remove(&name)
         }
     }
@@ -666,7 +673,7 @@ pub async fn create(client: &Client, volume: &str, spec: VolumeSpec) -> Result<(
 }
 
 /// Waits until the volume can be attached. A timeout error includes the reason, such as a scheduling failure.
-pub async fn wait_created(client: &Client, volume: &str, limit: Duration) -> Result<()> {
+pub async fn wait_created(client: &Client, volume: &str, limit: Limit<'_>) -> Result<()> {
     let mut reason = String::new();
     let volumes = api::<Volume>(client);
     let waited = wait_until(&volumes, volume, limit, "created", |found| {
@@ -930,6 +937,10 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     let (modes, message) = engine.and_then(|e| e.status).map(|s| (s.replica_modes, s.message)).unwrap_or_default();
     if !message.is_empty() {
         println!("engine: {}", output::printable(&message));
+    }
+    if let Some(integrity) = status.integrity.as_ref().filter(|integrity| !integrity.corruptions.is_empty()) {
+        println!("\nunreadable or corrupted ranges found so far (a lost range fails reads until it is overwritten):");
+        super::verify::print_corruptions(cx, &integrity.corruptions)?;
     }
     let of_volume = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
     let replicas = api::<Replica>(&cx.client).list(&of_volume).await.map_err(api_error)?;

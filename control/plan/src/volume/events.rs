@@ -68,7 +68,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         events.push(patch::event(pass.old, Severity::Warning, "DeletionPending", why.message.clone()));
     }
     events.extend(revert::event(pass.old, &pass.new));
-    events.extend(integrity::event(pass.old, &pass.new));
+    events.extend(integrity::events(pass.old, &pass.new));
     events
 }
 

@@ -171,7 +171,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     assert!(host.read(401, 1).unwrap() == block(401));
     bench.wait_damage(&bench.copies[0], 400, "lost");
     let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
-    assert!(refused.contains("4 KiB of data is corrupted on all replicas"), "{refused}");
+    assert!(refused.contains("4 KiB of data is unreadable or corrupted on all replicas"), "{refused}");
     host.write(400, &block(400)).unwrap();
     assert!(host.read(400, 1).unwrap() == block(400));
     bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();

@@ -12,7 +12,9 @@
 
 use addax_api::Time;
 use addax_api::Volume;
-use addax_api::integrity::{Corruption, DAMAGED_RANGES_MAX, IntegrityStatus, VerifyPhase, VerifyStatus};
+use addax_api::integrity::{
+    Corruption, CorruptionOutcome, DAMAGED_RANGES_MAX, IntegrityStatus, VerifyPhase, VerifyStatus,
+};
 use addax_api::volume::{CONDITION_INTACT, VolumeConfig};
 use jiff::{SignedDuration, Timestamp};
 
@@ -23,6 +25,8 @@ use crate::model::{hash, patch};
 
 /// Number of steps in which progress is written to the status.
 const STEPS: i64 = 20;
+/// Time for which the result of a verification stays visible before a repair starts the next one.
+const REPAIR_PAUSE: SignedDuration = SignedDuration::from_secs(10);
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if pass.old.is_being_erased() {
@@ -36,7 +40,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         status.without_checksums.clone_from(&seen.without_checksums);
         remember(&mut status.corruptions, &seen.corruptions);
     }
-    begin(pass, &mut status);
+    begin(pass, config, &mut status);
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
         resume(pass, config, verify, seen.as_ref());
     }
@@ -54,14 +58,42 @@ fn seen(pass: &Pass<'_>) -> Option<AgentIntegrity> {
 
 /// Adds newly found ranges, and drops the oldest ones beyond the limit.
 fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
-    known.retain(|place| !found.contains(place));
+    // The engine extends a range when it finds that the adjacent blocks are lost too.
+    let end = |place: &Corruption| place.offset.saturating_add(place.length);
+    let covers = |new: &Corruption, old: &Corruption| {
+        new.replica == old.replica && new.outcome == old.outcome && new.offset <= old.offset && end(old) <= end(new)
+    };
+    known.retain(|old| !found.iter().any(|new| covers(new, old)));
     known.extend_from_slice(found);
     let surplus = known.len().saturating_sub(DAMAGED_RANGES_MAX);
     known.drain(..surplus);
 }
 
-/// Starts a pending request or a scheduled run.
-fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
+/// Returns the ranges of the current data that an in-sync replica cannot read, and that another one may provide.
+fn repairable(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Corruption> {
+    let statuses = pass.in_sync(config).filter(|_| config.in_sync.len() > 1).filter_map(|one| one.status.as_ref());
+    let ranges = statuses.flat_map(|status| &status.unreadable);
+    ranges.filter(|range| range.outcome == CorruptionOutcome::Undecided).take(DAMAGED_RANGES_MAX).cloned().collect()
+}
+
+/// Whether one of the ranges is neither known to be lost nor the subject of an earlier verification.
+fn needs_repair(status: &IntegrityStatus, ranges: &[Corruption]) -> bool {
+    let as_lost = |range: &Corruption| Corruption { outcome: CorruptionOutcome::Lost, ..range.clone() };
+    ranges.iter().any(|range| !status.repair_attempts.contains(range) && !status.corruptions.contains(&as_lost(range)))
+}
+
+/// Whether a verification is due or running to repair what a replica cannot read.
+pub(super) fn repair_needs_engine(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
+    let status = pass.old.status.as_ref().and_then(|status| status.integrity.clone()).unwrap_or_default();
+    let ranges = repairable(pass, config);
+    needs_repair(&status, &ranges) || (!ranges.is_empty() && status.verify.is_some_and(|verify| verify.is_under_way()))
+}
+
+/// Starts a pending request, a scheduled run, or a run that repairs what a replica cannot read (rule 35).
+fn begin(pass: &mut Pass<'_>, config: &VolumeConfig, status: &mut IntegrityStatus) {
+    let repairable = repairable(pass, config);
+    status.repair_attempts.retain(|range| repairable.contains(range));
+    let needs_repair = needs_repair(status, &repairable);
     let latest = status.verify.as_ref();
     if latest.is_some_and(VerifyStatus::is_under_way) {
         return;
@@ -71,12 +103,13 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
         // The latest run may be a scheduled one that started after this request was completed. Do not repeat the
         // request in that case.
         Some(request) if !is_answered(pass.old, &request.id) => (request.id.clone(), request.bytes_per_second),
-        _ => match scheduled(pass, latest) {
+        _ => match scheduled(pass, latest, needs_repair) {
             Some(id) => (id, 0),
             None => return,
         },
     };
     let started_at = Some(Time(pass.now));
+    status.repair_attempts = repairable;
     status.verify = Some(VerifyStatus { id, bytes_per_second, started_at, ..VerifyStatus::default() });
 }
 
@@ -95,14 +128,15 @@ fn short_id(id: &str) -> String {
 }
 
 /// Returns the ID of a scheduled run, if one is due.
-fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<String> {
+fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>, needs_repair: bool) -> Option<String> {
     let days = pass.settings.verify_interval_days;
     let created_at = pass.old.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let since = latest.and_then(|latest| latest.ended_at.as_ref()).map(|time| time.0).or(created_at)?;
-    if days == 0 || !members::serving(pass) {
+    if (days == 0 && !needs_repair) || !members::serving(pass) {
         return None;
     }
-    let due = since.checked_add(SignedDuration::from_hours(24 * days)).unwrap_or(Timestamp::MAX);
+    let interval = if needs_repair { REPAIR_PAUSE } else { SignedDuration::from_hours(24 * days) };
+    let due = since.checked_add(interval).unwrap_or(Timestamp::MAX);
     if pass.now < due {
         pass.actions.push(Action::RequeueAt(due));
         return None;
@@ -158,24 +192,43 @@ fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Opt
         Some(verify) if verify.lost + verify.undecided > 0 => {
             let lost = verify.lost;
             let undecided = verify.undecided;
-            let text =
-                format!("{lost} bytes are corrupted on all replicas, and the replicas differ in {undecided} bytes");
+            let text = format!(
+                "{lost} bytes are unreadable or corrupted on all replicas, and the replicas differ in {undecided} bytes"
+            );
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
         _ if damaged => {
-            let text = "a read found blocks that are corrupted on all replicas; see status.integrity.corruptions";
-            pass.set_condition(CONDITION_INTACT, false, "Corrupted", text);
+            let latest = status.corruptions.iter().rfind(|place| place.outcome != CorruptionOutcome::Repaired);
+            let found = latest.map_or_else(|| "a read found blocks that cannot be repaired".to_owned(), describe);
+            let text = format!("{found}; see status.integrity.corruptions");
+            pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
-        Some(verify) if verify.is_good() => pass.set_condition(CONDITION_INTACT, true, "Verified", ""),
+        // An earlier verification says nothing about the blocks that a previous engine has found to be lost since.
+        Some(verify) if verify.is_good() && verify.ended_at == Some(Time(pass.now)) => {
+            pass.set_condition(CONDITION_INTACT, true, "Verified", "");
+        }
         _ => {}
     }
 }
 
-/// The event for newly found corruption or for the end of a verification.
-pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
+fn describe(Corruption { replica, offset, length, outcome }: &Corruption) -> String {
+    let finding = match outcome {
+        CorruptionOutcome::Repaired => "were unreadable or corrupted, and have been repaired from another replica",
+        CorruptionOutcome::Lost => "are lost: no in-sync replica has the data, so reads fail until it is overwritten",
+        CorruptionOutcome::Undecided => "differ from another replica, and could not be repaired",
+    };
+    format!("{length} bytes at offset {offset} of replica {replica} {finding}")
+}
+
+/// The events for newly found corruption and for the end of a verification.
+pub(super) fn events(old: &Volume, new: &Volume) -> Vec<Action> {
     let of = |volume: &Volume| volume.status.as_ref().and_then(|status| status.integrity.clone()).unwrap_or_default();
     let before = of(old);
     let now = of(new);
+    let added = now.corruptions.iter().filter(|place| !before.corruptions.contains(place));
+    let worst = added.max_by_key(|place| place.outcome != CorruptionOutcome::Repaired);
+    let mut events =
+        Vec::from_iter(worst.map(|place| patch::event(old, Severity::Warning, "DataCorruption", describe(place))));
     let ended = |status: &IntegrityStatus| status.verify.clone().filter(|verify| !verify.is_under_way());
     if let Some(verify) = ended(&now).filter(|verify| ended(&before).is_none_or(|before| before.id != verify.id)) {
         let severity = if verify.is_good() { Severity::Normal } else { Severity::Warning };
@@ -183,12 +236,9 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
             "{} bytes were repaired, {} are lost, and {} differ between replicas",
             verify.repaired, verify.lost, verify.undecided
         );
-        return Some(patch::event(old, severity, "Verified", message));
+        events.push(patch::event(old, severity, "Verified", message));
     }
-    let newest = now.corruptions.last().filter(|place| !before.corruptions.contains(place))?;
-    let Corruption { replica, offset, length, .. } = newest;
-    let message = format!("{length} bytes at offset {offset} of replica {replica} were corrupted");
-    Some(patch::event(old, Severity::Warning, "DataCorruption", message))
+    events
 }
 
 #[cfg(test)]

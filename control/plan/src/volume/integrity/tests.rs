@@ -130,3 +130,28 @@ fn corrupted_ranges_are_deduplicated_and_the_oldest_are_dropped() {
     remember(&mut known, &[place(3), place(40), place(41)]);
     assert_eq!((known.len(), known[0].offset, known[31].offset), (DAMAGED_RANGES_MAX, 1, 41));
 }
+
+#[test]
+fn an_extended_range_replaces_its_earlier_report() {
+    let place = |length| Corruption { length, ..Corruption::default() };
+    let mut known = vec![place(4096)];
+    remember(&mut known, &[place(8192)]);
+    assert_eq!(known, [place(8192)]);
+}
+
+#[test]
+fn an_unreadable_range_of_a_head_starts_one_verification() {
+    let mut seen = attached();
+    tell(&mut seen, AgentIntegrity::default());
+    change(&mut seen, |v| v.metadata.creation_timestamp = Some(Time(at(-60))));
+    let mut replica = seen.replicas.get("b").unwrap().clone();
+    let range = Corruption { replica: "b".to_owned(), offset: 0, length: 4096, outcome: CorruptionOutcome::Undecided };
+    replica.status.as_mut().unwrap().unreadable.push(range);
+    seen.replicas.put(Arc::new(replica));
+    let (mut seen, asked) = step_at(&seen, 0);
+    assert_eq!(asked.len(), 1);
+    let pass = verify(&seen).id;
+    tell(&mut seen, AgentIntegrity { pass, finished: true, ..AgentIntegrity::default() });
+    let (seen, _) = step_at(&seen, 0);
+    assert!(!verify(&step_at(&seen, REPAIR_PAUSE.as_secs()).0).is_under_way());
+}
