@@ -10,7 +10,7 @@
 //! | host | the scrub repairs the other replicas | the command fails |
 //! | scrub | it repairs the other replicas | nothing changes |
 //! | rebuild | it is copied, and the scrub repairs it later | the targets get [`Op::WriteUncorrectable`] |
-//! | resync | the copy repairs the other replicas | the other legs get [`Op::WriteUncorrectable`] |
+//! | resync | it repairs the other replicas | the other legs get [`Op::WriteUncorrectable`] |
 //!
 //! *Invariants.* No other error makes a unit lost for a rebuild, so a failed disk or a disconnected source never causes
 //! a target to be marked. A unit is read and written under one range lock.

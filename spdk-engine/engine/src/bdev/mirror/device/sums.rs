@@ -59,7 +59,7 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Records a range. A copy reports lost blocks one by one, so lost ranges that touch are merged.
+    /// Records a range. A rebuild reports lost blocks one by one, so lost ranges that touch are merged.
     fn note(&mut self, mut place: CorruptedRange) {
         use engine_rpc::CorruptionOutcome::{Lost, Repaired};
         self.damaged |= place.outcome != Repaired;
