@@ -81,3 +81,12 @@ pub struct SetPlaceholder {
     pub sector_size: u32,
     pub size_bytes: u64,
 }
+
+/// Parameters of `addax_share_claim`, which shares the exclusive claim on the block device of a file bdev.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ShareClaim {
+    pub name: String,
+    /// The abstract Unix socket on which the caller listens. Each side sends one byte, with its claim if it has one.
+    pub socket: String,
+}

@@ -1,5 +1,9 @@
 //! Parameters and results of the `addax_lvol_*` methods. An lvol is named by its UUID or as `<lvstore>/<name>`.
 
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -11,6 +15,70 @@ use crate::request::whole;
 #[serde(deny_unknown_fields)]
 pub struct LvolName {
     pub lvol_name: String,
+}
+
+/// Parameters of `addax_lvol_watch_disk`. The caller undertakes to reload the lvstore after a failed flush.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WatchDisk {
+    /// The base bdev, which need not exist yet.
+    pub bdev_name: String,
+    /// The file to which the data plane writes a new [`CacheId`] when a flush fails.
+    pub cache_file: Option<PathBuf>,
+}
+
+/// Identifies the contents of a disk's cache since its last failed flush. It is 0 if no flush has failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheId(u64);
+
+impl CacheId {
+    /// Returns a new ID.
+    #[must_use]
+    pub fn random() -> Self {
+        Self(Uuid::new_v4().as_u64_pair().1)
+    }
+
+    /// Reads the ID in a file. A file without an ID counts as 0.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn read(path: &Path) -> io::Result<Self> {
+        let bytes = fs::read(path)?;
+        let digits = bytes.get(..16).and_then(|digits| str::from_utf8(digits).ok());
+        Ok(Self(digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)))
+    }
+
+    /// Writes the ID in place, which needs no free space if the file has an ID already.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write(self, path: &Path) -> io::Result<()> {
+        let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all(format!("{:016x}", self.0).as_bytes())
+    }
+
+    /// Extends another ID so that it also changes with this one.
+    #[must_use]
+    pub fn qualify(self, id: &str) -> String {
+        if self.0 == 0 { id.to_owned() } else { format!("{id}+{:016x}", self.0) }
+    }
+}
+
+/// The failures of an lvstore's base bdev since the data plane started. This is the result of `addax_lvol_flush_disk`,
+/// and, after any failure, the member `addax_disk` in the result of `bdev_lvol_get_lvstores`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskFaults {
+    /// Whether a flush has failed since the lvstore was loaded. All its I/O then fails.
+    pub cache_lost: bool,
+    pub read_errors: u64,
+    pub write_errors: u64,
+    /// Concurrent flushes that fail count as one.
+    pub flush_errors: u64,
+    /// Metadata pages that a load has rewritten from their second copy.
+    pub repaired_pages: u64,
+    /// The distinct offsets and lengths in bytes of the latest failed reads and writes, oldest first.
+    pub failed_ranges: Vec<(u64, u64)>,
 }
 
 /// Parameters of `addax_lvol_set_label`.
@@ -38,7 +106,8 @@ pub struct Preallocate {
     pub bytes: u64,
 }
 
-/// Parameters of `addax_lvol_grow_lvstore_to_limit`, and of SPDK's methods on an lvstore. Exactly one field must be set.
+/// Parameters of `addax_lvol_grow_lvstore_to_limit`, `addax_lvol_upgrade_lvstore`, and SPDK's methods on an lvstore.
+/// Exactly one field must be set.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LvstoreName {
@@ -106,6 +175,33 @@ pub struct CopyDifference {
     pub first_cluster: u64,
     #[serde(deserialize_with = "whole")]
     pub max_clusters: u64,
+    /// Whether to mark unreadable blocks at the destination with Write Uncorrectable. Without this, or if the destination
+    /// rejects that command, such a block fails the call with [`crate::code::NO_DATA`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mark_unreadable: bool,
+}
+
+/// The maximum of [`FindUnreadable::length`].
+pub const FIND_BYTES_MAX: u64 = 1 << 20;
+
+/// Parameters of `addax_lvol_find_unreadable`, in bytes. The result is a list of byte ranges with `start` and `end`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FindUnreadable {
+    pub lvol_name: String,
+    pub offset: u64,
+    pub length: u64,
+}
+
+/// Parameters of `addax_lvol_repair`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Repair {
+    pub lvol_name: String,
+    /// The offset in bytes.
+    pub offset: u64,
+    /// The snapshot's original content, in base64.
+    pub data: String,
 }
 
 /// The result of `addax_lvol_copy_difference`.
@@ -151,4 +247,60 @@ pub struct Flatten {
 pub struct Flattened {
     /// The cluster at which to continue, or null when the work is done.
     pub next_cluster: Option<u64>,
+}
+
+/// An lvol that could not be loaded, as listed in the member `addax_damaged` of its lvstore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedLvol {
+    pub blob_id: u64,
+    /// Absent if the name is unreadable.
+    pub name: Option<String>,
+    pub reason: String,
+}
+
+/// Parameters of `addax_lvol_delete_damaged`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeleteDamaged {
+    /// The UUID of the lvstore.
+    pub uuid: Uuid,
+    pub blob_id: u64,
+}
+
+/// Parameters of `addax_lvol_get_activity`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetActivity {
+    /// Selects a disk by its base bdev, the UUID of its lvstore, or one of its lvols. If it is absent, the result has
+    /// only the sum of the requests of all bdevs that are being examined.
+    pub name: Option<String>,
+}
+
+/// An operation on an lvstore whose duration grows with the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Operation {
+    Formatting,
+    Loading,
+    Upgrading,
+    Growing,
+    Deleting,
+    Unloading,
+    /// An operation of a later release.
+    #[serde(other)]
+    Working,
+}
+
+/// The result of `addax_lvol_get_activity`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Activity {
+    /// The number of requests that the device has completed for its lvstore. It changes while an operation advances.
+    pub requests: u64,
+    /// The oldest operation that is running.
+    pub operation: Option<Operation>,
+    /// The progress of its current stage, if the length of that stage is known.
+    pub percent: Option<u32>,
+    /// Why the lvstore on the bdev could not be loaded.
+    pub load_error: Option<String>,
 }

@@ -519,7 +519,7 @@ pub enum StopReason {
         /// Version of the stored record.
         current: ConfigVersion,
     },
-    /// The last in-sync replica lost acknowledged writes (rule 1).
+    /// A replica that cannot leave the in-sync set lost acknowledged writes (rule 1).
     CacheLost {
         /// The leg.
         leg: LegId,

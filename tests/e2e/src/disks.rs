@@ -100,8 +100,17 @@ pub struct Tmpfs(tempfile::TempDir);
 impl Tmpfs {
     /// Mounts a file system of `mib` MiB. Needs root.
     pub fn mount(mib: u32) -> Self {
+        Self::mount_as("tmpfs", &format!("size={mib}m"))
+    }
+
+    /// Mounts a ramfs instead, which cannot punch holes and has no size limit, so it must not be filled.
+    pub fn without_holes() -> Self {
+        Self::mount_as("ramfs", "rw")
+    }
+
+    fn mount_as(kind: &str, options: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        run("mount", &["-t", "tmpfs", "-o", &format!("size={mib}m"), "none", directory.path().to_str().unwrap()]);
+        run("mount", &["-t", kind, "-o", options, "none", directory.path().to_str().unwrap()]);
         Self(directory)
     }
 

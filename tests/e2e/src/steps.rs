@@ -89,7 +89,9 @@ impl Steps {
     /// Handles one report. Returns `None` if it is not a step or the agent has exited.
     fn follow(&self, stream: &UnixStream) -> Option<()> {
         let line = BufReader::new(stream).lines().next()?.ok()?;
-        let only_looks = |name: &str| ["_get", "_wait_", "_read_"].iter().any(|part| name.contains(part));
+        // The periodic health check flushes each disk.
+        let only_looks =
+            |name: &str| ["_get", "_wait_", "_read_", "_flush_disk"].iter().any(|part| name.contains(part));
         let (pid, name) = line.split_once(' ').filter(|(_, name)| !only_looks(name))?;
         let node = arguments(Pid::from_raw(pid.parse().ok()?)).into_iter().skip_while(|arg| arg != "--node").nth(1)?;
         let mut trail = self.lock();

@@ -23,9 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
+use blobstore_format::{Geometry, PAGE_SIZE, SuperBlock};
 use engine_rpc::lvstore::LvstoreFormat;
 use uuid::Uuid;
 
+use super::cache::CacheFile;
+use super::claim::DeviceClaim;
 use super::pci::Drive;
 use super::probe::{self, Content, ProbeError, Store};
 use super::{NotReady, health};
@@ -112,9 +115,13 @@ enum UseDecision {
 
 /// Returns the name of a disk's base bdev.
 fn base_bdev(record: &DiskRecord) -> String {
-    match &record.desired.place {
-        Place::Nvme { nsid, .. } => format!("{}n{nsid}", controller(record)),
-        _ => format!("d.{}", record.desired.name),
+    base_bdev_at(&record.desired.name, &record.desired.place)
+}
+
+pub(super) fn base_bdev_at(disk: &str, place: &Place) -> String {
+    match place {
+        Place::Nvme { nsid, .. } => format!("dn.{disk}n{nsid}"),
+        _ => format!("d.{disk}"),
     }
 }
 
@@ -202,6 +209,7 @@ pub(super) struct Attach<'a> {
     pub(super) plane: &'a Plane,
     pub(super) record: &'a DiskRecord,
     pub(super) node: &'a str,
+    pub(super) claim: &'a DeviceClaim,
     /// An alternative path through which to open a local device. If `None`, the disk's configured path is used.
     /// A PCIe drive counts as a local device only while this is its block device.
     pub(super) via: Option<PathBuf>,
@@ -414,6 +422,11 @@ impl Attach<'_> {
                 Content::Blobstore { store: Store::Named(names), .. } => {
                     return changed(format!("the lvstore '{}' ({})", names.name, names.uuid), Some(names.uuid));
                 }
+                Content::Blobstore { store: Store::Unknown, .. } => {
+                    let text =
+                        format!("cannot identify the lvstore {expected}: its super block or its name is damaged");
+                    return Err(NotReady::lasting(DiskReason::Corrupted, text).into());
+                }
                 Content::Blobstore { .. } => return changed("no readable lvstore".to_owned(), None),
                 Content::Other { what, .. } => return changed(what, None),
                 Content::Empty => return changed("no lvstore".to_owned(), None),
@@ -438,15 +451,36 @@ impl Attach<'_> {
                     format!("the device holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
                 Err(NotReady::lasting(DiskReason::DiskChanged, text).into())
             }
-            None => {
-                let reason = if self.local().is_some() { DiskReason::Corrupted } else { DiskReason::DiskChanged };
-                let mut text = format!("cannot open an lvstore on the device; expected the lvstore {expected}");
-                if !self.plane.client.supports_journal().await? {
-                    text += ". The node's data plane predates journaled disks; upgrade it, and do not erase the disk";
-                }
-                Err(NotReady::lasting(reason, text).into())
-            }
+            None => Err(self.explain_failed_load(expected).await?.into()),
         }
+    }
+
+    /// Returns why the data plane has not loaded an lvstore from the open device.
+    async fn explain_failed_load(&self, expected: Uuid) -> Result<NotReady, RpcError> {
+        let client = &self.plane.client;
+        let text = format!("cannot load the lvstore {expected}");
+        let super_block = SuperBlock::find(&self.read_super_blocks().await.unwrap_or_default()).ok();
+        let is_supported = match super_block.and_then(|found| Geometry::of(&found, found.size).ok()) {
+            Some(geometry) if geometry.is_redundant() => client.supports_redundancy().await?,
+            Some(geometry) if geometry.is_journaled() => client.supports_journal().await?,
+            _ => true,
+        };
+        if !is_supported {
+            let version = &self.plane.version;
+            let text = format!(
+                "{text}: {version} is too old for its format; upgrade the data plane, and do not erase the disk"
+            );
+            return Ok(NotReady::lasting(DiskReason::UnsupportedFormat, text));
+        }
+        let activity = client.addax_lvol_get_activity(Some(&base_bdev(self.record))).await.unwrap_or_default();
+        Ok(match activity.load_error {
+            _ if activity.operation.is_some() => NotReady::transient(DiskReason::Starting, "the disk is being opened"),
+            Some(error) => NotReady::lasting(DiskReason::Corrupted, format!("{text}: {error}")),
+            None if self.local().is_some() => {
+                NotReady::lasting(DiskReason::Corrupted, format!("{text}; the data plane's log says why"))
+            }
+            None => NotReady::lasting(DiskReason::DiskChanged, format!("{text}: the device holds no lvstore")),
+        })
     }
 
     async fn inspect_new_disk(&self, device: &str) -> Result<Step, Refusal> {
@@ -479,7 +513,40 @@ impl Attach<'_> {
     async fn content(&self) -> Result<Content, Refusal> {
         let (path, block) =
             self.local().ok_or_else(|| NotReady::lasting(DiskReason::WrongKind, "the disk is not a local device"))?;
-        Ok(blocking(move || probe::probe(&path, block)).await??.content)
+        self.claim_device(&path).await?;
+        // A PCIe drive is claimed only briefly, because its block device disappears when the drive is opened.
+        let is_drive = self.drive().is_some();
+        let read = move || {
+            let _claim = is_drive.then(|| probe::open(&path, true)).transpose()?;
+            probe::probe(&path, block)
+        };
+        Ok(blocking(read).await??.content)
+    }
+
+    /// Claims the disk's block device at `path`, together with the data plane if that has the device open.
+    pub(super) async fn claim_device(&self, path: &Path) -> Result<(), Refusal> {
+        if !matches!(self.record.desired.place, Place::Block { .. }) {
+            return Ok(());
+        }
+        let acquire = || {
+            let claim = self.claim.clone();
+            let path = path.to_owned();
+            blocking(move || claim.acquire(&path))
+        };
+        // The first attempt fails if the data plane has kept the claim of an earlier agent.
+        let _ = acquire().await?;
+        self.share_claim().await;
+        Ok(acquire().await??)
+    }
+
+    /// See [`DeviceClaim::share`].
+    pub(super) async fn share_claim(&self) {
+        self.claim.share(self.plane, &base_bdev(self.record)).await;
+    }
+
+    /// Has the data plane record the failed flushes of the disk, which holds `lvstore`.
+    pub(super) async fn watch_cache(&self, lvstore: Uuid) -> Result<(), RpcError> {
+        CacheFile::new(&self.plane.runtime_dir, lvstore).watch(self.plane, &base_bdev(self.record)).await
     }
 
     /// Returns the device path and whether it is a block device, or `None` if the agent cannot read the device.
@@ -514,8 +581,9 @@ impl Attach<'_> {
         let block_size = blocking(move || probe::block_size(&place)).await??;
         let opened = self.plane.client.create_base_bdev(&name, path, block_size).await;
         opened.map_err(|error| {
-            NotReady::transient(DiskReason::DeviceFailed, format!("cannot open the device: {error}")).into()
-        })
+            NotReady::transient(DiskReason::DeviceFailed, format!("cannot open the device: {error}"))
+        })?;
+        self.claim_device(Path::new(path)).await
     }
 
     async fn open_store(&self) -> Result<Option<Lvstore>, Refusal> {
@@ -564,6 +632,12 @@ impl Attach<'_> {
             addax_no_replay: false,
         };
         let attached = self.plane.attach(&params, &Keys::default(), CONNECT_DEADLINE).await;
+        // The call also waits for the lvstore to load, which may take longer than its deadline.
+        if attached.is_err()
+            && let Some(found) = client.find_bdev(&bdev).await?
+        {
+            return Ok(found.uuid);
+        }
         attached.map_err(|error| NotReady::lasting(DiskReason::Unreachable, format!("{traddr}:{trsvcid}: {error}")))?;
         match client.find_bdev(&bdev).await? {
             Some(found) => Ok(found.uuid),
@@ -616,8 +690,10 @@ impl Attach<'_> {
             return Err(NotReady::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
         let bytes = self.size().await?;
-        let format = if client.supports_journal().await? {
+        let format = if client.supports_redundancy().await? {
             LvstoreFormat::for_new_disk(bytes)
+        } else if client.supports_journal().await? {
+            LvstoreFormat::journaled(bytes)
         } else {
             tracing::warn!(disk = %self.record.desired.name, "the data plane predates journaled disks; using SPDK's format");
             LvstoreFormat::spdk(bytes)
@@ -647,16 +723,30 @@ impl Attach<'_> {
         }
     }
 
-    /// Reads the first page through the data plane.
-    pub(super) async fn read_first_page(&self) -> Result<Vec<u8>, RpcError> {
-        self.plane.client.addax_mirror_read_metadata(&base_bdev(self.record), 0, 1).await
+    /// Reads the start of the device through the data plane, as far as [`SuperBlock::find`] needs it.
+    pub(super) async fn read_super_blocks(&self) -> Result<Vec<u8>, RpcError> {
+        let base = base_bdev(self.record);
+        let mut head = Vec::new();
+        let mut outcome = Ok(());
+        for page in probe::SUPER_BLOCK_PAGES {
+            head.resize(page * PAGE_SIZE, probe::UNREADABLE);
+            let read = self.plane.client.addax_mirror_read_metadata(&base, page as u64, 1).await;
+            outcome = outcome.and(read.map(|bytes| head.extend(bytes)));
+            if SuperBlock::find(&head).is_ok() {
+                return Ok(head);
+            }
+            if matches!(outcome, Err(RpcError::Timeout { .. })) {
+                break;
+            }
+        }
+        outcome.map(|()| head)
     }
 
     /// Closes the device, and with it the lvstore.
     pub(super) async fn close(&self) -> Result<(), RpcError> {
         let client = &self.plane.client;
         match &self.record.desired.place {
-            Place::Nvme { .. } => client.bdev_nvme_detach_controller(&controller(self.record)).await,
+            Place::Nvme { .. } => client.detach_base_bdev(&controller(self.record), &base_bdev(self.record)).await,
             _ if let Some(drive) = self.drive() => drive.close().await,
             _ => client.delete_base_bdev(&base_bdev(self.record)).await,
         }
@@ -712,9 +802,12 @@ mod tests {
             device: String::new(),
             reserved: 0,
             over_provisioning: None,
+            upgrade: false,
+            clear_errors: String::new(),
+            delete_damaged: Vec::new(),
         };
         let forming = forming.map(|device| PendingFormat { lvstore: "mine".to_owned(), device: device.to_owned() });
-        DiskRecord { desired, identity: None, forming }
+        DiskRecord { desired, identity: None, forming, errors: Default::default() }
     }
 
     fn names(name: &str) -> StoreNames {
@@ -730,6 +823,9 @@ mod tests {
             free_clusters: 1,
             cluster_size: 1 << 20,
             md_pages: None,
+            is_redundant: false,
+            damaged: Vec::new(),
+            faults: Default::default(),
         })
     }
 

@@ -19,6 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use super::cache::CacheFile;
 use super::health;
 use crate::error::blocking;
 use crate::state::{DiskStore, Place};
@@ -59,26 +60,28 @@ pub(crate) fn resume(directory: &Path, boot: &str) -> io::Result<String> {
     Ok(id)
 }
 
-/// Gives the local disks a new boot ID. Linux reports a failed writeback only once, so a later flush would succeed.
-fn record_loss(directory: &Path, boot: &str) {
+/// Gives a disk a new boot ID. Linux reports a failed writeback only once, so a later flush would succeed.
+fn record_loss(directory: &Path, cache: &CacheFile) {
     let _ = fs::remove_file(directory.join(MARKER));
-    if let Err(error) = fs::write(directory.join(KEPT), format!("{} {boot}", uuid::Uuid::new_v4())) {
+    if let Err(error) = cache.renew() {
         tracing::error!(%error, "cannot record that a disk has lost writes");
     }
 }
 
-fn flush_disks(directory: &Path, boot: &str) -> io::Result<()> {
+fn flush_disks(directory: &Path) -> io::Result<()> {
     let store = DiskStore::open(directory);
     // A damaged table also looks empty.
     store.all().next().ok_or_else(|| io::Error::other("the node has no record of its disks"))?;
     for disk in store.all() {
         let (Place::File { path, .. } | Place::Block { path }) = &disk.desired.place else { continue };
         let Some(identity) = &disk.identity else { continue };
+        let cache = CacheFile::new(directory, identity.lvstore);
         let flush = || match health::holds(path, identity.lvstore)? {
-            true => File::open(path)?.sync_all().inspect_err(|_| record_loss(directory, boot)),
+            true => File::open(path)?.sync_all().inspect_err(|_| record_loss(directory, &cache)),
             false => Err(io::Error::other("it is another device")),
         };
         flush().map_err(|error| io::Error::other(format!("cannot flush {}: {error}", path.display())))?;
+        cache.sync()?;
     }
     Ok(())
 }
@@ -97,8 +100,8 @@ fn write_marker(directory: &Path, boot: &str) -> io::Result<()> {
 /// # Errors
 /// A disk cannot be flushed in time, or the marker cannot be written. The next reboot then counts as a power loss.
 pub async fn record(directory: &Path, boot: &str) -> io::Result<()> {
-    let owned = (directory.to_owned(), boot.to_owned());
-    let flush = tokio::time::timeout(FLUSH_DEADLINE, blocking(move || flush_disks(&owned.0, &owned.1)));
+    let owned = directory.to_owned();
+    let flush = tokio::time::timeout(FLUSH_DEADLINE, blocking(move || flush_disks(&owned)));
     flush.await?.map_err(io::Error::other)??;
     write_marker(directory, boot)
 }
@@ -123,9 +126,16 @@ mod tests {
         assert_eq!(start("b7"), "b6", "the power failed in b5");
         stop("b7");
         assert_eq!([start("b7"), start("b8")], ["b6", "b8"], "the node ran again before the power failed");
-        record_loss(directory.path(), "b8");
-        stop("b8");
-        assert_ne!(start("b9"), "b8", "a flush failed in b8");
+    }
+
+    #[tokio::test]
+    async fn rule_35_a_clean_stop_does_not_undo_a_failed_flush() {
+        let directory = tempfile::tempdir().unwrap();
+        let cache = CacheFile::new(directory.path(), uuid::Uuid::nil());
+        assert_eq!(cache.clone().read().await.qualify("b1"), "b1");
+        record_loss(directory.path(), &cache);
+        write_marker(directory.path(), "b1").unwrap();
+        assert_ne!(cache.read().await.qualify(&resume(directory.path(), "b2").unwrap()), "b1");
     }
 
     #[test]
@@ -140,6 +150,6 @@ mod tests {
         assert_eq!(resume(directory.path(), "b3").unwrap(), "b3");
         fs::write(&marker, "b1 ").unwrap();
         assert_eq!(resume(directory.path(), "b4").unwrap(), "b4");
-        assert!(flush_disks(directory.path(), "b4").is_err());
+        assert!(flush_disks(directory.path()).is_err());
     }
 }

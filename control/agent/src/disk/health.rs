@@ -8,19 +8,22 @@
 //! |---|---|
 //! | No page can be read | `Lost`: `DeviceFailed` |
 //! | The device is truncated, or holds other content or an earlier image | `Lost`: `DeviceOverwritten` |
+//! | The flush that follows the write fails, or an earlier one has failed | `CacheLost` |
 //! | The path is gone or replaced, or a loop device is detached | `AtRisk`: `DeviceUnlinked`, `DeviceReplaced` |
-//! | A read or the write fails, or the check does not complete | `AtRisk`: `DeviceFailed`, `DeviceReadOnly` |
+//! | No copy of a metadata page is readable, the write fails, or the check does not complete | `AtRisk`: `DeviceFailed`, `DeviceReadOnly` |
 //!
 //! *The heartbeat page* is the unused page between the lvstore's metadata and its first data cluster. Each check
 //! expects the random token that the previous check wrote there. A different token reveals that the device was
 //! overwritten with an earlier image of the same lvstore. An lvstore whose metadata ends exactly at a cluster boundary
 //! has no such page, and is checked by reads alone.
+//! Each sector of the page holds the token, and a page that is unreadable or corrupt is simply written again (rule 35).
 //!
 //! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A
 //! device that changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks the device as
 //! overwritten, and [`refuse_condemned`] keeps it closed until its content is replaced. At most one check of a device
 //! runs at a time, on a blocking thread.
 
+use std::cell::RefCell;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
@@ -30,7 +33,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
-use blobstore_format::{Geometry, PAGE_SIZE, SuperBlock};
+use blobstore_format::{Geometry, PAGE_SIZE};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::libc;
@@ -39,6 +42,7 @@ use tokio::task::JoinHandle;
 use uuid::Uuid;
 
 use super::NotReady;
+use super::cache::Flushed;
 use super::probe::{self, Store};
 use super::space::FileSystem;
 use crate::error::blocking;
@@ -55,6 +59,7 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 /// If a disk file has not been modified for this long, the agent assumes that no image is being copied onto it.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
+const SECTOR_BYTES: usize = 512;
 const HEARTBEAT: &[u8] = b"addax-heartbeat\0";
 const CONDEMNED: &[u8] = b"addax-condemned\0";
 
@@ -67,6 +72,8 @@ pub(super) enum Health {
     AtRisk(NotReady),
     /// The device no longer returns correct data and must be closed.
     Lost(NotReady),
+    /// A flush has failed, so the lvstore must be loaded again.
+    CacheLost,
 }
 
 /// The result of one check.
@@ -77,11 +84,13 @@ pub(super) struct Report {
     pub(super) size: Option<u64>,
     /// The file system under a disk file.
     pub(super) file_system: Option<FileSystem>,
+    /// Offsets of the pages that could not be read.
+    pub(super) unreadable: Vec<u64>,
 }
 
 impl From<Health> for Report {
     fn from(health: Health) -> Self {
-        Self { health, size: None, file_system: None }
+        Self { health, size: None, file_system: None, unreadable: Vec::new() }
     }
 }
 
@@ -90,7 +99,7 @@ impl From<Health> for Report {
 pub(super) struct Monitor {
     path: PathBuf,
     checker: Arc<Mutex<Checker>>,
-    running: Option<JoinHandle<Report>>,
+    running: Option<JoinHandle<Option<Report>>>,
     polls: u32,
 }
 
@@ -102,14 +111,24 @@ impl Monitor {
     }
 
     /// Starts a check unless one is running, and waits briefly for it. `None` means that it has no result yet.
-    pub(super) async fn poll(&mut self) -> Option<Report> {
+    /// `flush` makes the heartbeat durable.
+    pub(super) async fn poll(&mut self, flush: impl Future<Output = Flushed> + Send + 'static) -> Option<Report> {
         let checker = self.checker.clone();
         let check = move || checker.lock().unwrap_or_else(PoisonError::into_inner).confirmed_check();
-        let running = self.running.get_or_insert_with(|| tokio::task::spawn_blocking(check));
+        let check_and_flush = async move {
+            let report = blocking(check).await.ok()?;
+            match flush.await {
+                Flushed::CacheKept => Some(report),
+                // The cache may have held the last heartbeat, so the device may only seem to be overwritten.
+                Flushed::CacheLost => Some(Health::CacheLost.into()),
+                Flushed::TimedOut => None,
+            }
+        };
+        let running = self.running.get_or_insert_with(|| tokio::spawn(check_and_flush));
         if let Ok(report) = tokio::time::timeout(WAIT, running).await {
             self.running = None;
             self.polls = 0;
-            return report.ok();
+            return report.ok().flatten();
         }
         self.polls += 1;
         let hung = || Health::AtRisk(failed(&self.path, "I/O does not complete")).into();
@@ -160,7 +179,7 @@ impl Checker {
             Err(error) => Health::AtRisk(failed(&self.path, error)),
         };
         let file_system = device.is_file.then(|| FileSystem::under(&self.held)).flatten();
-        Report { health, size: Some(device.size), file_system }
+        Report { health, size: Some(device.size), file_system, unreadable: device.unreadable.take() }
     }
 
     fn check_content(&mut self, device: &Direct) -> io::Result<Health> {
@@ -178,15 +197,18 @@ impl Checker {
             self.preallocated = device.preallocate_metadata(&geometry);
         }
         let Some(offset) = heartbeat_offset(&geometry) else { return Ok(Health::Healthy) };
-        let found = device.read_page(offset)?;
-        if found == page(CONDEMNED, self.lvstore, Uuid::nil())
-            || !(self.tokens.is_empty() || self.tokens.contains(&found))
-        {
+        let found = device.read_page(offset).unwrap_or_else(|_| vec![probe::UNREADABLE; PAGE_SIZE]);
+        if found == page(CONDEMNED, self.lvstore, Uuid::nil()) || self.is_earlier_image(&found, &geometry) {
             return lost();
         }
-        let token = page(HEARTBEAT, self.lvstore, Uuid::new_v4());
+        let token = page(HEARTBEAT, self.lvstore, Uuid::new_v4())[..SECTOR_BYTES].repeat(PAGE_SIZE / SECTOR_BYTES);
         let written = device.write_page(offset, &token);
-        self.tokens = if written.is_ok() { vec![token] } else { vec![token, found] };
+        self.tokens = match written {
+            Ok(()) => vec![token],
+            // Neither the read nor the write shows what the page holds.
+            Err(_) if device.unreadable.borrow().contains(&offset) => Vec::new(),
+            Err(_) => vec![token, found],
+        };
         match written {
             Err(error) if is_write_protected(&error) => Ok(Health::AtRisk(read_only(&self.path))),
             // A full file system does not count as a disk failure (space, rule 27).
@@ -195,29 +217,45 @@ impl Checker {
         }
     }
 
+    /// Whether the heartbeat page has contents from before the previous check, rather than a damaged sector.
+    fn is_earlier_image(&self, found: &[u8], geometry: &Geometry) -> bool {
+        let shares_sector = |token: &Vec<u8>| {
+            token.chunks(SECTOR_BYTES).zip(found.chunks(SECTOR_BYTES)).any(|(a, b)| a == b && a.starts_with(HEARTBEAT))
+        };
+        let is_current =
+            self.tokens.is_empty() || self.tokens.iter().any(|token| token == found || shares_sector(token));
+        // An imported lvstore has held data before its first heartbeat.
+        let predates_import = !geometry.is_journaled() && found.iter().all(|byte| *byte == 0);
+        !is_current && (found.starts_with(HEARTBEAT) || predates_import)
+    }
+
     fn condemn(&self) -> io::Result<()> {
         let device = Direct::open(&handle_path(&self.held))?;
         match device.layout(self.lvstore)?.as_ref().and_then(heartbeat_offset) {
-            Some(offset) => device.write_page(offset, &page(CONDEMNED, self.lvstore, Uuid::nil())),
+            Some(offset) => device
+                .write_page(offset, &page(CONDEMNED, self.lvstore, Uuid::nil()))
+                .and_then(|()| device.file.sync_data()),
             None => Ok(()),
         }
     }
 }
 
-/// A device opened for I/O that bypasses the page cache where the file system allows it.
+/// A device opened for I/O that bypasses the page cache where the file system allows it. Writes are not synchronous,
+/// because the data plane would not learn of a failure of their flush (rule 35).
 struct Direct {
     file: File,
     size: u64,
     is_file: bool,
     is_writable: bool,
+    unreadable: RefCell<Vec<u64>>,
 }
 
 impl Direct {
     fn open(path: &Path) -> io::Result<Self> {
         let open = |write: bool| {
             let with = |flags| File::options().read(true).write(write).custom_flags(flags).open(path);
-            match with(libc::O_DSYNC | libc::O_DIRECT) {
-                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => with(libc::O_DSYNC),
+            match with(libc::O_DIRECT) {
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => with(0),
                 opened => opened,
             }
         };
@@ -225,13 +263,19 @@ impl Direct {
             Err(error) if is_write_protected(&error) => (open(false)?, false),
             opened => (opened?, true),
         };
-        Ok(Self { size: file.seek(SeekFrom::End(0))?, is_file: file.metadata()?.is_file(), file, is_writable })
+        Ok(Self {
+            size: file.seek(SeekFrom::End(0))?,
+            is_file: file.metadata()?.is_file(),
+            file,
+            is_writable,
+            unreadable: RefCell::default(),
+        })
     }
 
     /// Returns the geometry of the device's lvstore if its UUID is `lvstore`. The device may be smaller than the size
     /// in the geometry.
     fn layout(&self, lvstore: Uuid) -> io::Result<Option<Geometry>> {
-        let Ok(super_block) = SuperBlock::parse(&self.read_page(0)?) else { return Ok(None) };
+        let Some(super_block) = probe::super_block(|offset| self.read_page(offset))? else { return Ok(None) };
         let size = self.size.max(super_block.size);
         let store = probe::lvstore(&super_block, size, |offset| self.read_page(offset))?;
         let is_expected = matches!(store, Store::Named(names) if names.uuid == lvstore);
@@ -241,6 +285,7 @@ impl Direct {
     /// Reads one page; bytes beyond the end read as zeroes.
     fn read_page(&self, offset: u64) -> io::Result<Vec<u8>> {
         with_aligned_page(|page| self.file.read_at(page, offset).map(|_| page.to_vec()))
+            .inspect_err(|_| self.unreadable.borrow_mut().push(offset))
     }
 
     fn write_page(&self, offset: u64, content: &[u8]) -> io::Result<()> {
@@ -271,6 +316,11 @@ impl Direct {
         let bytes = geometry.cluster_offset(geometry.md_clusters()).cast_signed();
         matches!(fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes), Ok(()) | Err(Errno::EOPNOTSUPP))
     }
+}
+
+/// Reads one page of an open device without the page cache.
+pub(super) fn read_uncached(file: &File, offset: u64) -> io::Result<Vec<u8>> {
+    Direct::open(&handle_path(file))?.read_page(offset)
 }
 
 fn with_aligned_page<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
@@ -386,7 +436,7 @@ pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotRead
         let is_quiescent =
             device.file.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > COPY_PAUSE_MAX);
         if device.is_file && device.size < geometry.size && is_quiescent && device.read_page(offset).ok()? != mark {
-            device.write_page(offset, &mark).ok()?;
+            device.write_page(offset, &mark).and_then(|()| device.file.sync_data()).ok()?;
         }
         (device.read_page(offset).ok()? == mark).then_some(offset / PAGE_SIZE as u64)
     };
@@ -448,6 +498,7 @@ mod tests {
     fn outcome(checker: &mut Checker) -> String {
         match checker.check().health {
             Health::Healthy => "sound".to_owned(),
+            Health::CacheLost => "reloads".to_owned(),
             Health::AtRisk(away) => format!("serves: {}", away.reason),
             Health::Lost(away) => format!("closes: {}", away.reason),
         }
@@ -519,6 +570,16 @@ mod tests {
     }
 
     #[test]
+    fn rule_35_a_damaged_heartbeat_sector_is_written_again() {
+        let (_directory, path, mut checker) = disk();
+        let offset = heartbeat_offset(&FakeStore::geometry(SIZE)).unwrap();
+        for (at, damage) in [(0, &[0; 512][..]), (40, &[0x55; 8]), (3584, &[7; 512]), (0, &[7; 4096])] {
+            writable(&path).write_all_at(damage, offset + at).unwrap();
+            assert_eq!(outcome(&mut checker), "sound", "{at}");
+        }
+    }
+
+    #[test]
     fn foreign_content_is_never_written_to() {
         let (_directory, path, mut checker) = disk();
         let foreign = vec![7; SIZE as usize];
@@ -548,16 +609,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn rule_35_a_heartbeat_that_was_lost_with_the_cache_does_not_condemn_the_disk() {
+        let (_directory, path, mut checker) = disk();
+        let image = fs::read(&path).unwrap();
+        assert_eq!(outcome(&mut checker), "sound");
+        fs::write(&path, image).unwrap();
+        let mut monitor = Monitor::new(checker.held.clone(), &path, checker.lvstore);
+        monitor.checker = Arc::new(Mutex::new(checker));
+        let mut report = monitor.poll(async { Flushed::CacheLost }).await;
+        if let Some(running) = monitor.running {
+            report = running.await.unwrap();
+        }
+        assert_eq!(report.unwrap().health, Health::CacheLost);
+    }
+
+    #[tokio::test]
     async fn a_check_that_hangs_is_reported_and_not_started_twice() {
         let (_directory, path, checker) = disk();
         let mut monitor = Monitor::new(checker.held, &path, checker.lvstore);
         let (release, released) = tokio::sync::oneshot::channel();
-        monitor.running = Some(tokio::spawn(async { released.await.unwrap() }));
+        monitor.running = Some(tokio::spawn(async { released.await.ok() }));
         monitor.polls = HUNG_POLLS - 1;
         assert!(
-            matches!(monitor.poll().await.unwrap().health, Health::AtRisk(away) if away.reason == DiskReason::DeviceFailed)
+            matches!(monitor.poll(async { Flushed::CacheKept }).await.unwrap().health, Health::AtRisk(away) if away.reason == DiskReason::DeviceFailed)
         );
         release.send(Health::Healthy.into()).unwrap();
-        assert_eq!(monitor.poll().await, Some(Health::Healthy.into()));
+        assert_eq!(monitor.poll(async { Flushed::CacheKept }).await, Some(Health::Healthy.into()));
     }
 }

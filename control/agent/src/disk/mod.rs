@@ -25,12 +25,17 @@
 //! managers move its data. It stays [`DiskState::Ready`] for its replicas, which are the sources of those rebuilds.
 
 mod attach;
+mod cache;
+mod claim;
 pub mod clean_stop;
+mod damage;
+mod errors;
 mod health;
 mod ledger;
 mod owner;
 mod pci;
 mod probe;
+mod progress;
 mod space;
 mod status;
 
@@ -43,6 +48,7 @@ use addax_api::name;
 use addax_api::node::{PCI_ADDRESS_FORM, is_pci_address};
 use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvol::CacheId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -53,6 +59,7 @@ use crate::machine::Machine;
 use crate::state::slots::SlotsError;
 use crate::state::{DesiredDisk, DiskRecord, DiskStore, Place};
 use crate::supervise::{Plane, PlaneStatus};
+pub use errors::ErrorLog;
 pub use ledger::{Claim, Grant, Ledger};
 use owner::{Command, Owner};
 pub use space::{FileSystem, Unmanaged, Usage};
@@ -85,8 +92,12 @@ pub struct ReadyDisk {
     pub opening: Uuid,
     /// Whether a power failure may lose unflushed writes (acknowledgement, rule 1).
     pub volatile: bool,
+    /// Whether the lvstore had damaged lvols when it was opened.
+    pub had_damage: bool,
     /// For a disk that can lose power while this machine runs, an ID that changes whenever that may have happened.
     pub power_cycle: Option<String>,
+    /// Changes with every failed flush (drives fail in parts, rule 35).
+    pub cache: CacheId,
 }
 
 impl ReadyDisk {
@@ -101,13 +112,13 @@ impl ReadyDisk {
     /// For a local disk, the machine's boot ID is enough, because a crashed data plane has already passed its writes to
     /// the kernel. A power failure of a remote disk shows only as a lost connection, so every reopening counts as a
     /// loss. A PCIe drive keeps its cache through the reset that follows a crash, but not when it is reinserted.
-    /// A reboot after a [clean stop](clean_stop) does not change the ID of a local disk.
+    /// A reboot after a [clean stop](clean_stop) does not change the ID of a local disk. A failed flush always does.
     pub fn instance(&self, machine: &Machine) -> String {
         match machine.boot() {
             "" => String::new(),
             _ if !self.volatile => String::new(),
-            boot if let Some(cycle) = &self.power_cycle => format!("{boot}/{cycle}"),
-            _ => machine.boot_of_local_disks().to_owned(),
+            boot if let Some(cycle) = &self.power_cycle => self.cache.qualify(&format!("{boot}/{cycle}")),
+            _ => self.cache.qualify(machine.boot_of_local_disks()),
         }
     }
 }
@@ -407,7 +418,8 @@ impl Disks {
         let commands = match commands {
             Some(commands) => commands,
             None => {
-                let record = DiskRecord { desired: desired.clone(), identity: None, forming: None };
+                let record =
+                    DiskRecord { desired: desired.clone(), identity: None, forming: None, errors: ErrorLog::default() };
                 self.records.put(&record).await?;
                 self.spawn(record)
             }
@@ -483,9 +495,15 @@ impl Disks {
         entry
             .state
             .send_replace(DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened")));
+        let progress = progress::publish(self.context.clone(), self.table.clone(), record.desired.name.clone());
         let owner =
             Owner::new(record, self.context.clone(), self.records.clone(), self.table.clone(), entry.look.clone());
-        tokio::spawn(owner.run(queue));
+        tokio::spawn(async move {
+            tokio::select! {
+                () = owner.run(queue) => {}
+                () = progress => {}
+            }
+        });
         commands
     }
 }
@@ -535,6 +553,9 @@ fn parse(request: pb::PutDiskRequest) -> Result<DesiredDisk, AgentError> {
         device: request.device,
         reserved: request.reserved_bytes,
         over_provisioning: request.over_provisioning_percent,
+        upgrade: request.upgrade,
+        clear_errors: request.clear_errors,
+        delete_damaged: request.delete_damaged,
     })
 }
 

@@ -11,6 +11,7 @@
 //! a remote namespace whose target is lost. It is used again when the device returns. If the device disappears and
 //! returns between two checks, the task detects this from exports that have lost their namespaces, and treats the disk
 //! as reopened. A device at risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
+//! After a failed flush, the disk is closed and opened again with a new boot ID (see [`cache`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -18,21 +19,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::node::FORMAT_JOURNALED;
 use addax_api::nqn::replica_nqn;
 use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
-use blobstore_format::SuperBlock;
+use blobstore_format::{PAGE_SIZE, SuperBlock};
 use pb::event::Object;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
 use super::attach::{Attach, Refusal, Step};
+use super::cache::{self, CacheFile};
+use super::claim::DeviceClaim;
 use super::health::{self, Health, Monitor, Report};
 use super::pci::{self, smart};
 use super::space::FileSystem;
 use super::{
-    DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, status,
+    DiskContext, DiskState, ErrorLog, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, is_same_place,
+    probe, status,
 };
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
@@ -114,6 +119,10 @@ pub(super) struct Owner {
     /// Locks the device against other users on this machine, and keeps an unlinked file alive while the data plane
     /// restarts.
     held: Option<Arc<File>>,
+    /// Held from the inspection of a block device until the disk is removed or persistently unusable.
+    claim: DeviceClaim,
+    /// Whether a flush has failed, and the lvstore has not been closed since.
+    has_lost_cache: bool,
     /// Checks `held` while the lvstore is open.
     monitor: Option<Monitor>,
     /// Why the open disk is at risk.
@@ -126,6 +135,10 @@ pub(super) struct Owner {
     grown_for: u64,
     /// Why the lvstore does not use all of its device; empty if it does.
     expansion_error: String,
+    /// Why the last attempt to upgrade the format failed.
+    upgrade_error: String,
+    /// The error counts that are known to be durable.
+    saved_errors: ErrorLog,
     /// When the disk was last checked, last checked thoroughly, and last measured.
     checked: Instant,
     looked: Instant,
@@ -158,6 +171,7 @@ impl Owner {
         let state = DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         let device = record.identity.as_ref().map(|identity| identity.device.clone()).unwrap_or_default();
         Self {
+            saved_errors: record.errors.clone(),
             record,
             context,
             records,
@@ -169,12 +183,15 @@ impl Owner {
             usage: Arc::default(),
             found: None,
             held: None,
+            claim: DeviceClaim::default(),
+            has_lost_cache: false,
             monitor: None,
             fault: None,
             file_system: None,
             smart: None,
             grown_for: 0,
             expansion_error: String::new(),
+            upgrade_error: String::new(),
             checked: Instant::now(),
             looked: Instant::now(),
             measured: Instant::now(),
@@ -251,6 +268,7 @@ impl Owner {
             return Ok(());
         }
         let mut record = DiskRecord { desired, ..self.record.clone() };
+        record.errors.clear(&record.desired.clear_errors);
         let is_moved = !is_same_place(&self.record.desired.place, &record.desired.place);
         if is_moved && !self.is_open_at(&record.desired.place).await {
             self.close_old_location().await?;
@@ -299,6 +317,7 @@ impl Owner {
         // Keep the lock until the data plane has closed the device, so that no other process opens it meanwhile.
         self.close().await?;
         self.held = None;
+        self.claim.release();
         self.found = None;
         self.set_not_ready(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         Ok(())
@@ -312,6 +331,11 @@ impl Owner {
         if result.is_ok() {
             self.held = None;
             self.monitor = None;
+            self.claim.release();
+            // A released disk may return with its replicas.
+            if let Some(file) = self.plane().ok().filter(|_| !release).and_then(|plane| self.cache_file(&plane)) {
+                file.remove().await;
+            }
             self.context.hub.remove(Key::Disk(self.name().to_owned()));
             tracing::info!(disk = %self.name(), "forgotten");
         }
@@ -344,7 +368,15 @@ impl Owner {
     // --- the lvstore ---
 
     fn attach<'a>(&'a self, plane: &'a Plane) -> Attach<'a> {
-        Attach { plane, record: &self.record, node: &self.context.node, via: None }
+        Attach { plane, record: &self.record, node: &self.context.node, claim: &self.claim, via: None }
+    }
+
+    fn known_lvstore(&self) -> Option<Uuid> {
+        self.record.identity.as_ref().map(|identity| identity.lvstore).or(self.record.desired.uuid)
+    }
+
+    fn cache_file(&self, plane: &Plane) -> Option<CacheFile> {
+        self.known_lvstore().map(|lvstore| CacheFile::new(&plane.runtime_dir, lvstore))
     }
 
     /// Returns whether the device can only be inspected by opening it.
@@ -387,7 +419,13 @@ impl Owner {
             let still = self.recheck(&ready, thorough).await;
             self.lost = if matches!(still, Ok(LvstoreCheck::Lost(_))) { self.lost + 1 } else { 0 };
             match still {
-                Ok(LvstoreCheck::Open(store)) => return self.check(&ready, &store, thorough).await,
+                Ok(LvstoreCheck::Open(store)) if store.faults.cache_lost => self.lose_cache(),
+                Ok(LvstoreCheck::Open(store)) => {
+                    self.check(&ready, &store, thorough).await;
+                    if !self.has_lost_cache {
+                        return;
+                    }
+                }
                 Ok(LvstoreCheck::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
                 Ok(LvstoreCheck::Lost(_)) if self.lost < LOST_CHECKS => return,
                 Ok(LvstoreCheck::Lost(refusal)) => return self.set_not_ready(refusal.away),
@@ -399,7 +437,7 @@ impl Owner {
         }
         self.lost = 0;
         self.monitor = None;
-        match self.open(&plane).await {
+        match self.open_watched(&plane).await {
             Ok((store, block_bytes)) => self.ready(plane, store, block_bytes).await,
             Err(refusal) => {
                 self.fingerprint = refusal.fingerprint;
@@ -447,6 +485,50 @@ impl Owner {
         Ok(if is_bare { LvstoreCheck::Reopened } else { LvstoreCheck::Open(store) })
     }
 
+    /// Stops using a disk that has failed a flush.
+    fn lose_cache(&mut self) {
+        self.has_lost_cache = true;
+        self.monitor = None;
+        let reloading = "the device has failed a flush, so the disk is being recovered as after a power loss";
+        self.set_not_ready(match self.state {
+            DiskState::Ready(_) => NotReady::transient(DiskReason::Starting, reloading),
+            DiskState::NotReady(_) => cache::unflushable(),
+        });
+    }
+
+    /// Like [`Self::open`], but first closes an lvstore that has lost its cache, and has further losses recorded.
+    async fn open_watched(&mut self, plane: &Plane) -> Result<(Lvstore, u32), Refusal> {
+        let Some(lvstore) = self.known_lvstore() else {
+            let opened = self.open(plane).await?;
+            self.attach(plane).watch_cache(opened.0.uuid).await?;
+            return Ok(opened);
+        };
+        let file = CacheFile::new(&plane.runtime_dir, lvstore);
+        self.attach(plane).watch_cache(lvstore).await?;
+        if self.has_lost_cache || self.attach(plane).store().await?.is_some_and(|store| store.faults.cache_lost) {
+            if matches!(self.state, DiskState::Ready(_)) {
+                self.lose_cache();
+            }
+            self.has_lost_cache = true;
+            // The data plane may have been unable to write the file, and forgets the loss when it closes the lvstore.
+            let renewed = file.clone();
+            blocking(move || renewed.renew()).await?.map_err(|error| {
+                let directory = plane.runtime_dir.display();
+                let text =
+                    format!("cannot record a failed flush in {directory}: {error}; make that directory writable");
+                NotReady::transient(DiskReason::AgentFailed, text)
+            })?;
+            // A restarted agent takes over the claim before the data plane gives it up.
+            self.attach(plane).share_claim().await;
+            self.attach(plane).close().await?;
+            self.has_lost_cache = false;
+        }
+        let before = file.clone().read().await;
+        let opened = self.open(plane).await;
+        // A load that has failed because of a flush does not show that the lvstore is damaged.
+        if opened.is_err() && file.read().await != before { Err(cache::unflushable().into()) } else { opened }
+    }
+
     /// Opens the disk and returns its lvstore and block size in bytes.
     async fn open(&mut self, plane: &Plane) -> Result<(Lvstore, u32), Refusal> {
         let mut held = self.held.take();
@@ -491,6 +573,7 @@ impl Owner {
         let cluster_bytes = store.cluster_size;
         let opening = Uuid::new_v4();
         let (volatile, power_cycle) = self.cache(&plane, opening).await;
+        let cache = CacheFile::new(&plane.runtime_dir, uuid).read().await;
         let ready = ReadyDisk {
             plane,
             store: uuid,
@@ -500,7 +583,10 @@ impl Owner {
             opening,
             volatile,
             power_cycle,
+            had_damage: !store.damaged.is_empty(),
+            cache,
         };
+        self.count_errors(&ready, &store).await;
         self.fault = None;
         self.smart = None;
         self.grown_for = 0;
@@ -520,19 +606,52 @@ impl Owner {
     /// The periodic check of an open disk.
     async fn check(&mut self, ready: &ReadyDisk, store: &Lvstore, thorough: bool) {
         let grown_for = self.grown_for;
+        self.count_errors(ready, store).await;
         if thorough {
             self.read_smart(&ready.plane).await;
         }
         if !self.check_device(ready).await {
             return;
         }
+        if thorough {
+            self.apply_requests(ready, store).await;
+        }
         let has_changed = used_bytes(store) != self.usage.used
             || store.md_pages != self.usage.md_pages
+            || store.faults.read_errors != self.usage.read_errors
             || self.settled_file_system() != self.usage.file_system;
         if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
             self.measure().await;
         }
         self.publish();
+    }
+
+    async fn count_errors(&mut self, ready: &ReadyDisk, store: &Lvstore) {
+        self.record.errors.observe(&ready.plane.instance, &store.faults);
+        if self.record.errors != self.saved_errors {
+            match self.records.put(&self.record).await {
+                Ok(()) => self.saved_errors.clone_from(&self.record.errors),
+                Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot save the error counts yet"),
+            }
+        }
+    }
+
+    /// Deletes the damaged lvols that the spec names, and upgrades the format if the spec says so.
+    async fn apply_requests(&mut self, ready: &ReadyDisk, store: &Lvstore) {
+        let desired = &self.record.desired;
+        if let Err(error) = ready.delete_damaged(|lvol| desired.delete_damaged.contains(&damage::id(lvol))).await {
+            tracing::warn!(disk = %self.name(), %error, "cannot delete a damaged lvol yet");
+        }
+        self.upgrade_error = match &self.fault {
+            _ if !desired.upgrade || store.format() != FORMAT_JOURNALED => String::new(),
+            Some(fault) => fault.message.clone(),
+            None => match ready.plane.client.addax_lvol_upgrade_lvstore(&ready.store).await {
+                Err(error) if error.is_out_of_space() => format!("{error}; delete snapshots or move replicas first"),
+                // An lvstore that is busy with another operation is upgraded at a later check.
+                Err(error) if !error.is_busy() => error.to_string(),
+                _ => String::new(),
+            },
+        };
     }
 
     /// Updates the health of a PCIe drive. The previous values remain if the drive does not respond.
@@ -551,10 +670,15 @@ impl Owner {
             Some((path, _)) => self.check_local(ready, &path).await,
             None => self.check_through_plane(ready).await,
         };
-        let Some(Report { health, size, file_system }) = report else { return true };
+        let Some(Report { health, size, file_system, unreadable }) = report else { return true };
+        unreadable.into_iter().for_each(|offset| self.record.errors.add_unreadable(offset, PAGE_SIZE as u64));
         let fault = match health {
             Health::Healthy => self.smart.as_ref().and_then(smart::fault),
             Health::AtRisk(away) => Some(away),
+            Health::CacheLost => {
+                self.lose_cache();
+                return false;
+            }
             Health::Lost(away) => {
                 self.close_lost(&ready.plane, away).await;
                 return false;
@@ -589,7 +713,16 @@ impl Owner {
             };
             return Some(Health::AtRisk(health::detached(reason, path, "no longer leads to the disk's device")).into());
         };
-        self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll().await
+        if (self.monitor.is_none() || !self.claim.is_held())
+            && let Err(refusal) = self.attach(&ready.plane).claim_device(&health::handle_path(&held)).await
+            && self.monitor.is_none()
+        {
+            tracing::warn!(disk = %self.name(), reason = %refusal.away.reason, "cannot claim the open device yet");
+        }
+        // A disk that fails every flush must not restart the data plane at each attempt to open it.
+        let may_kill = matches!(self.state, DiskState::Ready(_)) && self.context.plane.borrow().program.is_some();
+        let flush = cache::flush(ready.clone(), held.clone(), may_kill);
+        self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll(flush).await
     }
 
     async fn check_through_plane(&self, ready: &ReadyDisk) -> Option<Report> {
@@ -598,10 +731,13 @@ impl Owner {
         let mut health = Health::Healthy;
         // A bad result counts only if the second read confirms it.
         for _ in 0..2 {
-            health = match attach.read_first_page().await {
-                Ok(page) if SuperBlock::parse(&page).is_err() => Health::Lost(health::overwritten(place)),
+            health = match attach.read_super_blocks().await {
+                Ok(head) if SuperBlock::find(&head).is_ok() => Health::Healthy,
+                Ok(head) if head.starts_with(&[probe::UNREADABLE; PAGE_SIZE]) => {
+                    Health::AtRisk(health::failed(place, "the super block is unreadable"))
+                }
+                Ok(_) => Health::Lost(health::overwritten(place)),
                 Err(error) => Health::AtRisk(health::failed(place, error)),
-                Ok(_) => Health::Healthy,
             };
             if health == Health::Healthy {
                 break;
@@ -609,7 +745,7 @@ impl Owner {
         }
         // A lost connection is transient and is reported separately.
         attach.require_connection().await.ok()?;
-        Some(Report { health, size: attach.size().await.ok(), file_system: None })
+        Some(Report { size: attach.size().await.ok(), ..health.into() })
     }
 
     /// Closes a device that no longer returns correct data. If that fails, the next check of the device tries again.
@@ -667,6 +803,10 @@ impl Owner {
     }
 
     fn set_not_ready(&mut self, away: NotReady) {
+        if away.lasting {
+            // The operator may have to wipe or repair the device.
+            self.claim.release();
+        }
         let known = matches!(&self.state, DiskState::NotReady(before) if *before == away);
         if !known {
             if away.reason != DiskReason::DataPlaneDown && away.reason != DiskReason::Formatting {
@@ -713,6 +853,8 @@ impl Owner {
         let (own, others): (Vec<Lvol>, Vec<Lvol>) = lvols.into_iter().partition(|lvol| names.have(&lvol.name));
         let is_snapshot = |lvol: &&Lvol| lvol.is_snapshot || is_part_lvol(&lvol.name);
         let snapshots = own.iter().filter(is_snapshot).map(|lvol| bytes(lvol.num_allocated_clusters)).sum();
+        let suspected = own.iter().filter(|lvol| !lvol.suspected.is_empty());
+        let suspected = suspected.map(|lvol| (lvol.name.clone(), lvol.suspected.clone())).collect();
         let allocated: BTreeMap<String, u64> =
             own.into_iter().map(|lvol| (lvol.name, bytes(lvol.num_allocated_clusters))).collect();
         let sizes = if others.is_empty() { BTreeMap::new() } else { client.bdev_sizes().await? };
@@ -734,7 +876,11 @@ impl Owner {
             file_system,
             allocated,
             snapshots,
+            suspected,
+            read_errors: store.faults.read_errors,
             unmanaged: unmanaged.collect(),
+            format: store.format(),
+            damaged: store.damaged,
         })
     }
 
@@ -748,6 +894,8 @@ impl Owner {
             spec: Some(status::desired(&self.record.desired)),
             device: self.device.clone(),
             fingerprint: self.fingerprint.clone(),
+            errors: Some(self.record.errors.to_message()),
+            progress: self.context.hub.disk(self.name()).and_then(|disk| disk.progress),
             ..pb::Disk::default()
         };
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
@@ -760,6 +908,8 @@ impl Owner {
                 disk.block_bytes = ready.block_bytes;
                 disk.lvstore = ready.store_name.clone();
                 disk.expansion_error = self.expansion_error.clone();
+                disk.format = self.usage.format.to_owned();
+                disk.upgrade_error = self.upgrade_error.clone();
                 disk.smart = self.smart.clone();
                 if let Some(fault) = &self.fault {
                     disk.reason = fault.reason.to_string();

@@ -7,13 +7,16 @@
 //! the size and the identity, so an erase permission applies only to the contents that were observed. The lvstore's
 //! identity is also read here, because a data plane writes to an lvstore when it opens it.
 //!
-//! *Failures.* [`ProbeError`] reports what cannot be read. Only [`wipe`] and [`make_file`] write.
+//! *Failures.* A few unreadable pages do not fail a probe, but the device then never counts as empty (drives fail in
+//! parts, rule 35). [`ProbeError`] reports a device whose first page is unreadable and has no second copy.
+//! Only [`wipe`] and [`make_file`] write.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use blobstore_format::directory::Directory;
 use blobstore_format::lvs::StoreNames;
 use blobstore_format::metadata::Reading;
 use blobstore_format::page::NO_PAGE;
@@ -21,6 +24,7 @@ use blobstore_format::superblock::BsType;
 use blobstore_format::{BlobId, Geometry, MdPage, Metadata, PAGE_SIZE, SuperBlock};
 use sha2::{Digest, Sha256};
 
+use super::health;
 use crate::state::BLOCK_SIZE;
 
 /// Number of bytes read from each end of a device.
@@ -29,6 +33,12 @@ pub const END_BYTES: usize = 1 << 20;
 pub const SYS_BLOCK: &str = "/sys/dev/block";
 /// The first bytes of SPDK's blobstore, which carries lvstores.
 const BLOBSTORE_SIGNATURE: &[u8] = b"SPDKBLOB";
+/// The places of the super block in units of [`PAGE_SIZE`]: the first copy, and the second for each metadata page size.
+pub const SUPER_BLOCK_PAGES: [usize; 6] = [0, 1, 2, 4, 8, 16];
+/// The byte that stands for the contents of an unreadable page.
+pub const UNREADABLE: u8 = 0xff;
+/// Number of unreadable pages after which the rest of an end is not read. A drive may retry each for seconds.
+const UNREADABLE_PAGES_MAX: usize = 8;
 
 /// Why a device could not be probed.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +56,9 @@ pub enum ProbeError {
         expected: &'static str,
     },
     /// The system or another process is using the device.
-    #[error("{0} is in use: it is mounted, backs a mounted device, or belongs to another disk or node")]
+    #[error(
+        "{0} is in use: it, its parent or one of its partitions is mounted, backs another device, or belongs to another disk or node"
+    )]
     InUse(PathBuf),
     /// An I/O error occurred.
     #[error("{path}: {source}")]
@@ -102,6 +114,8 @@ pub struct Ends {
     pub head: Vec<u8>,
     /// The last [`END_BYTES`], or the whole device if it is smaller.
     pub tail: Vec<u8>,
+    /// Whether all of both ends could be read.
+    pub is_readable: bool,
 }
 
 impl Ends {
@@ -112,7 +126,7 @@ impl Ends {
             return Content::Empty;
         }
         let fingerprint = self.fingerprint(device);
-        if self.head.starts_with(BLOBSTORE_SIGNATURE) {
+        if self.head.starts_with(BLOBSTORE_SIGNATURE) || SuperBlock::find(&self.head).is_ok() {
             return Content::Blobstore { fingerprint, store: store() };
         }
         Content::Other { what: self.describe().to_owned(), fingerprint }
@@ -143,7 +157,8 @@ impl Ends {
         ];
         let at = |offset: usize, mark: &[u8]| self.head.get(offset..offset + mark.len()) == Some(mark);
         let known = SIGNATURES.iter().find(|(offset, mark, _)| at(*offset, mark));
-        known.map_or("data of an unknown kind", |(_, _, what)| what)
+        let unknown = if self.is_readable { "data of an unknown kind" } else { "unreadable sectors" };
+        known.map_or(unknown, |(_, _, what)| what)
     }
 }
 
@@ -201,24 +216,20 @@ pub fn hold(path: &Path) -> Result<File, ProbeError> {
 pub fn block_size(path: &Path) -> Result<u32, ProbeError> {
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io)?;
-    let mut head = vec![0; PAGE_SIZE];
-    match file.read_exact_at(&mut head, 0) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(BLOCK_SIZE),
-        read => read.map_err(io)?,
-    }
+    let found = super_block(|offset| read_page(&file, offset)).map_err(io)?;
     // Old blobstores do not record the block size. Their blocks are one page.
-    let reported = SuperBlock::parse(&head).ok().map(|super_block| super_block.io_unit_size);
+    let reported = found.map(|super_block| super_block.io_unit_size);
     Ok(reported.filter(|size| (512..BLOCK_SIZE).contains(size)).unwrap_or(BLOCK_SIZE))
 }
 
-/// Probes a device that the data plane has not opened yet.
+/// Probes a device that the data plane has not opened yet. The caller claims a block device first.
 ///
 /// # Errors
-/// See [`ProbeError`]; [`ProbeError::InUse`] for a block device that is mounted or otherwise claimed.
+/// See [`ProbeError`].
 pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
     let device = identity(path, block)?;
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
-    let file = open(path, block)?;
+    let file = open(path, false)?;
     let ends = ends(&file).map_err(io)?;
     let content = ends.content(&device, || store(&file, &ends).unwrap_or(Store::Unknown));
     Ok(Probe { size: ends.size, content, device })
@@ -227,7 +238,7 @@ pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
 /// Opens a device for reading. A block device cannot be mounted until the returned file is dropped.
 ///
 /// # Errors
-/// As [`probe`].
+/// See [`ProbeError`]; [`ProbeError::InUse`] for a block device that is mounted or otherwise claimed.
 pub fn open(path: &Path, block: bool) -> Result<File, ProbeError> {
     let mut options = File::options();
     options.read(true);
@@ -243,11 +254,33 @@ pub fn open(path: &Path, block: bool) -> Result<File, ProbeError> {
 
 /// Identifies the blobstore on a device. Returns `None` if it cannot be read.
 fn store(file: &File, ends: &Ends) -> Option<Store> {
-    let read_page = |offset| {
-        let mut bytes = vec![0; PAGE_SIZE];
-        file.read_exact_at(&mut bytes, offset).map(|()| bytes)
-    };
-    lvstore(&SuperBlock::parse(&ends.head).ok()?, ends.size, read_page).ok()
+    lvstore(&SuperBlock::find(&ends.head).ok()?, ends.size, |offset| read_page(file, offset)).ok()
+}
+
+/// Reads one page. A read through the page cache can also fail because of a bad sector in a neighboring page.
+fn read_page(file: &File, offset: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; PAGE_SIZE];
+    if file.read_exact_at(&mut bytes, offset).is_ok() {
+        return Ok(bytes);
+    }
+    health::read_uncached(file, offset)
+}
+
+/// Returns a usable copy of the super block, if the device has one.
+///
+/// # Errors
+/// Returns an error of `read_page` if no other copy is usable.
+pub fn super_block(read_page: impl Fn(u64) -> io::Result<Vec<u8>>) -> io::Result<Option<SuperBlock>> {
+    let mut head = Vec::new();
+    let mut outcome = Ok(());
+    for page in SUPER_BLOCK_PAGES {
+        head.resize(page * PAGE_SIZE, UNREADABLE);
+        outcome = outcome.and(read_page(head.len() as u64).map(|bytes| head.extend(bytes)));
+        if let Ok(found) = SuperBlock::find(&head) {
+            return Ok(Some(found));
+        }
+    }
+    outcome.map(|()| None)
 }
 
 /// Identifies the blobstore with this super block on a device of `size` bytes.
@@ -266,18 +299,40 @@ pub fn lvstore(
         return Ok(Store::Unfinished);
     }
     let Ok(geometry) = Geometry::of(super_block, size) else { return Ok(Store::Unknown) };
+    let Ok(directory) = Directory::new(super_block.directory.clone(), &geometry) else { return Ok(Store::Unknown) };
     let mut pages = Vec::new();
     let mut next = super_block.super_blob.page();
-    while let Some(index) = next.filter(|index| *index < geometry.md_len && pages.len() < NAME_PAGES_MAX) {
-        let Ok(page) = MdPage::parse(&read_page(geometry.page_offset(index))?) else { return Ok(Store::Unknown) };
+    while let Some(index) = next.filter(|_| pages.len() < NAME_PAGES_MAX) {
+        let copies = directory.offsets(index, &geometry);
+        let Some(page) = intact_copy(copies.into_iter().flatten(), &read_page)? else { break };
         next = (page.next != NO_PAGE).then_some(page.next);
         pages.push(page);
+        // Stop as early as possible, because a running data plane moves the pages that follow the first.
+        let super_blob = Metadata::parse(super_block.super_blob, &pages, Reading::Load).ok();
+        if let Some(names) = super_blob.and_then(|blob| StoreNames::of(&blob).ok()) {
+            return Ok(Store::Named(names));
+        }
     }
-    let super_blob = Metadata::parse(super_block.super_blob, &pages, Reading::Load).ok();
-    Ok(super_blob.and_then(|blob| StoreNames::of(&blob).ok()).map_or(Store::Unknown, Store::Named))
+    Ok(Store::Unknown)
 }
 
-/// Overwrites both ends with zeroes, durably.
+/// Returns the first intact copy of a metadata page. Fails if there is none and a copy is unreadable.
+fn intact_copy(
+    offsets: impl Iterator<Item = u64>,
+    read_page: impl Fn(u64) -> io::Result<Vec<u8>>,
+) -> io::Result<Option<MdPage>> {
+    let mut outcome = Ok(None);
+    for offset in offsets {
+        match read_page(offset).map(|bytes| MdPage::parse(&bytes)) {
+            Ok(Ok(page)) => return Ok(Some(page)),
+            Ok(Err(_)) => {}
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
+}
+
+/// Overwrites both ends with zeroes, durably. This erases every copy of a super block.
 ///
 /// # Errors
 /// See [`ProbeError`].
@@ -327,11 +382,32 @@ fn metadata(path: &Path) -> Result<fs::Metadata, ProbeError> {
 fn ends(file: &File) -> io::Result<Ends> {
     let size = size_of(file)?;
     let count = usize::try_from(size).unwrap_or(usize::MAX).min(END_BYTES);
-    let mut head = vec![0; count];
-    file.read_exact_at(&mut head, 0)?;
-    let mut tail = vec![0; count];
-    file.read_exact_at(&mut tail, size - count as u64)?;
-    Ok(Ends { size, head, tail })
+    let (head, is_head_readable) = read_end(file, 0, count);
+    if !is_head_readable && SuperBlock::find(&head).is_err() {
+        read_page(file, 0)?;
+    }
+    let (tail, is_tail_readable) = read_end(file, size - count as u64, count);
+    Ok(Ends { size, head, tail, is_readable: is_head_readable && is_tail_readable })
+}
+
+/// Returns `count` bytes from `start` on, and whether all were readable.
+fn read_end(file: &File, start: u64, count: usize) -> (Vec<u8>, bool) {
+    let mut bytes = vec![0; count];
+    if file.read_exact_at(&mut bytes, start).is_ok() {
+        return (bytes, true);
+    }
+    bytes.fill(UNREADABLE);
+    let mut failures = 0;
+    for (offset, page) in (start..).step_by(PAGE_SIZE).zip(bytes.chunks_mut(PAGE_SIZE)) {
+        match health::read_uncached(file, offset) {
+            Ok(read) => page.copy_from_slice(&read[..page.len()]),
+            Err(_) => failures += 1,
+        }
+        if failures == UNREADABLE_PAGES_MAX {
+            break;
+        }
+    }
+    (bytes, failures == 0)
 }
 
 fn size_of(mut file: &File) -> io::Result<u64> {

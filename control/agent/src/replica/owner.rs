@@ -29,6 +29,7 @@
 //! with an empty allow-list. Failed steps are retried every [`RETRY`].
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -37,8 +38,10 @@ use addax_api::nqn::replica_nqn;
 use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvol::DamagedLvol;
 use pb::event::Object;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::chains::Located;
@@ -49,6 +52,8 @@ use super::flatten::Flattening;
 use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::merge::Merge;
 use super::permit::{Permit, read_superblock};
+use super::repair::monitor::{self, Findings};
+use super::restore::belongs_to;
 use super::retained::RETAINED_CHECK_INTERVAL;
 use super::snapshots::Listing;
 use super::tree::Reshaping;
@@ -85,6 +90,7 @@ pub(super) enum Command {
     DiscardHead { head: Uuid, reply: Reply<()> },
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
     Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
+    ReportUnreadable { outcome: pb::CorruptionOutcome, ranges: Vec<Range<u64>>, reply: Reply<()> },
     LocateHead { reply: Reply<Located> },
     LocateHeads { epoch: u64, reply: Reply<Located> },
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
@@ -144,6 +150,7 @@ pub(super) struct Owner {
     pub(super) flattening: Option<Flattening>,
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
+    unreadable: Findings,
 }
 
 /// A timer that keeps its deadline when another branch of a `select!` wins, so that frequent events cannot starve it.
@@ -190,6 +197,7 @@ impl Owner {
             copies_checked: None,
             flattening: None,
             merges: VecDeque::new(),
+            unreadable: Findings::default(),
         }
     }
 
@@ -205,6 +213,8 @@ impl Owner {
         let mut retained_timer = Timer(None);
         let mut merge_timer = Timer(None);
         let mut revoked = self.replicas.revoked.subscribe();
+        let monitor = monitor::run(self.replicas.clone(), self.name.clone(), self.disk_usage.clone());
+        let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor));
         loop {
             self.shut_out_revoked().await;
             self.end_if_gone().await;
@@ -318,6 +328,11 @@ impl Owner {
                 let result = self.flatten(cancel, copy_permit).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
+            Command::ReportUnreadable { outcome, ranges, reply } => {
+                self.unreadable.record(&self.name, outcome, &ranges);
+                self.tell();
+                let _ = reply.send(Ok(()));
+            }
             Command::LocateHead { reply } => {
                 let _ = reply.send(self.locate_head());
             }
@@ -398,7 +413,8 @@ impl Owner {
             Some(record) => self.check_same(record, &desired, create)?.clone(),
             None if create => self.new_record(desired).await?,
             None => {
-                self.require_disk()?;
+                let disk = self.require_disk()?;
+                self.require_undamaged(&disk).await?;
                 return Err(AgentError::NotFound { kind: "replica", name: self.name.clone() });
             }
         };
@@ -445,6 +461,7 @@ impl Owner {
             );
             return Err(AgentError::Forbidden(text));
         }
+        self.require_undamaged(&disk).await?;
         for lvol in [self.name.clone(), meta_lvol_name(&self.name)] {
             let alias = disk.lvol_alias(&lvol);
             if let Some(found) = disk.plane.client.find_bdev(&alias).await? {
@@ -545,7 +562,9 @@ impl Owner {
             // temporarily unavailable may still hold the replica.
             return match self.disk_now() {
                 DiskState::NotReady(away) if !away.lasting => self.require_disk().map(drop),
-                _ => Ok(()),
+                DiskState::NotReady(_) => Ok(()),
+                // A replica has no record if all its lvols are damaged.
+                DiskState::Ready(disk) => disk.delete_damaged(self.owns()).await.inspect(|()| self.measure_disk()),
             };
         }
         if self.is_deleted() {
@@ -594,6 +613,8 @@ impl Owner {
         let Some(ReplicaRecord { lvol, meta, .. }) = &self.record else { return Ok(()) };
         let data = known(*lvol, &self.name);
         tracing::info!(replica = %self.name, disk = %self.disk, data, "deleting the data");
+        // Damaged lvols go first, because they may be the children of intact snapshots.
+        disk.delete_damaged(self.owns()).await?;
         disk.plane.client.bdev_lvol_delete(&data).await?;
         self.destroy_heads(disk).await?;
         self.destroy_snapshots(disk).await?;
@@ -828,8 +849,11 @@ impl Owner {
                 // If the admitted engine is still on the allow-list, the data plane has been running since that engine
                 // was admitted, so the recorded epoch cannot have rolled back.
                 self.fenced |= kept;
-                Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() }
+                // After a failed flush, the engine must fence the replica again as after a restart of the data plane.
+                Export::Running { opening: disk.opening, instance: disk.cache.qualify(&disk.plane.instance) }
             }
+            // The lvols of a disk that was closed meanwhile only seem to be gone.
+            Err(error) if self.require_disk().is_err() => Export::Waiting(error.to_string()),
             Err(error @ AgentError::Damaged(_)) => Export::Damaged(error.to_string()),
             Err(error) if matches!(self.source_check, SourceCheck::Running(_)) => Export::Waiting(error.to_string()),
             Err(error) => {
@@ -839,7 +863,33 @@ impl Owner {
         }
     }
 
+    /// Returns a test for whether a damaged lvol belongs to this replica.
+    fn owns(&self) -> impl Fn(&DamagedLvol) -> bool {
+        let is_own = belongs_to(&self.name);
+        move |lvol| lvol.name.as_deref().is_some_and(&is_own)
+    }
+
+    /// Fails if an lvol of the replica is damaged, so that nothing takes it for missing and creates it again (rule 35).
+    async fn require_undamaged(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
+        let damaged = disk.damaged().await?;
+        let is_own = self.owns();
+        let mut found = damaged.iter().find(|lvol| is_own(lvol));
+        if let Some(nameless) = damaged.iter().find(|lvol| lvol.name.is_none())
+            && let Some(meta) = self.record.as_ref().and_then(ReplicaRecord::meta_lvol)
+            && disk.plane.client.find_bdev(&meta.to_string()).await?.is_none()
+        {
+            found = found.or(Some(nameless));
+        }
+        let Some(DamagedLvol { name, reason, .. }) = found else { return Ok(()) };
+        let name = name.clone().unwrap_or_else(|| meta_lvol_name(&self.name));
+        Err(AgentError::Damaged(format!(
+            "the metadata of lvol {name} is damaged: {reason}; see `addax disk show {} {}`",
+            self.context.node, self.disk
+        )))
+    }
+
     async fn ensure_lvols(&mut self, disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Lvols, AgentError> {
+        self.require_undamaged(disk).await?;
         let data = self.ensure_lvol(disk, record).await?;
         let meta = match &record.meta {
             Some(area) => Some(self.ensure_meta(disk, area.lvol, record.size).await?),
@@ -1014,6 +1064,7 @@ impl Owner {
             checked: self.checked.map(describe_rollback),
             facts: record.and_then(ReplicaRecord::reported_facts).unwrap_or_default(),
             idle_ns: 0,
+            unreadable: self.unreadable.list(),
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }
     }

@@ -7,12 +7,19 @@
 //!
 //! *Failures.* [`RpcError`]. This module never retries.
 
+use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::node::{FORMAT_JOURNALED, FORMAT_REDUNDANT, FORMAT_SPDK};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::bdev::ShareClaim;
 use engine_rpc::lvol::{
-    CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, LvstoreName, Preallocate,
-    Rebase, Rebased, Rename, SetLabel,
+    Activity, CopiedPart, CopyDifference, DamagedLvol, DeleteDamaged, Difference, DiskFaults, FindUnreadable, Flatten,
+    Flattened, GetActivity, GetDifference, LvolName, LvstoreName, Preallocate, Rebase, Rebased, Rename, Repair,
+    SetLabel, WatchDisk,
 };
 use engine_rpc::lvstore::LvstoreFormat;
 use serde::Deserialize;
@@ -21,12 +28,19 @@ use uuid::Uuid;
 
 use super::{CALL_DEADLINE, Client, RpcError, code};
 
-/// Deadline of creating an lvstore, which first clears a possibly large device.
+/// Time for which formatting may make no progress. A data plane of version 0.1 reports none.
 const FORMAT_DEADLINE: Duration = Duration::from_secs(180);
-/// Deadline of calls that read or free many clusters: examining a device, deleting an lvol, or closing a device.
+/// Time for which a call that reads or frees many clusters may make no progress.
 const SLOW_DEADLINE: Duration = Duration::from_secs(60);
+/// Deadline of a health check's flush. It is long because each retry on a hung disk would occupy another of the data
+/// plane's request slots. The health check reports such a disk much earlier.
+const FLUSH_DEADLINE: Duration = Duration::from_secs(24 * 3600);
+/// Deadline of calls that read bad sectors, each of which a drive may retry for many seconds.
+const BAD_SECTOR_DEADLINE: Duration = Duration::from_secs(300);
 /// This method was added together with journaled lvstores.
 const PREPARE_DELETE: &str = "addax_lvol_prepare_delete";
+/// This method was added together with redundant lvstores.
+const UPGRADE: &str = "addax_lvol_upgrade_lvstore";
 
 /// An lvstore.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -43,9 +57,29 @@ pub struct Lvstore {
     pub free_clusters: u64,
     /// Cluster size in bytes.
     pub cluster_size: u64,
-    /// The metadata pages of a journaled lvstore. `None` for one in SPDK's format.
+    /// The metadata pages of a journaled lvstore. `None` in the other formats, where they do not limit the space.
     #[serde(default, rename = "addax_md_pages")]
     pub md_pages: Option<MdPages>,
+    /// Whether it has two copies of its metadata.
+    #[serde(default, rename = "addax_redundant")]
+    pub is_redundant: bool,
+    /// The lvols that could not be loaded.
+    #[serde(default, rename = "addax_damaged")]
+    pub damaged: Vec<DamagedLvol>,
+    /// The failures of its base bdev.
+    #[serde(default, rename = "addax_disk")]
+    pub faults: DiskFaults,
+}
+
+impl Lvstore {
+    /// Returns the name of its format.
+    pub fn format(&self) -> &'static str {
+        match self.md_pages {
+            _ if self.is_redundant => FORMAT_REDUNDANT,
+            Some(_) => FORMAT_JOURNALED,
+            None => FORMAT_SPDK,
+        }
+    }
 }
 
 /// The metadata pages of an lvstore.
@@ -76,6 +110,9 @@ pub struct Lvol {
     /// Number of clusters allocated to this lvol.
     #[serde(default)]
     pub num_allocated_clusters: u64,
+    /// The first byte ranges that are marked as lost, or in which a read has failed.
+    #[serde(default, rename = "addax_suspected")]
+    pub suspected: Vec<Range<u64>>,
     lvs: LvolStore,
 }
 
@@ -133,7 +170,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_rebase(&self, lvol: &str, parent: &str, max_clusters: u64) -> Result<u64, RpcError> {
         let params = json!(Rebase { lvol_name: lvol.to_owned(), parent_name: parent.to_owned(), max_clusters });
-        self.call_as::<Rebased>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
+        self.call_long::<Rebased>("addax_lvol_rebase", params, Some(lvol), CALL_DEADLINE)
+            .await
+            .map(|left| left.clusters_left)
     }
 
     /// Compares at most `max` of an lvol's own clusters with its parent, and frees those that are equal. Returns the
@@ -143,7 +182,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_deduplicate(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
         let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
-        self.call_as::<Flattened>("addax_lvol_deduplicate", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+        self.call_long::<Flattened>("addax_lvol_deduplicate", params, Some(lvol), CALL_DEADLINE)
+            .await
+            .map(|next| next.next_cluster)
     }
 
     /// Returns the number of clusters that an lvol reads from its ancestors.
@@ -162,7 +203,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_flatten(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
         let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
-        self.call_as::<Flattened>("addax_lvol_flatten", params, CALL_DEADLINE).await.map(|next| next.next_cluster)
+        self.call_long::<Flattened>("addax_lvol_flatten", params, Some(lvol), CALL_DEADLINE)
+            .await
+            .map(|next| next.next_cluster)
     }
 
     /// Copies at most `max` of the clusters that the deletion of a snapshot would have to copy. Returns the cluster at
@@ -172,7 +215,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_prepare_delete(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
         let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
-        self.call_as::<Flattened>(PREPARE_DELETE, params, SLOW_DEADLINE).await.map(|next| next.next_cluster)
+        self.call_long::<Flattened>(PREPARE_DELETE, params, Some(lvol), SLOW_DEADLINE)
+            .await
+            .map(|next| next.next_cluster)
     }
 
     /// Returns whether the data plane can create and open journaled lvstores. An earlier engine image cannot.
@@ -181,6 +226,66 @@ impl Client {
     /// See [`RpcError`].
     pub async fn supports_journal(&self) -> Result<bool, RpcError> {
         Ok(self.rpc_get_methods().await?.contains(PREPARE_DELETE))
+    }
+
+    /// Returns whether the data plane can create and open redundant lvstores. Version 0.1 cannot.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn supports_redundancy(&self) -> Result<bool, RpcError> {
+        Ok(self.rpc_get_methods().await?.contains(UPGRADE))
+    }
+
+    /// Changes a journaled lvstore to the redundant format.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_upgrade_lvstore(&self, store: &Uuid) -> Result<(), RpcError> {
+        let params = json!(LvstoreName { uuid: Some(store.to_string()), lvs_name: None });
+        self.call_long::<Value>(UPGRADE, params, Some(&store.to_string()), SLOW_DEADLINE).await.map(drop)
+    }
+
+    /// Deletes a damaged lvol, if it exists.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_delete_damaged(&self, store: &Uuid, blob_id: u64) -> Result<(), RpcError> {
+        let params = json!(DeleteDamaged { uuid: *store, blob_id });
+        ignore_not_found(
+            self.call_long("addax_lvol_delete_damaged", params, Some(&store.to_string()), SLOW_DEADLINE).await,
+        )
+    }
+
+    /// Returns the activity of the disk with this base bdev, lvstore UUID or lvol, or of all disks that are being loaded.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_get_activity(&self, disk: Option<&str>) -> Result<Activity, RpcError> {
+        self.call_as("addax_lvol_get_activity", json!(GetActivity { name: disk.map(str::to_owned) }), CALL_DEADLINE)
+            .await
+    }
+
+    /// Reads a byte range of an lvol, and returns the ranges in it that are unreadable.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_find_unreadable(
+        &self,
+        lvol: &str,
+        offset: u64,
+        length: u64,
+    ) -> Result<Vec<Range<u64>>, RpcError> {
+        let params = json!(FindUnreadable { lvol_name: lvol.to_owned(), offset, length });
+        self.call_as("addax_lvol_find_unreadable", params, BAD_SECTOR_DEADLINE).await
+    }
+
+    /// Rewrites the unreadable blocks in a byte range of a snapshot.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_repair(&self, lvol: &str, offset: u64, data: &[u8]) -> Result<(), RpcError> {
+        let params = json!(Repair { lvol_name: lvol.to_owned(), offset, data: BASE64.encode(data) });
+        self.call("addax_lvol_repair", params, BAD_SECTOR_DEADLINE).await.map(drop)
     }
 
     /// Returns the parent and children of an existing lvol.
@@ -238,7 +343,25 @@ impl Client {
     /// See [`RpcError`].
     pub async fn create_base_bdev(&self, name: &str, path: &str, block_size: u32) -> Result<(), RpcError> {
         let params = json!({"name": name, "filename": path, "block_size": block_size});
-        self.call("bdev_uring_create", params, CALL_DEADLINE).await.map(drop)
+        self.call_long::<Value>("bdev_uring_create", params, None, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Names the file in which the data plane records the failed flushes of a base bdev.
+    pub(crate) async fn addax_lvol_watch_disk(&self, bdev: &str, cache_file: PathBuf) -> Result<(), RpcError> {
+        let params = json!(WatchDisk { bdev_name: bdev.to_owned(), cache_file: Some(cache_file) });
+        self.call("addax_lvol_watch_disk", params, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Flushes the base bdev of an lvstore.
+    pub(crate) async fn addax_lvol_flush_disk(&self, store: &Uuid) -> Result<DiskFaults, RpcError> {
+        let params = json!(LvstoreName { uuid: Some(store.to_string()), lvs_name: None });
+        self.call_as("addax_lvol_flush_disk", params, FLUSH_DEADLINE).await
+    }
+
+    /// Exchanges the claim on the device of a base bdev through an abstract Unix socket.
+    pub(crate) async fn addax_share_claim(&self, bdev: &str, socket: &str) -> Result<(), RpcError> {
+        let params = json!(ShareClaim { name: bdev.to_owned(), socket: socket.to_owned() });
+        self.call("addax_share_claim", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Closes the base bdev of a disk and its lvstore, if it exists.
@@ -246,7 +369,19 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn delete_base_bdev(&self, name: &str) -> Result<(), RpcError> {
-        ignore_not_found(self.call("bdev_uring_delete", json!({"name": name}), SLOW_DEADLINE).await)
+        ignore_not_found(
+            self.call_long::<Value>("bdev_uring_delete", json!({"name": name}), Some(name), SLOW_DEADLINE).await,
+        )
+    }
+
+    /// Like [`Self::delete_base_bdev`], for a namespace of the remote `controller`.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn detach_base_bdev(&self, controller: &str, bdev: &str) -> Result<(), RpcError> {
+        ignore_not_found(
+            self.call_long("bdev_nvme_detach_controller", json!({"name": controller}), Some(bdev), CALL_DEADLINE).await,
+        )
     }
 
     /// Examines a device for lvstores, now and whenever it reappears. Does nothing if automatic examination is enabled.
@@ -267,7 +402,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_wait_for_examine(&self) -> Result<(), RpcError> {
-        self.call("bdev_wait_for_examine", Value::Null, SLOW_DEADLINE).await.map(drop)
+        self.call_long::<Value>("bdev_wait_for_examine", Value::Null, None, SLOW_DEADLINE).await.map(drop)
     }
 
     /// The lvstore on a device, if there is one.
@@ -297,7 +432,7 @@ impl Client {
         format: &LvstoreFormat,
     ) -> Result<Uuid, RpcError> {
         let params = format.create_params(bdev, name);
-        self.call_as("bdev_lvol_create_lvstore", params, FORMAT_DEADLINE).await
+        self.call_long("bdev_lvol_create_lvstore", params, Some(bdev), FORMAT_DEADLINE).await
     }
 
     /// Makes the data plane read the size of a disk's file or block device again.
@@ -313,7 +448,14 @@ impl Client {
     /// # Errors
     /// See [`RpcError`]; [`RpcError::is_out_of_space`] if its metadata cannot describe that size.
     pub async fn bdev_lvol_grow_lvstore(&self, store: &Uuid) -> Result<(), RpcError> {
-        self.call("bdev_lvol_grow_lvstore", json!({"uuid": store}), CALL_DEADLINE).await.map(drop)
+        self.call_long::<Value>(
+            "bdev_lvol_grow_lvstore",
+            json!({"uuid": store}),
+            Some(&store.to_string()),
+            CALL_DEADLINE,
+        )
+        .await
+        .map(drop)
     }
 
     /// Grows an lvstore as far as its device and its metadata allow.
@@ -322,7 +464,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_grow_lvstore_to_limit(&self, store: &Uuid) -> Result<(), RpcError> {
         let params = json!(LvstoreName { uuid: Some(store.to_string()), lvs_name: None });
-        self.call("addax_lvol_grow_lvstore_to_limit", params, CALL_DEADLINE).await.map(drop)
+        self.call_long::<Value>("addax_lvol_grow_lvstore_to_limit", params, Some(&store.to_string()), CALL_DEADLINE)
+            .await
+            .map(drop)
     }
 
     /// The lvols of an lvstore.
@@ -350,7 +494,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_preallocate(&self, lvol: &Uuid, bytes: u64) -> Result<(), RpcError> {
         let params = json!(Preallocate { name: lvol.to_string(), bytes });
-        self.call("addax_lvol_preallocate", params, SLOW_DEADLINE).await.map(drop)
+        self.call_long::<Value>("addax_lvol_preallocate", params, Some(&lvol.to_string()), SLOW_DEADLINE)
+            .await
+            .map(drop)
     }
 
     /// Takes a snapshot of an lvol, which becomes a clone of it. Returns the snapshot's UUID.
@@ -358,7 +504,13 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_snapshot(&self, lvol: &str, name: &str) -> Result<Uuid, RpcError> {
-        self.call_as("bdev_lvol_snapshot", json!({"lvol_name": lvol, "snapshot_name": name}), CALL_DEADLINE).await
+        self.call_long(
+            "bdev_lvol_snapshot",
+            json!({"lvol_name": lvol, "snapshot_name": name}),
+            Some(lvol),
+            CALL_DEADLINE,
+        )
+        .await
     }
 
     /// Clones a snapshot and returns the clone's UUID.
@@ -366,7 +518,13 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_clone(&self, snapshot: &str, name: &str) -> Result<Uuid, RpcError> {
-        self.call_as("bdev_lvol_clone", json!({"snapshot_name": snapshot, "clone_name": name}), CALL_DEADLINE).await
+        self.call_long(
+            "bdev_lvol_clone",
+            json!({"snapshot_name": snapshot, "clone_name": name}),
+            Some(snapshot),
+            CALL_DEADLINE,
+        )
+        .await
     }
 
     /// Expands an lvol.
@@ -374,7 +532,14 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_resize(&self, lvol: &str, size_mib: u64) -> Result<(), RpcError> {
-        self.call("bdev_lvol_resize", json!({"name": lvol, "size_in_mib": size_mib}), CALL_DEADLINE).await.map(drop)
+        self.call_long::<Value>(
+            "bdev_lvol_resize",
+            json!({"name": lvol, "size_in_mib": size_mib}),
+            Some(lvol),
+            CALL_DEADLINE,
+        )
+        .await
+        .map(drop)
     }
 
     /// Deletes an lvol and its data, if it exists.
@@ -382,7 +547,9 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_delete(&self, name: &str) -> Result<(), RpcError> {
-        ignore_not_found(self.call("bdev_lvol_delete", json!({"name": name}), SLOW_DEADLINE).await)
+        ignore_not_found(
+            self.call_long::<Value>("bdev_lvol_delete", json!({"name": name}), Some(name), SLOW_DEADLINE).await,
+        )
     }
 }
 

@@ -9,7 +9,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// Connects to a fake data plane as the supervisor does.
 pub(crate) async fn initialize(socket: &Path) -> Plane {
-    let config = Supervision::new(None, Vec::new(), socket.to_owned(), PathBuf::new());
+    let config = Supervision::new(None, Vec::new(), socket.to_owned(), socket.parent().unwrap().to_owned());
     let (status, _) = watch::channel(PlaneStatus::default());
     let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice: ImageChoice::default() };
     let (client, process) = connect(socket).await.unwrap();
@@ -200,9 +200,11 @@ async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
     supervisor.choice.want("other");
     supervisor.bring_up().await.unwrap();
     supervisor.choice.needs_journal = true;
-    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld)));
+    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("journaled"))));
     plane.state.lock().unwrap().has_journal = true;
     supervisor.bring_up().await.unwrap();
+    supervisor.choice.needs_redundancy = true;
+    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("redundant"))));
 }
 
 /// Writes of a process that is stuck in disk I/O may still land.

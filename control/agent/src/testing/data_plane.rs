@@ -158,6 +158,8 @@ pub(crate) struct FakeState {
     pub(crate) is_spdk: bool,
     /// Whether it has the methods for journaled lvstores. Its lvstores have clusters of 1 MiB either way.
     pub(crate) has_journal: bool,
+    /// The damaged lvols of every lvstore.
+    pub(crate) damaged: Vec<engine_rpc::lvol::DamagedLvol>,
     /// Number of clusters that the deletion of a snapshot has yet to copy.
     pub(crate) unmerged: u64,
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
@@ -556,7 +558,8 @@ impl FakeState {
             "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,
             "addax_mirror_set_replica_count" | "addax_set_rebuild_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
-            "addax_ublk_detach_disk" => yes,
+            "addax_ublk_detach_disk" | "addax_lvol_watch_disk" => yes,
+            "addax_lvol_flush_disk" => Ok(json!({})),
             "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),
             "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
             "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
@@ -601,6 +604,11 @@ impl FakeState {
                 }
                 None => Err((-19, "No such device".to_owned())),
             },
+            "addax_lvol_get_activity" => Ok(json!({})),
+            "addax_lvol_delete_damaged" => {
+                self.damaged.retain(|lvol| params["blob_id"] != lvol.blob_id);
+                yes
+            }
             "bdev_wait_for_examine" | "bdev_uring_rescan" => yes,
             _ if method.starts_with("bdev_lvol_") || method.starts_with("addax_lvol_") => {
                 self.call_lvol(method, params)
@@ -659,7 +667,7 @@ impl FakeState {
                     let taken: u64 = store.lvols.values().map(|lvol| lvol.clusters).sum();
                     Some(json!({"uuid": store.uuid, "name": store.name, "base_bdev": base, "block_size": 4096,
                         "total_data_clusters": store.clusters, "free_clusters": store.clusters - taken,
-                        "cluster_size": 1 << 20}))
+                        "addax_damaged": self.damaged, "cluster_size": 1 << 20}))
                 };
                 Ok(self.bases.iter().filter_map(entry).collect())
             }

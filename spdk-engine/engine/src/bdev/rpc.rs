@@ -46,6 +46,7 @@ pub fn register(m: &mut Methods) {
     });
     m.add("bdev_uring_delete", When::Runtime, |app, p| async move { delete(&app, p, "uring").await });
     m.add("bdev_uring_rescan", When::Runtime, |app, p| async move { rescan(&app, p, "uring") });
+    m.add("addax_share_claim", When::Runtime, |app, p| async move { super::claim::share(&app, p).await });
     m.add("bdev_error_create", When::Runtime, |app, p| async move { error_create(&app, p) });
     m.add("bdev_error_delete", When::Runtime, |app, p| async move { delete(&app, p, "error").await });
     m.add("bdev_error_inject_error", When::Runtime, |app, p| async move { error_inject(&app, p) });

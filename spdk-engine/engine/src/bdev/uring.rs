@@ -4,10 +4,12 @@
 //! used if the file system supports it.
 //!
 //! *Invariants.* A hole in a file reads as zeroes. Write-zeroes punches a hole in a file where supported
-//! (`PUNCH_HOLE`), and zeroes the range on a block device. Flush is `fdatasync`.
+//! (`PUNCH_HOLE`), and zeroes the range on a block device. Unmap never writes zeroes: it punches a hole, discards, or
+//! is not supported. Flush is `fdatasync`. A writable block device is claimed (see `claim`).
 //!
 //! *Failures.* Errno values map to NVMe statuses. ENOSPC becomes Capacity Exceeded, never a media error, so that a full
-//! disk is not mistaken for a broken one. Other errors become read or write media errors.
+//! disk is not mistaken for a broken one. A failed write is a media error, and so is a read that failed because of the
+//! medium. All other errors are internal errors, including a failed flush after a forced-unit-access write.
 
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use serde_json::{Value, json};
 use slab::Slab;
 use uuid::Uuid;
 
+use super::claim::Claim;
 use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes, gather, share};
 use crate::reactor::disk::{DiskFile, DiskOp, DiskOpKind};
 use crate::reactor::{Core, OnDisk};
@@ -44,6 +47,7 @@ pub struct FileBdev {
     flavour: Flavour,
     block_size_given: bool,
     num_blocks: AtomicU64,
+    pub(super) claim: Claim,
 }
 
 /// Parameters for opening a file bdev.
@@ -71,8 +75,8 @@ impl FileBdev {
         let bytes = if flavour == Flavour::Uring { whole_blocks(file.size_bytes, block_size) } else { file.size_bytes };
         let num_blocks = blocks_of(bytes, block_size)?;
         let readonly = matches!(flavour, Flavour::Aio { readonly: true, .. });
-        // Without hole punching, the bdev layer writes zeroes instead, which is slower but correct.
-        let discards = matches!(flavour, Flavour::Uring | Flavour::Aio { fallocate: true, .. }) && file.punches_holes;
+        let may_fallocate = !readonly && matches!(flavour, Flavour::Uring | Flavour::Aio { fallocate: true, .. });
+        let claim = if file.is_block_device && !readonly { Claim::attempt(&params.path) } else { Claim::default() };
         let info = BdevInfo {
             name: params.name,
             product_name: if flavour == Flavour::Uring { "URING bdev" } else { "AIO disk" },
@@ -83,8 +87,9 @@ impl FileBdev {
             optimal_io_boundary: 0,
             io_types: IoTypes {
                 write: !readonly,
-                unmap: discards && !readonly,
-                write_zeroes: discards && !readonly,
+                unmap: may_fallocate && file.can_deallocate,
+                // The bdev layer emulates this for a file without hole punching.
+                write_zeroes: may_fallocate && (file.can_deallocate || file.is_block_device),
                 flush: true,
                 reset: true,
                 ..IoTypes::READ_WRITE
@@ -98,6 +103,7 @@ impl FileBdev {
             flavour,
             block_size_given: params.block_size.is_some(),
             num_blocks: AtomicU64::new(num_blocks),
+            claim,
         })
     }
 
@@ -160,9 +166,9 @@ impl Bdev for FileBdev {
         let block_size = u64::from(self.info.block_size);
         Ok(Rc::new(FileChannel(Rc::new(Inner { file, block_size, running: std::cell::RefCell::default() }))))
     }
-    /// On both files and block devices, punching a hole either zeroes the range or fails.
+    /// A drive may ignore a discard, in whole or in part (holes, rule 5).
     fn unmap_reads_zeroes(&self) -> bool {
-        true
+        !self.file.is_block_device
     }
     fn driver_specific(&self) -> Value {
         let filename = self.path.display().to_string();
@@ -211,6 +217,7 @@ impl Channel for FileChannel {
             IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, share(&io.bufs)),
             IoOp::Write { .. } => DiskOp::transfer(file(), DiskOpKind::Write, offset, self.0.aligned(core, &io.bufs)),
             IoOp::Flush => DiskOp::plain(file(), DiskOpKind::Flush, 0, 0),
+            IoOp::Unmap if self.0.file.is_block_device => return self.0.discard(core, io),
             IoOp::Unmap => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             // Deallocated ranges of a file read as zeroes, but a block device may return stale data for them.
             IoOp::WriteZeroes if self.0.file.is_block_device => {
@@ -218,7 +225,9 @@ impl Channel for FileChannel {
             }
             IoOp::WriteZeroes => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare | IoOp::Hash => return core.complete(io, Status::INVALID_OPCODE.with_dnr()),
+            IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => {
+                return core.complete(io, Status::INVALID_OPCODE.with_dnr());
+            }
         };
         let then_flush = io.op == IoOp::Write { fua: true };
         let tag = self.0.running.borrow_mut().insert((io, then_flush)) as u64;
@@ -238,6 +247,16 @@ impl Channel for FileChannel {
 }
 
 impl Inner {
+    #[cold]
+    fn discard(self: &Rc<Self>, core: &Core, io: Io) {
+        let inner = Rc::clone(self);
+        let later = core.clone();
+        core.spawn(async move {
+            let result = inner.file.discard(io.lba * inner.block_size, io.blocks * inner.block_size).await;
+            later.complete(io, status_of(&inner.file, IoOp::Unmap, result));
+        });
+    }
+
     /// Returns buffers suitable for direct I/O. Unaligned payloads, such as those still in a receive buffer, are copied
     /// into one aligned buffer.
     fn aligned(&self, core: &Core, bufs: &Bufs) -> Bufs {
@@ -259,19 +278,47 @@ impl OnDisk for Inner {
             drop(running);
             return core.submit_disk(flush, self, tag);
         }
-        let (io, _) = running.remove(tag as usize);
+        let (io, is_before_flush) = running.remove(tag as usize);
         drop(running);
-        let status = status_of(io.op, result);
+        let status = match io.op {
+            _ if result == 0 => Status::SUCCESS,
+            IoOp::Write { fua: true } if !is_before_flush => status_of(&self.file, IoOp::Flush, result),
+            op => status_of(&self.file, op, result),
+        };
         core.complete(io, status);
     }
 }
 
-fn status_of(op: IoOp, result: i32) -> Status {
+fn status_of(file: &DiskFile, op: IoOp, result: i32) -> Status {
+    // A direct write to a file has its space when it completes. Any other cache drops the data that it cannot place.
+    let has_placed_data = !file.is_block_device && file.alignment_bytes > 1;
     match -result {
         0 => Status::SUCCESS,
-        libc::ENOSPC | libc::EDQUOT => Status::CAPACITY_EXCEEDED,
+        libc::ENOSPC | libc::EDQUOT if op != IoOp::Flush || has_placed_data => Status::CAPACITY_EXCEEDED,
         libc::EOPNOTSUPP => Status::INVALID_OPCODE.with_dnr(),
-        _ if op == IoOp::Read => Status::UNRECOVERED_READ_ERROR,
+        libc::EIO | libc::ENODATA | libc::EILSEQ | libc::EBADMSG | libc::EUCLEAN if op == IoOp::Read => {
+            Status::UNRECOVERED_READ_ERROR
+        }
+        _ if matches!(op, IoOp::Read | IoOp::Flush) => Status::INTERNAL_ERROR,
         _ => Status::WRITE_FAULT,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_35_errors_distinguish_bad_sectors_lost_caches_and_full_file_systems() {
+        let mut file = Arc::into_inner(DiskFile::simulated(0, 4096)).unwrap();
+        for errno in [libc::EIO, libc::ENODATA, libc::EILSEQ] {
+            assert_eq!(status_of(&file, IoOp::Read, -errno), Status::UNRECOVERED_READ_ERROR);
+            assert_eq!(status_of(&file, IoOp::Flush, -errno), Status::INTERNAL_ERROR);
+        }
+        assert_eq!(status_of(&file, IoOp::Read, -libc::ENODEV), Status::INTERNAL_ERROR);
+        assert_eq!(status_of(&file, IoOp::Flush, -libc::ENOSPC), Status::CAPACITY_EXCEEDED);
+        file.alignment_bytes = 1;
+        assert_eq!(status_of(&file, IoOp::Flush, -libc::ENOSPC), Status::INTERNAL_ERROR);
+        assert_eq!(status_of(&file, IoOp::Write { fua: true }, -libc::ENOSPC), Status::CAPACITY_EXCEEDED);
     }
 }

@@ -9,13 +9,15 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use smallvec::SmallVec;
+
+use super::worker::Worker;
 
 /// Buffers of one I/O, in order.
 pub type Bufs = SmallVec<[BufSlice; 2]>;
@@ -30,8 +32,10 @@ pub struct DiskFile {
     pub alignment_bytes: u32,
     /// Whether it is a block device.
     pub is_block_device: bool,
-    /// Whether ranges can be freed so that they read as zeroes ([`DiskOpKind::PunchHole`]).
-    pub punches_holes: bool,
+    /// Whether ranges can be freed: with [`DiskOpKind::PunchHole`] in a file, or [`Self::discard`] on a block device.
+    pub can_deallocate: bool,
+    /// io_uring has no discard before Linux 6.12. Each device has its own thread, so a hung one delays no other.
+    discards: Worker,
     /// Whether the file is on tmpfs, where a transfer is only a memory copy.
     pub(super) is_in_memory: bool,
 }
@@ -57,7 +61,8 @@ impl DiskFile {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
         let size_bytes = if is_block_device { block_device_size(file.as_raw_fd())? } else { meta.len() };
-        let punches_holes = readonly || punches_holes(&file, size_bytes);
+        let can_deallocate =
+            !readonly && if is_block_device { has_discard(meta.rdev()) } else { punches_holes(&file, size_bytes) };
         // A device node is usually on tmpfs too.
         let is_in_memory = !is_block_device && fstatfs(&file).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(Arc::new(Self {
@@ -65,7 +70,8 @@ impl DiskFile {
             size_bytes,
             alignment_bytes: if direct && !is_in_memory { 512 } else { 1 },
             is_block_device,
-            punches_holes,
+            can_deallocate,
+            discards: Worker::new("discard", 0),
             is_in_memory,
         }))
     }
@@ -78,7 +84,8 @@ impl DiskFile {
             size_bytes,
             alignment_bytes: 512,
             is_block_device: false,
-            punches_holes: true,
+            can_deallocate: true,
+            discards: Worker::new("discard", 0),
             is_in_memory: false,
         })
     }
@@ -90,6 +97,20 @@ impl DiskFile {
             Handle::Fd(fd) => Ok(nix::sys::stat::fstat(fd)?.st_size.cast_unsigned()),
             Handle::Simulated(_) => Ok(self.size_bytes),
         }
+    }
+
+    /// Discards a range of a block device, which may read as anything afterwards. Returns 0 or a negative errno.
+    pub async fn discard(self: &Arc<Self>, offset: u64, len: u64) -> i32 {
+        // BLKDISCARD: _IO(0x12, 119).
+        const BLKDISCARD: libc::c_ulong = 0x1277;
+        let file = Arc::clone(self);
+        let job = move || {
+            let range = [offset, len];
+            // SAFETY: the ioctl reads two u64 from the address given, which live until the call returns.
+            let result = unsafe { libc::ioctl(file.raw(), BLKDISCARD, range.as_ptr()) };
+            if result < 0 { -nix::errno::Errno::last_raw() } else { 0 }
+        };
+        self.discards.run(job).await.unwrap_or(-libc::EBUSY)
     }
 
     /// Whether this is a regular file of a real file system.
@@ -116,6 +137,14 @@ fn punches_holes(file: &std::fs::File, size_bytes: u64) -> bool {
     answer != Err(nix::errno::Errno::EOPNOTSUPP)
 }
 
+/// Whether a block device supports discards. If sysfs does not tell, the device rejects those that it does not support.
+fn has_discard(device: u64) -> bool {
+    let directory = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
+    let limit = |queue| std::fs::read_to_string(format!("{directory}/{queue}/discard_max_bytes")).ok();
+    // A partition uses the queue of its parent.
+    limit("queue").or_else(|| limit("../queue")).is_none_or(|bytes| bytes.trim() != "0")
+}
+
 fn block_device_size(fd: RawFd) -> io::Result<u64> {
     let mut bytes = 0u64;
     // BLKGETSIZE64: _IOR(0x12, 114, size_t).
@@ -136,9 +165,10 @@ pub enum DiskOpKind {
     Write,
     /// Make all earlier completed writes durable.
     Flush,
-    /// Free `len` bytes at `offset`; they read as zeroes afterwards.
+    /// Free `len` bytes of a file at `offset`; they read as zeroes afterwards.
     PunchHole,
-    /// Make `len` bytes at `offset` read as zeroes, keeping their space.
+    /// Make `len` bytes at `offset` read as zeroes, keeping their space. The kernel writes zeroes to a block device
+    /// that has no command for this.
     ZeroRange,
     /// Give `len` bytes at `offset` space in the file system, keeping their content.
     Preallocate,

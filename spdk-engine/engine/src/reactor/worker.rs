@@ -34,7 +34,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    const fn new(name: &'static str, nice: libc::c_int) -> Self {
+    /// Creates a worker, whose thread ends when it is dropped.
+    pub(super) const fn new(name: &'static str, nice: libc::c_int) -> Self {
         Self { name, nice, jobs: OnceLock::new() }
     }
 

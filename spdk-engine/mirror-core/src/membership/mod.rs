@@ -139,7 +139,9 @@ impl Mirror {
         // acknowledged writes that the cache lost (rule 1).
         let lost =
             cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.injects_ignored_cache_loss();
-        if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
+        // A replica that may not leave would freeze writes forever. The next open rebuilds it in place instead.
+        let may_leave = removal_sent || self.can_be_ejected(leg);
+        if lost && !(may_leave && self.eject_or_drop(id, DropReason::CacheLost)) {
             self.stop(StopReason::CacheLost { leg: id }, out);
             return false;
         }

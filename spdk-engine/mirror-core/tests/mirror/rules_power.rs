@@ -220,6 +220,16 @@ fn rule_01_when_the_only_unchanged_member_goes_the_changed_ones_serve_nothing() 
 }
 
 #[test]
+fn rule_01_a_lost_cache_stops_the_mirror_if_the_in_sync_set_is_at_its_minimum() {
+    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let w = b.write(0, 1);
+    b.reply_all(w);
+    b.lose(1);
+    b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
+    assert_eq!(b.stopped, Some(StopReason::CacheLost { leg: LegId(1) }));
+}
+
+#[test]
 fn rule_01_what_an_older_engine_wrote_is_lost_with_the_cache_too() {
     let back_without_cache = |flushed: bool| {
         let mut b = Bench::new(OpenParams { flushed, ..params(&["a", "b"], &[], 1) });

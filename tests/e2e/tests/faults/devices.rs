@@ -1,10 +1,14 @@
 //! Disks on file systems and block devices that fill up, grow and fail.
 
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::process::Command;
 
 use e2e::cluster::LocalCluster;
 use e2e::disks::{MIB, Tmpfs, connect, fill, mebibyte, run, until, until_status};
-use serde_json::json;
+use e2e::objects::wait;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
 /// The disk file and the agent's state share a file system, which is filled again before every operation.
 #[test]
@@ -89,4 +93,83 @@ fn rule_26_an_idle_block_device_grows_turns_read_only_and_shrinks() {
     until(&cluster, "node-1", "loop", "Ready");
     resize(64);
     until(&cluster, "node-1", "loop", "DeviceOverwritten");
+}
+
+/// A loop device on a ramfs has neither discard nor Write Zeroes.
+#[test]
+fn formatting_and_freeing_discard_where_possible_and_never_write_zeroes() {
+    for (medium, has_discard) in [(Tmpfs::mount(512), true), (Tmpfs::without_holes(), false)] {
+        let backing = medium.path().join("drive");
+        File::create(&backing).unwrap().set_len(256 << 20).unwrap();
+        let device = Loop(run("losetup", &["--find", "--show", backing.to_str().unwrap()]));
+        // The kernel counts Write Zeroes as a write.
+        let written_mib = || {
+            let statistics = fs::read_to_string(device.0.replace("/dev", "/sys/block") + "/stat").unwrap();
+            statistics.split_whitespace().nth(6).unwrap().parse::<u64>().unwrap() / 2048
+        };
+        let allocated_mib = || fs::metadata(&backing).unwrap().blocks() / 2048;
+        let cluster = LocalCluster::up(1).unwrap();
+        cluster.cli(&["disk", "remove", "node-1", "disk-1"]).unwrap();
+        let before = written_mib();
+        cluster.cli(&["disk", "create", "node-1", "loop", "--block", &device.0]).unwrap();
+        assert!(written_mib() - before < 64);
+
+        cluster.cli(&["volume", "create", "data", "--size", "32MiB", "--replicas", "1"]).unwrap();
+        let mut host = connect(&cluster, "data");
+        assert_eq!(fill(&mut host, 0..32, 1), None);
+        host.write_zeroes(1, 1).unwrap();
+        assert!(host.read(0, 2).unwrap() == [[1; 4096], [0; 4096]].concat());
+        host.flush().unwrap();
+        let before = written_mib();
+        let full = allocated_mib();
+        host.deallocate(0, 32 * MIB).unwrap();
+        wait(allocated_mib, |left| !has_discard || left + 16 < full);
+        // A reused cluster shows none of its old data (holes, rule 5).
+        host.write(0, &[2; 4096]).unwrap();
+        assert!(host.read(1, MIB).unwrap() == mebibyte(0));
+        assert!(written_mib() - before < 16);
+    }
+}
+
+fn is_claimed(device: &str) -> bool {
+    let opened = File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device);
+    opened.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
+}
+
+#[test]
+fn a_block_device_stays_claimed_while_the_agent_or_the_data_plane_restarts() {
+    let backing = tempfile::NamedTempFile::new().unwrap();
+    backing.as_file().set_len(256 << 20).unwrap();
+    let parent = Loop(run("losetup", &["--find", "--show", "--partscan", backing.path().to_str().unwrap()]));
+    // Without a partition table, both ends of the parent look empty.
+    run("addpart", &[&parent.0, "1", "8192", "262144"]);
+    let device = format!("{}p1", parent.0);
+    let cluster = LocalCluster::up(1).unwrap();
+    cluster.cli(&["disk", "create", "node-1", "part", "--block", &device]).unwrap();
+    assert!(cluster.cli(&["disk", "create", "node-1", "parent", "--block", &parent.0]).is_err());
+    until(&cluster, "node-1", "parent", "DeviceInUse");
+    cluster.cli(&["disk", "remove", "node-1", "parent"]).unwrap();
+
+    let agent = || cluster.processes_of_role("node-1", "agent");
+    let openings = || {
+        let log = fs::read_to_string(cluster.dir().join("log/node-1-agent.log")).unwrap();
+        log.matches("the disk is ready disk=part").count()
+    };
+    for _ in 0..2 {
+        let before = openings();
+        LocalCluster::signal(&agent(), Signal::SIGKILL).unwrap();
+        wait(agent, Vec::is_empty);
+        assert!(is_claimed(&device));
+        cluster.start_node("node-1").unwrap();
+        wait(openings, |count| *count > before);
+
+        LocalCluster::signal(&agent(), Signal::SIGSTOP).unwrap();
+        LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
+        wait(|| cluster.rpc("node-1", "spdk_get_version", Value::Null).ok(), Option::is_none);
+        assert!(is_claimed(&device));
+        LocalCluster::signal(&agent(), Signal::SIGCONT).unwrap();
+        wait(openings, |count| *count > before + 1);
+    }
+    cluster.cli(&["disk", "remove", "node-1", "part"]).unwrap();
+    wait(|| is_claimed(&device), |is_claimed| !is_claimed);
 }

@@ -10,12 +10,13 @@
 //! stopped channel queues new I/O and submits nothing. An I/O that waits for the owner core is not in flight on the
 //! disk: it does not delay a stop, and its lookup is repeated when the response arrives.
 //!
-//! *Failures.* Disk statuses pass through unchanged. A write fails with Capacity Exceeded if no cluster can be
+//! *Failures.* Disk statuses pass through [`Disk`]. A write fails with Capacity Exceeded if no cluster can be
 //! allocated, and with Namespace is Write Protected if the volume is read-only. A missing external device results in
-//! Namespace Not Ready.
+//! Namespace Not Ready, and a read of a lost block in Unrecovered Read Error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use lvol_core::{MapView, Place};
 use nvme_wire::Status;
 use slab::Slab;
 
+use super::disk::{Disk, Request};
 use super::durability::Mark;
 use super::percore::{CoreLvolState, StoreCore};
 use super::requests::OwnerRequests;
@@ -51,6 +53,7 @@ impl LvolChannel {
         let inner = Rc::new(Inner {
             id: cores.next_channel(),
             volume: Arc::clone(volume),
+            disk: Arc::clone(&volume.store.disk),
             clusters: Clusters::new(volume.store.cluster_blocks, volume.store.journaled),
             view: RefCell::new(volume.map.view()),
             running: RefCell::default(),
@@ -79,8 +82,11 @@ impl Channel for LvolChannel {
         let end = (lba + most).div_ceil(clusters.blocks);
         let cluster_size = clusters.blocks * u64::from(self.inner.volume.store.block_size);
         // The map may be changing while the channel is stopped. Report the range as data, which is always safe.
-        let data =
-            if self.inner.stopped.get() { first } else { view.first_data(first..end, cluster_size).unwrap_or(end) };
+        let data = if self.inner.stopped.get() || self.inner.disk.has_lost_cache() {
+            first
+        } else {
+            view.first_data(first..end, cluster_size).unwrap_or(end)
+        };
         let count = (data - first).max(1);
         (most.min(count * clusters.blocks - within), data > first)
     }
@@ -134,16 +140,16 @@ impl Clusters {
 /// An in-flight disk I/O.
 pub enum Running {
     /// An unsplit I/O.
-    Whole { origin: Origin, period: Period, then: FollowUp },
+    Whole { origin: Origin, request: Request, period: Period, then: FollowUp },
     /// A child I/O. `split` is the index of its parent in the channel's `splits`.
-    ChildIo { split: usize, period: Period },
+    ChildIo { split: usize, request: Request, period: Period },
 }
 
 /// Action to take when a disk I/O succeeds.
 #[derive(Clone, Copy)]
 pub enum FollowUp {
-    /// No further action.
-    Done,
+    /// No further action. The I/O covers these blocks of the volume.
+    Done { lba: u64, blocks: u64 },
     /// Flush, because the I/O must be durable and depends on metadata that is not durable yet.
     Flush,
     /// The I/O is a flush. Record that metadata up to the mark is durable.
@@ -156,6 +162,7 @@ pub struct Inner {
     pub id: u64,
     pub volume: Arc<Volume>,
     pub(super) store: Rc<StoreCore>,
+    pub(super) disk: Arc<Disk>,
     pub(super) clusters: Clusters,
     pub(super) view: RefCell<MapView>,
     pub(super) running: RefCell<Slab<Running>>,
@@ -170,19 +177,48 @@ pub struct Inner {
 impl Inner {
     /// Submits an I/O.
     pub(super) fn submit(self: &Rc<Self>, core: &Core, io: Io) {
+        if self.disk.has_lost_cache() {
+            return core.complete(io, self.disk.failure());
+        }
         if self.stopped.get() {
             return self.queued.borrow_mut().push_back(io);
         }
         match io.op {
+            IoOp::Read if self.is_marked(&io) => core.complete(io, Status::UNRECOVERED_READ_ERROR),
             IoOp::Read => self.read(core, io),
-            IoOp::Write { .. } | IoOp::Unmap | IoOp::WriteZeroes if self.volume.is_read_only() => {
+            IoOp::Write { .. } | IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable
+                if self.volume.is_read_only() =>
+            {
                 core.complete(io, Status::NAMESPACE_WRITE_PROTECTED.with_dnr());
             }
+            IoOp::Write { .. } if self.is_marked(&io) => self.request_write(core, io),
+            IoOp::Unmap | IoOp::WriteZeroes if self.is_marked(&io) => self.request_clear(core, io),
+            IoOp::WriteUncorrectable => self.request_clear(core, io),
             IoOp::Write { .. } => self.write(core, io),
             IoOp::Unmap | IoOp::WriteZeroes => self.clear(core, io),
             IoOp::Flush => self.flush(core, io),
             IoOp::Compare | IoOp::Hash => core.complete(io, Status::INVALID_OPCODE.with_dnr()),
             IoOp::Reset => core.complete(io, Status::SUCCESS),
+        }
+    }
+
+    fn bytes_of(&self, lba: u64, blocks: u64) -> Range<u64> {
+        let block_size = u64::from(self.volume.store.block_size);
+        lba * block_size..(lba + blocks) * block_size
+    }
+
+    /// Whether an I/O includes a lost block.
+    #[inline]
+    fn is_marked(&self, io: &Io) -> bool {
+        let lost = &self.volume.store.lost;
+        lost.has_marks() && lost.is_marked(&mut self.view.borrow_mut(), self.bytes_of(io.lba, io.blocks))
+    }
+
+    /// Records a read that has met a bad sector, so that the agent can repair the snapshots that contain it.
+    #[inline]
+    pub(super) fn note_status(&self, lba: u64, blocks: u64, status: IoStatus) {
+        if status.is(Status::UNRECOVERED_READ_ERROR) {
+            self.volume.store.lost.note_failed_read(&mut self.view.borrow_mut(), self.bytes_of(lba, blocks));
         }
     }
 
@@ -233,12 +269,12 @@ impl Inner {
         (first..=last).all(|cluster| view.plain(cluster).is_some())
     }
 
-    /// Handles unmap and write-zeroes. Part of a single owned cluster is zeroed directly on disk. Any other range may
-    /// change the map, so it goes to the owner core.
+    /// Handles unmap and write-zeroes. Part of a single owned cluster is zeroed directly on disk in SPDK's format. Any
+    /// other range may change the map, so it goes to the owner core.
     fn clear(self: &Rc<Self>, core: &Core, mut io: Io) {
         let (cluster, within) = self.clusters.locate(io.lba);
         let is_part = io.blocks < self.clusters.blocks && within + io.blocks <= self.clusters.blocks;
-        let own = if is_part { self.view.borrow_mut().plain(cluster) } else { None };
+        let own = if is_part && !self.volume.store.journaled { self.view.borrow_mut().plain(cluster) } else { None };
         match own {
             Some(at) => {
                 io.op = IoOp::WriteZeroes;
@@ -262,7 +298,7 @@ impl Inner {
     /// Forwards the unsplit I/O to the base device at `lba`.
     #[inline]
     pub(super) fn pass(self: &Rc<Self>, core: &Core, mut io: Io, lba: u64) {
-        let mut then = FollowUp::Done;
+        let mut then = FollowUp::Done { lba: io.lba, blocks: io.blocks };
         if io.op == (IoOp::Write { fua: true }) && self.volume.store.has_volatile_metadata() {
             io.op = IoOp::Write { fua: false };
             then = FollowUp::Flush;
@@ -276,11 +312,11 @@ impl Inner {
         let mut running = self.running.borrow_mut();
         let entry = running.vacant_entry();
         let origin = io.divert(Rc::clone(self) as Rc<dyn IoSink>, entry.key() as u64);
-        entry.insert(Running::Whole { origin, period, then });
+        entry.insert(Running::Whole { origin, request: Request { op: io.op, lba, blocks }, period, then });
         drop(running);
         io.lba = lba;
         io.blocks = blocks;
-        self.store.base.submit(core, io);
+        self.disk.submit(core, &self.store.base, io);
     }
 
     /// Stops the channel. Returns a receiver that resolves when its disk I/O has drained, or `None` if there is none.
@@ -338,13 +374,15 @@ impl Inner {
         match then {
             FollowUp::Flush if status.is_success() => {
                 let mark = self.volume.store.durability.mark();
-                let running = Running::Whole { origin, period, then: FollowUp::Durable(mark) };
-                let tag = self.running.borrow_mut().insert(running) as u64;
                 let blocks = self.store.base.bdev().num_blocks();
+                let request = Request { op: IoOp::Flush, lba: 0, blocks };
+                let running = Running::Whole { origin, request, period, then: FollowUp::Durable(mark) };
+                let tag = self.running.borrow_mut().insert(running) as u64;
                 let sink = Rc::clone(self) as Rc<dyn IoSink>;
                 let flush = Io::new(IoOp::Flush, 0, blocks, crate::bdev::Bufs::new(), sink, tag);
-                return self.store.base.submit(core, flush);
+                return self.disk.submit(core, &self.store.base, flush);
             }
+            FollowUp::Done { lba, blocks } => self.note_status(lba, blocks, status),
             FollowUp::Durable(mark) if status.is_success() => self.volume.store.durability.flushed(mark),
             _ => {}
         }
@@ -357,10 +395,12 @@ impl IoSink for Inner {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let running = self.running.borrow_mut().remove(tag as usize);
         match running {
-            Running::Whole { origin, period, then } => self.whole_done(core, origin, period, then, status),
-            Running::ChildIo { split, period } => {
+            Running::Whole { origin, request, period, then } => {
+                self.whole_done(core, origin, period, then, self.disk.completed(request, status));
+            }
+            Running::ChildIo { split, request, period } => {
                 self.on_disk_io_done(core, period);
-                self.child_done(core, split, status);
+                self.child_done(core, split, self.disk.completed(request, status));
             }
         }
     }

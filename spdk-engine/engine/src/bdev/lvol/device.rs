@@ -6,7 +6,7 @@
 //!
 //! *Failures.* A request fails only after all its child I/Os have completed, so none can reach the disk later. NVMe
 //! statuses map to lvstore errors: Capacity Exceeded to *no space*, any failure after [`BaseDevice::set_gone`] to
-//! *gone*, and all others to an I/O error. If the device fails an unmap, zeroes are written instead.
+//! *gone*, and all others to an I/O error.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -15,12 +15,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_rpc::lvol::Operation;
 use futures::channel::oneshot;
 use futures::future::join_all;
 use lvol_core::DeviceError;
 use lvol_core::device::{Device, DeviceFuture};
 use nvme_wire::Status;
 
+use super::disk::{Disk, Request};
+use crate::bdev::activity::Tracker;
 use crate::bdev::registry::Entry;
 use crate::bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
@@ -79,12 +82,16 @@ impl Punch {
 pub struct BaseDevice {
     core: Core,
     chan: Chan,
+    activity: Arc<Tracker>,
+    pub(super) disk: Arc<Disk>,
     block_size: u32,
     physical_block_size: u32,
     write_cache: bool,
     can_unmap: bool,
     unmap_reads_zeroes: bool,
     gone: Cell<bool>,
+    /// Whether a copy to this device may mark blocks as lost.
+    pub(super) may_mark: Cell<bool>,
     copies: Permits,
 }
 
@@ -93,17 +100,20 @@ impl BaseDevice {
     ///
     /// # Errors
     /// Fails if the bdev cannot be opened.
-    pub fn open(core: &Core, entry: &Arc<Entry>) -> Result<Rc<Self>, BdevError> {
+    pub fn open(core: &Core, entry: &Arc<Entry>, disk: Arc<Disk>) -> Result<Rc<Self>, BdevError> {
         let info = entry.bdev.info();
         Ok(Rc::new(Self {
             core: core.clone(),
             chan: entry.open(core)?,
+            activity: Arc::clone(&entry.activity),
+            disk,
             block_size: info.block_size,
             physical_block_size: info.physical_block_size,
             write_cache: info.write_cache,
             can_unmap: info.io_types.unmap,
             unmap_reads_zeroes: entry.bdev.unmap_reads_zeroes(),
             gone: Cell::new(false),
+            may_mark: Cell::new(false),
             copies: Permits::new(COPIES_MAX),
         }))
     }
@@ -114,12 +124,12 @@ impl BaseDevice {
     }
 
     async fn io(&self, op: IoOp, offset: u64, len: u64, bufs: Bufs) -> Result<(), DeviceError> {
-        self.request(Chan::submit, op, offset, len, bufs).await
+        self.request(|chan, core, io| self.disk.submit(core, chan, io), op, offset, len, bufs).await
     }
 
     async fn request(
         &self,
-        submit: fn(&Chan, &Core, Io),
+        submit: impl FnOnce(&Chan, &Core, Io),
         op: IoOp,
         offset: u64,
         len: u64,
@@ -131,9 +141,12 @@ impl BaseDevice {
         let block_size = u64::from(self.block_size);
         let (sender, receiver) = oneshot::channel();
         let sink = Rc::new(CompletionSink(RefCell::new(Some(sender))));
-        submit(&self.chan, &self.core, Io::new(op, offset / block_size, len / block_size, bufs, sink, 0));
-        match receiver.await {
-            Ok(status) => to_result(status, self.gone.get()),
+        let request = Request { op, lba: offset / block_size, blocks: len / block_size };
+        submit(&self.chan, &self.core, Io::new(op, request.lba, request.blocks, bufs, sink, 0));
+        let completed = receiver.await;
+        self.activity.advance();
+        match completed {
+            Ok(status) => to_result(self.disk.completed(request, status), self.gone.get()),
             Err(_) => Err(DeviceError::Gone),
         }
     }
@@ -165,6 +178,9 @@ impl BaseDevice {
             self.io(op, offset + done, now, Bufs::new()).await?;
             punch.took(self.core.now().saturating_sub(start));
             done += now;
+            if done < len {
+                self.activity.set_stage(Operation::Formatting, offset + done, self.size_bytes());
+            }
         }
         Ok(())
     }
@@ -275,12 +291,15 @@ impl Device for BaseDevice {
     }
 
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()> {
+        Box::pin(self.ranges(IoOp::Unmap, offset, len))
+    }
+
+    fn write_uncorrectable(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()> {
         Box::pin(async move {
-            match self.ranges(IoOp::Unmap, offset, len).await {
-                // Some devices advertise unmap but reject it.
-                Err(DeviceError::Io) => self.ranges(IoOp::WriteZeroes, offset, len).await,
-                other => other,
+            if !self.may_mark.get() {
+                return Err(DeviceError::Io);
             }
+            self.io(IoOp::WriteUncorrectable, offset, len, Bufs::new()).await
         })
     }
 

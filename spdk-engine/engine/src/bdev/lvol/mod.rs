@@ -12,6 +12,7 @@
 //! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
 //! | `channel`, `split`, `requests` | every data core | Volume I/O |
 //! | `percore`, `inflight` | every data core | Per-core lvstore state |
+//! | `disk` | all | Failed flushes and error counts of the base bdev |
 //! | `shared`, `durability` | all | State shared between cores, the bdev |
 //!
 //! *I/O flow.* Lookup in the shared map → the base bdev's channel on the same core. Only I/O that changes the map
@@ -25,6 +26,7 @@
 
 mod channel;
 mod device;
+mod disk;
 mod durability;
 mod examine;
 mod hooks;

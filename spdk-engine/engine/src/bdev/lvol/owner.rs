@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_rpc::lvol::Operation;
 use lvol_core::device::{Device, LocalFuture};
 use lvol_core::{
     BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Store, StoreInfo,
@@ -17,6 +18,7 @@ use lvol_core::{
 use nvme_wire::Status;
 
 use super::device::BaseDevice;
+use super::disk::Disk;
 use super::hooks::{EngineHooks, Serving};
 use super::requests::{OwnerOp, OwnerRequest, answer, status_of};
 use super::shared::{LvolKey, Report, StoreId, StoreShared, lock};
@@ -88,8 +90,13 @@ pub async fn probe(core: Core, entry: Arc<Entry>) -> Result<bool, Error> {
     Ok(Store::probe(&device).await?.is_some())
 }
 
+/// Opens a device whose failures concern only the caller.
 fn open_device(core: &Core, entry: &Arc<Entry>) -> Result<Rc<BaseDevice>, Error> {
-    BaseDevice::open(core, entry).map_err(|error| {
+    open_disk(core, entry, Disk::new(entry.bdev.info(), Arc::default()))
+}
+
+fn open_disk(core: &Core, entry: &Arc<Entry>, disk: Arc<Disk>) -> Result<Rc<BaseDevice>, Error> {
+    BaseDevice::open(core, entry, disk).map_err(|error| {
         tracing::error!(%error, "cannot open a device for a store");
         Error::Device(lvol_core::DeviceError::Gone)
     })
@@ -99,8 +106,8 @@ fn open_device(core: &Core, entry: &Arc<Entry>) -> Result<Rc<BaseDevice>, Error>
 ///
 /// # Errors
 /// Returns the errors of lvol-core's `format` and `load`.
-pub async fn open(core: Core, id: StoreId, base: Arc<Entry>, how: Open) -> Result<Opened, Error> {
-    let device = open_device(&core, &base)?;
+pub async fn open(core: Core, id: StoreId, base: Arc<Entry>, disk: Arc<Disk>, how: Open) -> Result<Opened, Error> {
+    let device = open_disk(&core, &base, disk)?;
     let all = core.local(OwnedStores::default);
     all.loading.borrow_mut().insert(id, Rc::clone(&device));
     let opened = open_on(&core, id, base, how, device).await;
@@ -134,11 +141,15 @@ async fn open_on(
             let name = base.bdev.info().name;
             let find = |external: &str| find_external(core, id, external.to_owned(), &externals);
             let told = Cell::new(None);
-            let progress = |p: LoadProgress| report_progress(core, &name, &told, p);
+            let progress = |p: LoadProgress| {
+                base.activity.set_stage(Operation::Loading, p.done, p.total);
+                report_progress(core, &name, &told, p);
+            };
             Store::load(as_device, as_hooks, LoadOptions::default(), &find, &progress).await?
         }
     };
-    let shared = Arc::new(StoreShared::new(id, core.id(), base, &store.info()));
+    let shared =
+        Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store.info(), store.lost_blocks()));
     *lock(&shared.externals) = externals.into_inner();
     Ok((Owned { shared, store, device, hooks, serving, will_settle: Cell::new(false) }, report))
 }
@@ -201,6 +212,7 @@ pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     let Some(owned) = all.stores.borrow_mut().remove(&id) else { return Err(Error::Unloaded) };
     owned.serving.drained(None).await;
     let ended = match how {
+        _ if owned.shared.disk.has_lost_cache() => Err(Error::Device(lvol_core::DeviceError::Io)),
         End::Unload => owned.store.unload().await,
         End::Destroy => owned.store.destroy().await,
         End::Abandon => {
@@ -241,6 +253,31 @@ impl Owned {
         open_device(core, entry).map(|device| device as Rc<dyn Device>)
     }
 
+    /// Has the lvstore reloaded as after a failed flush, if an operation has left its state on disk unknown.
+    pub fn propagate_failure(&self) {
+        if self.store.has_failed() {
+            self.shared.disk.lose_cache(None);
+        }
+    }
+
+    /// Flushes the base bdev.
+    ///
+    /// # Errors
+    /// Returns the error of the device.
+    pub async fn flush_disk(&self) -> Result<(), Error> {
+        Ok(self.device.flush().await?)
+    }
+
+    /// Opens the target of a copy. Unless `may_mark` is set, the target rejects Write Uncorrectable.
+    ///
+    /// # Errors
+    /// Fails if the device cannot be opened.
+    pub fn open_target(&self, core: &Core, entry: &Arc<Entry>, may_mark: bool) -> Result<Rc<dyn Device>, Error> {
+        let device = open_device(core, entry)?;
+        device.may_mark.set(may_mark);
+        Ok(device)
+    }
+
     /// Describes a volume for the control core.
     #[must_use]
     pub fn describe(&self, lvol: &Lvol) -> NewVolume {
@@ -268,6 +305,7 @@ impl Owned {
             OwnerOp::Write { offset, data, .. } => lvol.write(*offset, data).await,
             OwnerOp::Clusters { first, last } => Box::pin(lvol.ensure_allocated(*first..last + 1)).await,
             OwnerOp::Zeroes { offset, len } => Box::pin(lvol.write_zeroes(*offset, *len)).await,
+            OwnerOp::Uncorrectable { offset, len } => Box::pin(lvol.write_uncorrectable(*offset, *len)).await,
             OwnerOp::Unmapped { offset, len } => Box::pin(lvol.unmap(*offset, *len)).await,
         };
         drop(writes);
@@ -277,7 +315,13 @@ impl Owned {
         }
         match done {
             Ok(()) => Status::SUCCESS,
+            // The lvstore cannot record lost blocks, or no more of them.
+            Err(Error::NotPermitted(_) | Error::Unreadable(_)) if matches!(want, OwnerOp::Uncorrectable { .. }) => {
+                Status::INVALID_OPCODE.with_dnr()
+            }
+            Err(Error::Unreadable(_)) if matches!(want, OwnerOp::Clusters { .. }) => Status::UNRECOVERED_READ_ERROR,
             Err(error) => {
+                self.propagate_failure();
                 tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), %error, "volume request failed");
                 status_of(&error)
             }

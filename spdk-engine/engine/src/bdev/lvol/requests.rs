@@ -31,6 +31,8 @@ pub enum OwnerOp {
     Zeroes { offset: u64, len: u64 },
     /// Zero and deallocate a byte range.
     Unmapped { offset: u64, len: u64 },
+    /// Make reads of a byte range fail.
+    Uncorrectable { offset: u64, len: u64 },
 }
 
 /// A request to the owner core.
@@ -99,13 +101,16 @@ impl Inner {
         self.ask(core, PendingRequest::Delegated(io), want);
     }
 
-    /// Requests that the range of an unmap or write-zeroes be cleared.
+    /// Has the owner core perform an unmap, a write-zeroes or a Write Uncorrectable.
     pub(super) fn request_clear(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let offset = io.lba * block_size;
         let len = io.blocks * block_size;
-        let unmap = io.op == IoOp::Unmap;
-        let want = if unmap { OwnerOp::Unmapped { offset, len } } else { OwnerOp::Zeroes { offset, len } };
+        let want = match io.op {
+            IoOp::Unmap => OwnerOp::Unmapped { offset, len },
+            IoOp::WriteUncorrectable => OwnerOp::Uncorrectable { offset, len },
+            _ => OwnerOp::Zeroes { offset, len },
+        };
         self.ask(core, PendingRequest::Delegated(io), want);
     }
 
@@ -135,6 +140,7 @@ impl Inner {
     }
 
     fn on_response(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus) {
+        let status = self.disk.unless_failed(status);
         let asked = self.asks.asked.borrow_mut().try_remove(slot);
         match asked {
             Some(PendingRequest::Clusters { first, last }) => {
@@ -153,6 +159,10 @@ impl Inner {
         // Some clusters may have been allocated even though the request ran out of space.
         if status.is_success() || self.is_stopped() || self.owns(first, last) {
             return self.submit(core, io);
+        }
+        // Copy-on-write has met a bad sector, which the data of this write may replace.
+        if status.is(Status::UNRECOVERED_READ_ERROR) {
+            return self.request_write(core, io);
         }
         core.complete(io, status);
     }
@@ -181,7 +191,7 @@ pub fn status_of(error: &lvol_core::Error) -> IoStatus {
         Error::NotPermitted(_) => Status::NAMESPACE_WRITE_PROTECTED.with_dnr(),
         Error::Invalid(_) => Status::LBA_OUT_OF_RANGE,
         Error::NoExternal(_) => Status::NAMESPACE_NOT_READY,
-        Error::Device(DeviceError::Io) => Status::WRITE_FAULT,
+        Error::Device(DeviceError::Io) | Error::Unreadable(_) => Status::WRITE_FAULT,
         _ => Status::INTERNAL_ERROR,
     }
 }

@@ -9,11 +9,12 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lvol_core::{BlobId, LvolInfo, Map, StoreInfo};
+use lvol_core::{BlobId, LostBlocks, LvolInfo, Map, StoreInfo};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::channel::LvolChannel;
+use super::disk::Disk;
 use super::durability::Durability;
 use crate::bdev::registry::Entry;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
@@ -44,6 +45,7 @@ pub struct StoreShared {
     pub uuid: Uuid,
     /// The base bdev.
     pub base: Arc<Entry>,
+    pub disk: Arc<Disk>,
     /// Block size in bytes, taken from the base bdev when the lvstore was formatted.
     pub block_size: u32,
     /// Blocks per cluster.
@@ -55,24 +57,34 @@ pub struct StoreShared {
     /// External devices in use, by the UUID recorded in the lvstore.
     pub externals: Mutex<HashMap<String, Arc<Entry>>>,
     pub durability: Durability,
+    pub lost: Arc<LostBlocks>,
 }
 
 impl StoreShared {
     /// Creates the shared state of an lvstore on `base`.
     #[must_use]
-    pub fn new(id: StoreId, owner: CoreId, base: Arc<Entry>, info: &StoreInfo) -> Self {
+    pub fn new(
+        id: StoreId,
+        owner: CoreId,
+        base: Arc<Entry>,
+        disk: Arc<Disk>,
+        info: &StoreInfo,
+        lost: Arc<LostBlocks>,
+    ) -> Self {
         let write_cache = base.bdev.info().write_cache;
         Self {
             id,
             owner,
             uuid: info.uuid,
             base,
+            disk,
             block_size: info.io_unit_size,
             cluster_blocks: u64::from(info.cluster_size / info.io_unit_size),
             journaled: info.journaled,
             write_cache,
             externals: Mutex::default(),
             durability: Durability::default(),
+            lost,
         }
     }
 
@@ -197,6 +209,8 @@ impl Bdev for LvolBdev {
                 write: writable,
                 unmap: writable,
                 write_zeroes: writable,
+                // The format can change while channels are open, so an older format rejects each command instead.
+                write_uncorrectable: writable,
                 // Unlike SPDK, pass flushes on, because metadata and data may be in a volatile cache.
                 flush: base.io_types.flush,
                 reset: true,
@@ -219,6 +233,11 @@ impl Bdev for LvolBdev {
     /// Unmapped ranges of a volume read as zeroes regardless of the base bdev.
     fn unmap_reads_zeroes(&self) -> bool {
         true
+    }
+
+    /// The volume returns when its lvstore is reloaded, so hosts must not take its removal for a deletion.
+    fn has_other_paths(&self) -> bool {
+        self.volume.store.disk.has_lost_cache()
     }
 
     fn holds_guest_data(&self) -> bool {

@@ -12,6 +12,7 @@ use nvme_wire::Status;
 use smallvec::SmallVec;
 
 use super::channel::{Inner, Running};
+use super::disk::Request;
 use super::durability::Mark;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
@@ -153,8 +154,9 @@ impl Inner {
             split.left += 1;
         }
         let period = self.store.flights.begin();
-        let tag = self.running.borrow_mut().insert(Running::ChildIo { split, period }) as u64;
-        to.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
+        let request = Request { op, lba, blocks };
+        let tag = self.running.borrow_mut().insert(Running::ChildIo { split, request, period }) as u64;
+        self.disk.submit(core, to, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
 
     /// Reads from the external device. Blocks beyond its end read as zeroes.
@@ -212,7 +214,8 @@ impl Inner {
         if let (Some(Some(mark)), true) = (split.flush, split.status.is_success()) {
             self.volume.store.durability.flushed(mark);
         }
-        core.complete(split.io, split.status);
+        self.note_status(split.io.lba, split.io.blocks, split.status);
+        core.complete(split.io, self.disk.unless_failed(split.status));
     }
 }
 

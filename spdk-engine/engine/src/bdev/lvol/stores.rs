@@ -15,17 +15,20 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use engine_rpc::lvol::Operation;
 use futures::future::join_all;
-use lvol_core::{BlobId, Error, LoadProgress, StoreInfo};
+use lvol_core::{BlobId, Error, LoadProgress};
 use serde_json::json;
 use uuid::Uuid;
 
+use super::disk::{Disk, History};
 use super::owner::{self, End, NewVolume, Open, Owned};
 use super::percore;
 use super::shared::{LvolBdev, Report, StoreId, StoreShared, lock};
 use crate::app::App;
+use crate::bdev::activity::{Running, unless_stalled};
 use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
 use crate::bdev::{BdevError, examine};
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
@@ -37,7 +40,7 @@ pub const MODULE: &str = "lvol";
 const RELEASE_TIMEOUT_NS: Nanos = 30 * NANOS_PER_S;
 /// Polling interval during that wait.
 const POLL_INTERVAL_NS: Nanos = NANOS_PER_MS;
-/// Timeout for unloading one lvstore at process shutdown.
+/// Time for which the unloading of an lvstore at process shutdown may make no progress.
 pub const STOP_NS: Nanos = 20 * NANOS_PER_S;
 
 /// All lvol state on the control core.
@@ -52,6 +55,8 @@ pub struct Lvols {
     held: RefCell<HashMap<(StoreId, String), usize>>,
     /// lvstores that wait for a missing external device, by device ID.
     missing: RefCell<HashMap<String, BTreeSet<StoreId>>>,
+    /// By the name of the base bdev.
+    histories: RefCell<HashMap<String, Arc<Mutex<History>>>>,
 }
 
 /// One store.
@@ -111,6 +116,11 @@ impl LvolStore {
         self.closing.get()
     }
 
+    /// Reports a long operation until the result is dropped.
+    pub fn begin(&self, operation: Operation) -> Running<'_> {
+        self.shared.base.activity.begin(operation)
+    }
+
     /// Returns the name of the base bdev.
     #[must_use]
     pub fn base_name(&self) -> String {
@@ -149,6 +159,12 @@ impl LvolStore {
 }
 
 impl Volume {
+    /// Returns a view of the volume's cluster map.
+    #[must_use]
+    pub fn view(&self) -> lvol_core::MapView {
+        self.new.map.view()
+    }
+
     /// Returns the volume's blob ID.
     #[must_use]
     pub fn blob(&self) -> BlobId {
@@ -190,6 +206,7 @@ impl Lvols {
                 externals: RefCell::default(),
                 held: RefCell::default(),
                 missing: RefCell::default(),
+                histories: RefCell::default(),
             });
             lvols.watch_for_externals();
             lvols
@@ -251,10 +268,17 @@ impl Lvols {
             let core = core.clone();
             async move {
                 let owned = owned.ok_or(Error::Unloaded)?;
-                operation(core, owned).await
+                let result = operation(core, Rc::clone(&owned)).await;
+                owned.propagate_failure();
+                result
             }
         });
         call.await.unwrap_or(Err(Error::Unloaded))
+    }
+
+    /// Returns the history of the base bdev with this name.
+    pub fn history(&self, base: &str) -> Arc<Mutex<History>> {
+        Arc::clone(self.histories.borrow_mut().entry(base.to_owned()).or_default())
     }
 
     /// The data core with the fewest stores.
@@ -284,8 +308,10 @@ impl Lvols {
         let owner = self.choose_owner();
         let desc = self.claim_base(&base_name, id, owner)?;
         let is_new = matches!(how, Open::Format(_));
+        let _running = entry.activity.begin(if is_new { Operation::Formatting } else { Operation::Loading });
         let base = Arc::clone(entry);
-        let call = self.app.core().call_async(owner, move |core| owner::open(core.clone(), id, base, how));
+        let disk = Disk::new(entry.bdev.info(), self.history(&base_name));
+        let call = self.app.core().call_async(owner, move |core| owner::open(core.clone(), id, base, disk, how));
         let opened = match call.await.unwrap_or(Err(Error::Unloaded)) {
             Ok(opened) => opened,
             Err(error) => {
@@ -302,6 +328,7 @@ impl Lvols {
             return Err(OpenError::Exists(name));
         }
         log_opened(&base_name, &opened);
+        lock(&self.history(&base_name)).add_repaired(opened.report.repaired_pages);
         let store = Rc::new(LvolStore {
             shared: opened.shared,
             name: RefCell::new(name.clone()),
@@ -430,6 +457,7 @@ impl Lvols {
         if store.closing.replace(true) {
             return Err(Error::Busy("the store is being closed".to_owned()));
         }
+        let _running = store.begin(Operation::Unloading);
         join_all(store.volumes().iter().map(|volume| self.unregister(volume))).await;
         self.wait_for_release(store).await;
         let id = store.shared.id;
@@ -484,18 +512,13 @@ impl Lvols {
         Ok(())
     }
 
-    /// Queries the state of an lvstore from its owner core.
-    pub async fn info(&self, store: &LvolStore) -> Result<StoreInfo, Error> {
-        self.on_owner(store, |_, owned| async move { Ok(owned.store.info()) }).await
-    }
-
     /// Stops all I/O and unloads all lvstores, newest first, for process shutdown.
     pub async fn stop_all(&self) {
         for store in self.stores().into_iter().rev() {
             let id = store.shared.id;
             let stop = move |core: &Core| owner::stop_and_unload(core.clone(), id);
             let call = self.app.core().call_async(store.shared.owner, stop);
-            match self.app.core().timeout(STOP_NS, call).await {
+            match unless_stalled(self.app.core(), STOP_NS, || store.shared.base.activity.requests(), call).await {
                 Some(Some(Ok(()))) => tracing::info!(store = store.name(), "unloaded"),
                 Some(Some(Err(error))) => {
                     tracing::error!(store = store.name(), %error, "cannot unload the lvstore cleanly")

@@ -14,7 +14,7 @@ mod inflight;
 mod message;
 mod ring;
 mod session;
-mod sys;
+pub(crate) mod sys;
 #[cfg(test)]
 mod tests;
 

@@ -6,8 +6,10 @@
 
 mod copy;
 mod difference;
+mod disk_calls;
 mod label;
 mod parent_calls;
+mod repair;
 mod reports;
 mod store_calls;
 mod volume_calls;
@@ -33,7 +35,9 @@ pub fn register(m: &mut Methods) {
     reports::register(m);
     copy::register(m);
     difference::register(m);
+    disk_calls::register(m);
     label::register(m);
+    repair::register(m);
 }
 
 /// Logs and converts the error of an operation that failed after it had started.

@@ -2,22 +2,28 @@
 
 use std::rc::Rc;
 
-use engine_rpc::lvol::{GetSpace, LvstoreName, Space};
-use lvol_core::StoreInfo;
+use engine_rpc::lvol::{Activity, DamagedLvol, GetActivity, GetSpace, LvstoreName, Space};
+use lvol_core::{DamagedBlob, Format, StoreInfo};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::find_store;
+use super::volume_calls::find_any;
 use crate::app::App;
+use crate::bdev::examine;
 use crate::bdev::lvol::stores::{LvolStore, Lvols};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
+
+/// Maximum number of possibly unreadable ranges that are listed for one lvol.
+const SUSPECTED_MAX: usize = 64;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_get_lvstores", When::Runtime, |app, p| async move { get_stores(&app, p).await });
     m.add("bdev_lvol_get_lvols", When::Runtime, |app, p| async move { get_volumes(&app, p).await });
     m.add("addax_lvol_get_space", When::Runtime, |app, p| async move { get_space(&app, p).await });
+    m.add("addax_lvol_get_activity", When::Runtime, |app, p| async move { get_activity(&app, p) });
 }
 
 #[derive(Deserialize)]
@@ -46,21 +52,34 @@ async fn get_stores(app: &App, params: Option<Value>) -> RpcResult {
     let lvols = Lvols::of(app);
     let mut list = Vec::new();
     for store in wanted(&lvols, which)? {
-        if let Ok(info) = lvols.info(&store).await {
-            list.push(store_object(&store, &info));
+        let described =
+            lvols.on_owner(&store, |_, owned| async move { Ok((owned.store.info(), owned.store.damaged())) });
+        if let Ok((info, damaged)) = described.await {
+            list.push(store_object(&store, &info, damaged));
         }
     }
     Ok(Value::Array(list))
 }
 
-fn store_object(store: &LvolStore, info: &StoreInfo) -> Value {
+fn store_object(store: &LvolStore, info: &StoreInfo, damaged: Vec<DamagedBlob>) -> Value {
     let mut object = json!({ "uuid": store.shared.uuid.to_string(), "name": store.name(), "base_bdev": store.base_name(),
         "total_data_clusters": info.total_data_clusters, "free_clusters": info.free_clusters,
         "block_size": info.io_unit_size, "cluster_size": info.cluster_size,
         "max_growable_size": info.max_growable_size });
     // The object of an lvstore in SPDK's format has only SPDK's members.
-    if info.journaled {
-        object["addax_md_pages"] = json!({ "total": info.total_md_pages, "free": info.free_md_pages });
+    match info.format {
+        Format::Spdk => {}
+        Format::Journaled => {
+            object["addax_md_pages"] = json!({ "total": info.total_md_pages, "free": info.free_md_pages });
+        }
+        Format::Redundant => object["addax_redundant"] = json!(true),
+    }
+    if !damaged.is_empty() {
+        let describe = |DamagedBlob { id, name, reason }| json!(DamagedLvol { blob_id: id.0, name, reason });
+        object["addax_damaged"] = damaged.into_iter().map(describe).collect();
+    }
+    if let Some(faults) = store.shared.disk.faults() {
+        object["addax_disk"] = json!(faults);
     }
     object
 }
@@ -83,10 +102,15 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
         let uuid = store.shared.uuid.to_string();
         list.extend(store.volumes().iter().map(|volume| {
             let info = volume.report().info;
-            json!({ "alias": format!("{name}/{}", info.name), "uuid": info.uuid.unwrap_or_default().to_string(),
+            let mut object = json!({ "alias": format!("{name}/{}", info.name), "uuid": info.uuid.unwrap_or_default().to_string(),
                 "name": info.name, "is_thin_provisioned": info.thin, "is_snapshot": info.is_snapshot,
                 "is_clone": info.is_clone, "is_esnap_clone": info.is_esnap_clone, "is_degraded": info.is_degraded,
-                "num_allocated_clusters": info.allocated_clusters, "lvs": { "name": name, "uuid": uuid } })
+                "num_allocated_clusters": info.allocated_clusters, "lvs": { "name": name, "uuid": uuid } });
+            let suspected = store.shared.lost.suspected(&mut volume.view());
+            if !suspected.is_empty() {
+                object["addax_suspected"] = json!(suspected[..suspected.len().min(SUSPECTED_MAX)]);
+            }
+            object
         }));
     }
     Ok(Value::Array(list))
@@ -123,4 +147,18 @@ async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
         }));
     }
     Ok(json!(list))
+}
+
+/// Responds without the owner core, which may be busy.
+fn get_activity(app: &App, params: Option<Value>) -> RpcResult {
+    let request: GetActivity = decode(params, decode_failed)?;
+    let Some(name) = request.name else {
+        return Ok(json!(Activity { requests: examine::requests(app), ..Activity::default() }));
+    };
+    let lvols = Lvols::of(app);
+    let base = app.registry().find(&name).filter(|_| lvols.volume_named(&name).is_none()).or_else(|| {
+        let store = name.parse().ok().and_then(|uuid| lvols.store_with_uuid(uuid));
+        Some(store.or_else(|| Some(find_any(&lvols, &name)?.0))?.shared.base.clone())
+    });
+    Ok(json!(base.ok_or_else(|| RpcError::errno(libc::ENODEV))?.activity.report()))
 }

@@ -5,6 +5,7 @@
 
 mod calls;
 mod data;
+mod flushes;
 mod life;
 mod seeded;
 mod storm;

@@ -1,0 +1,69 @@
+//! The exclusive claim on the block device of a file bdev, which the engine shares with its agent (ADR 76).
+//!
+//! Linux ties an `O_EXCL` claim to an open file, and keeps it until the last descriptor of that file is closed. In
+//! `addax_share_claim`, the engine and the agent send each other their descriptors, so either can restart alone.
+//!
+//! *Failures.* A device that is claimed already is opened regardless, because the claim is normally the agent's.
+
+use std::fs::File;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
+use std::sync::OnceLock;
+
+use engine_rpc::bdev::ShareClaim;
+use serde_json::{Value, json};
+
+use super::BdevError;
+use super::uring::FileBdev;
+use crate::app::App;
+use crate::frontend::vhost::sys::{receive, send};
+use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{RpcError, RpcResult};
+
+/// Deadline of the agent's message.
+const SHARE_NS: Nanos = 5 * NANOS_PER_S;
+
+/// The file that holds the claim, once there is one.
+#[derive(Debug, Default)]
+pub(super) struct Claim(OnceLock<File>);
+
+impl Claim {
+    /// Claims a block device if it is free.
+    pub(super) fn attempt(path: &Path) -> Self {
+        let file = File::options().read(true).custom_flags(libc::O_EXCL).open(path);
+        Self(file.map(OnceLock::from).unwrap_or_default())
+    }
+
+    async fn exchange(&self, core: &Core, socket: &str) -> io::Result<()> {
+        let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(socket)?)?;
+        send(&stream, &[0], self.0.get())?;
+        let deadline = core.now() + SHARE_NS;
+        let mut files = Vec::new();
+        while let Err(error) = receive(&stream, &mut [0], &mut files) {
+            if error.kind() != io::ErrorKind::WouldBlock || core.now() >= deadline {
+                return Err(error);
+            }
+            core.sleep(NANOS_PER_MS).await;
+        }
+        if let Some(file) = files.pop() {
+            self.0.get_or_init(|| file);
+        }
+        Ok(())
+    }
+}
+
+/// `addax_share_claim`.
+pub(super) async fn share(app: &App, params: Option<Value>) -> RpcResult {
+    let request: ShareClaim = decode(params, decode_failed)?;
+    let missing = || RpcError::errno(libc::ENODEV);
+    let entry = app.registry().find(&request.name).ok_or_else(missing)?;
+    let bdev = entry.bdev.as_any().downcast_ref::<FileBdev>().ok_or_else(missing)?;
+    let exchanged = bdev.claim.exchange(app.core(), &request.socket).await;
+    exchanged.map_err(|error| BdevError::io(format!("cannot share the claim on {}", bdev.path().display()), &error))?;
+    Ok(json!(true))
+}
