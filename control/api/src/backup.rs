@@ -93,6 +93,11 @@ pub struct BackupSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub full: bool,
 
+    /// Whether to store zeroes for blocks that no replica can read. By default, such a block fails the backup. A backup with
+    /// this option includes the data of its backing image, and is never the base of an incremental backup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub zero_lost_blocks: bool,
+
     /// Labels to store with the backup.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 32))]

@@ -7,6 +7,8 @@
 //! *Failures.* If the volume is detached during a verification, the verification resumes at `position` after the next
 //! attachment.
 
+use std::ops::Range;
+
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -148,6 +150,23 @@ pub struct Corruption {
     pub outcome: CorruptionOutcome,
 }
 
+impl Corruption {
+    /// Returns the range in bytes.
+    pub fn range(&self) -> Range<u64> {
+        self.offset.unsigned_abs()..self.offset.saturating_add(self.length).unsigned_abs()
+    }
+}
+
+/// Lists byte ranges for a message. Only the first 16 are named.
+pub fn describe_ranges(ranges: &[Range<u64>]) -> String {
+    let describe = |range: &Range<u64>| format!("{} bytes at offset {}", range.end - range.start, range.start);
+    let named: Vec<String> = ranges.iter().take(16).map(describe).collect();
+    match ranges.len() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
+}
+
 /// Data integrity status of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
@@ -169,4 +188,9 @@ pub struct IntegrityStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub corruptions: Vec<Corruption>,
+
+    /// Ranges that replicas cannot read, and for which a verification has already been started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    pub repair_attempts: Vec<Corruption>,
 }

@@ -14,6 +14,8 @@ use crate::types::{Address, DesiredState, InstanceState, is_default};
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
 /// Reason of [`CONDITION_INSTANCE_READY`]: the disk has too little unreserved space to create the replica.
 pub const REASON_NO_SPACE: &str = "NoSpace";
+/// Reason of [`CONDITION_INSTANCE_READY`]: an lvol of the replica is damaged or missing.
+pub const REASON_DAMAGED: &str = "Damaged";
 /// Reason of [`CONDITION_INSTANCE_READY`]: the snapshot of a linked clone is corrupt on the replica's disk.
 pub const REASON_CORRUPT_SOURCE: &str = "CorruptSource";
 /// Condition: why the deletion is blocked.
@@ -277,11 +279,29 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<crate::volume::Rollback>,
 
+    /// Ranges that the replica has failed to read since its agent started. Ranges of snapshots are `repaired` or `lost`.
+    /// Ranges of the current data are `undecided` until they are repaired or overwritten.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    pub unreadable: Vec<crate::integrity::Corruption>,
+
     /// Conditions of the replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+impl Replica {
+    /// Whether a rollback of the replica is still unresolved. This is the case while `found < recorded <= confirmed`. Here
+    /// `found` is the checkpoint that was found on the replica's disk, `recorded` is the replica's checkpoint in the
+    /// membership record, and `confirmed` is the checkpoint that was confirmed before the rollback. A rebuild or a forced
+    /// open replaces the recorded checkpoint with a later one.
+    pub fn is_rolled_back(&self, config: &crate::volume::VolumeConfig) -> bool {
+        let Some(rollback) = self.status.as_ref().and_then(|status| status.rollback) else { return false };
+        let recorded = self.metadata.name.as_ref().and_then(|name| config.checkpoints.get(name));
+        recorded.is_some_and(|recorded| rollback.found < *recorded && *recorded <= rollback.confirmed)
+    }
 }
 
 impl ReplicaStatus {

@@ -40,6 +40,8 @@ use crate::{BackingImageReference, BackupInfo, Error, KnownBackup, Result, Sourc
 
 /// The number of recent backups that are considered as the base.
 const BASE_CANDIDATES: usize = 32;
+/// The label of a backup that may have zeroes where its snapshot was unreadable. It is never the base of another backup.
+pub const LABEL_ZERO_LOST_BLOCKS: &str = "ZeroLostBlocks";
 /// The number of earlier backups whose names a backup records.
 const EARLIER_BACKUPS: usize = 1000;
 
@@ -469,6 +471,7 @@ impl Backup<'_> {
                 && self.trusts(name, &cfg)
                 && cfg.block_size() == block_size
                 && !cfg.snapshot_name.is_empty()
+                && !cfg.labels.contains_key(LABEL_ZERO_LOST_BLOCKS)
                 && !self.request.full
             {
                 let extents = self.source.extents(Some(&cfg.snapshot_name)).await.map_err(Error::Source)?;

@@ -48,7 +48,7 @@ mod transfer;
 mod verify;
 
 pub use backing_image::{BackingImageFile, BackingImageInfo, BackingImageReference};
-pub use backup::BackupRequest;
+pub use backup::{BackupRequest, LABEL_ZERO_LOST_BLOCKS};
 pub use block::Compression;
 pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};
 pub use cpu::yield_cpu_often;

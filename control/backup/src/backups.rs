@@ -338,6 +338,7 @@ impl<'a> Source<'a> {
             size_bytes: self.taken.size.unsigned_abs(),
             sector_size: self.volume.spec.sector_size,
             full: self.backup.spec.full,
+            zero_lost_blocks: self.backup.spec.zero_lost_blocks,
             compression: self.target.spec.compression.as_str().to_owned(),
             labels: labels.into_iter().collect(),
             backing_image: image_below(observed, self.volume, replica),

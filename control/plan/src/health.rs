@@ -58,15 +58,9 @@ pub fn fault<'a>(observed: &'a Observed, replica: &'a Replica, now: Timestamp) -
     Some(Fault { replica, cause })
 }
 
-/// Whether a rollback of the replica is still unresolved. This is the case while `found < recorded <= confirmed`. Here
-/// `found` is the checkpoint that was found on the replica's disk, `recorded` is the replica's checkpoint in the
-/// membership record, and `confirmed` is the checkpoint that was confirmed before the rollback. A rebuild or a forced
-/// open replaces the recorded checkpoint with a later one.
+/// See [`Replica::is_rolled_back`].
 pub(crate) fn is_rolled_back(observed: &Observed, replica: &Replica) -> bool {
-    let Some(rollback) = replica.status.as_ref().and_then(|status| status.rollback) else { return false };
-    let config = observed.config_of(&replica.spec.volume_name);
-    let recorded = config.and_then(|config| config.checkpoints.get(&replica.name_any()));
-    recorded.is_some_and(|recorded| rollback.found < *recorded && *recorded <= rollback.confirmed)
+    observed.config_of(&replica.spec.volume_name).is_some_and(|config| replica.is_rolled_back(config))
 }
 
 /// Returns the `Ready` condition of the replica's disk if that disk is missing, unlinked, replaced or failed.
@@ -77,6 +71,11 @@ pub(crate) fn disk_failure<'a>(observed: &'a Observed, replica: &Replica) -> Opt
 /// Returns the error that the replica's agent last reported; empty if there is none.
 pub(crate) fn agent_message(replica: &Replica) -> &str {
     instance_ready(replica).map_or("", |ready| &ready.message)
+}
+
+/// Whether the replica's agent has found one of its lvols damaged or missing, which no restart repairs.
+pub(crate) fn is_damaged(replica: &Replica) -> bool {
+    instance_ready(replica).is_some_and(|ready| ready.reason == addax_api::replica::REASON_DAMAGED)
 }
 
 fn instance_ready(replica: &Replica) -> Option<&Condition> {

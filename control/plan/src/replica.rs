@@ -22,9 +22,10 @@ use std::collections::BTreeSet;
 
 use addax_api::condition;
 use addax_api::description::VolumeDescription;
+use addax_api::integrity::{CorruptionOutcome, describe_ranges};
 use addax_api::replica::{
-    CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, REASON_NO_SPACE, ReplicaSource,
-    SnapshotCopy, SnapshotProgress,
+    CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, REASON_DAMAGED, REASON_NO_SPACE,
+    ReplicaSource, SnapshotCopy, SnapshotProgress,
 };
 use addax_api::volume::{Rollback, VolumeState};
 use addax_api::{DesiredState, InstanceState, Replica, ResourceExt, Volume};
@@ -62,6 +63,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     let mut all = patch::patches(old, &new);
     all.extend(pass.rollback_event(&new));
+    for outcome in [CorruptionOutcome::Repaired, CorruptionOutcome::Lost, CorruptionOutcome::Undecided] {
+        all.extend(pass.unreadable_event(&new, outcome));
+    }
     all.append(&mut actions);
     all
 }
@@ -134,6 +138,7 @@ impl Pass<'_> {
             status.fresh = Some(seen.fresh);
             status.size = seen.size_bytes;
             status.allocated_bytes = seen.allocated_bytes;
+            status.unreadable.clone_from(&seen.unreadable);
             // The agent reports disks and replicas separately, so a replica can still run on a disk that it no longer lists.
             if !lvstore(seen).is_empty() {
                 status.disk_uuid = lvstore(seen).to_owned();
@@ -166,6 +171,7 @@ impl Pass<'_> {
             _ if running => "Running",
             _ if seen.is_some_and(|seen| seen.corrupt_source) => REASON_CORRUPT_SOURCE,
             Some(failure) if failure.no_space => REASON_NO_SPACE,
+            Some(failure) if failure.corrupt => REASON_DAMAGED,
             _ => "NotRunning",
         };
         condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, running, reason, message, self.now);
@@ -192,6 +198,28 @@ impl Pass<'_> {
         let known = self.replica.status.as_ref().and_then(|status| status.rollback);
         let latest = [checked, by_engine, known].into_iter().flatten().filter(|one| one.found < one.confirmed);
         latest.max_by_key(|one| one.confirmed).filter(|one| checked.is_none_or(|checked| checked.found < one.confirmed))
+    }
+
+    /// The warning about the unreadable ranges with one outcome that `new` adds.
+    fn unreadable_event(&self, new: &Replica, outcome: CorruptionOutcome) -> Option<Action> {
+        let known = self.replica.status.as_ref().map_or(&[][..], |status| &status.unreadable);
+        let found = new.status.as_ref()?.unreadable.iter().filter(|one| one.outcome == outcome && !known.contains(one));
+        let ranges: Vec<_> = found.map(|one| one.range()).collect();
+        ranges.first()?;
+        let result = match outcome {
+            CorruptionOutcome::Repaired => "of a snapshot; the data was repaired from another replica",
+            CorruptionOutcome::Lost => {
+                "of a snapshot, and no other replica can provide the data; reads of it fail in the snapshot and its copies"
+            }
+            CorruptionOutcome::Undecided => {
+                "of the volume; if another replica has the data, a verification repairs it automatically"
+            }
+        };
+        let message = format!("{} could not read {} {result}", health::named(new), describe_ranges(&ranges));
+        Some(match self.volume() {
+            Some(volume) => patch::event(volume, Severity::Warning, "DataCorruption", message),
+            None => patch::event(self.replica, Severity::Warning, "DataCorruption", message),
+        })
     }
 
     /// The warning about a rollback that `new` records.

@@ -28,3 +28,5 @@ pub const NO_DEVICE: i64 = -19;
 pub const INVALID: i64 = -22;
 /// `ENOSPC`: the disk or its metadata area is full.
 pub const NO_SPACE: i64 = -28;
+/// `ENODATA`: a block that the operation must copy is unreadable.
+pub const NO_DATA: i64 = -61;

@@ -70,7 +70,7 @@ pub(super) fn is_zero(data: &[u8]) -> bool {
 
 pub(super) async fn send_snapshot(
     services: &Services,
-    pb::ReadSnapshotRequest { replica, snapshot, size_bytes: size }: pb::ReadSnapshotRequest,
+    pb::ReadSnapshotRequest { replica, snapshot, size_bytes: size, zero_lost_blocks }: pb::ReadSnapshotRequest,
     messages: &mpsc::Sender<Result<pb::SnapshotChunk, Status>>,
 ) -> Result<(), Status> {
     let uuid = snapshot.parse().map_err(|_| Status::invalid_argument("snapshot must be a UUID"))?;
@@ -85,17 +85,20 @@ pub(super) async fn send_snapshot(
     if connection.size() < size {
         return Err(failed(format!("it has {} bytes, not {size}", connection.size())));
     }
-    let send = |offset, data| messages.send_timeout(Ok(pb::SnapshotChunk { offset, data }), SEND_TIMEOUT);
+    let send = |offset, data, lost| messages.send_timeout(Ok(pb::SnapshotChunk { offset, data, lost }), SEND_TIMEOUT);
+    let repairer = services.replicas.repairer(&replica, uuid);
     for (offset, length) in chunks(extents, size) {
-        let data = connection.read(offset, vec![0; length]).await.map_err(|error| failed(error.to_string()))?;
-        if let Some(verifier) = &verifier {
-            verifier.verify(offset, &data).await.map_err(local_error)?;
+        let (data, lost) =
+            repairer.read(&connection, verifier.as_ref(), offset, vec![0; length]).await.map_err(local_error)?;
+        if !lost.is_empty() && !zero_lost_blocks {
+            return Err(local_error(repairer.loss_error(lost, size).await));
         }
+        let lost = lost.into_iter().map(|Range { start, end }| pb::LostRange { start, end }).collect();
         // An empty message keeps the client from timing out during a long run of zeroes.
         let data = if is_zero(&data) { Vec::new() } else { data };
-        send(offset, data).await.map_err(|error| failed(error.to_string()))?;
+        send(offset, data, lost).await.map_err(|error| failed(error.to_string()))?;
     }
-    send(size, Vec::new()).await.map_err(|error| failed(error.to_string()))
+    send(size, Vec::new(), Vec::new()).await.map_err(|error| failed(error.to_string()))
 }
 
 #[cfg(test)]

@@ -45,6 +45,8 @@ pub(super) struct ReplicaSource<'a> {
     throttle: Option<Throttle>,
     /// Set for the snapshot of a backup, if the volume has checksums.
     verifier: Option<Verifier>,
+    /// Whether blocks that no replica can read are returned as zeroes.
+    zero_lost_blocks: bool,
 }
 
 impl<'a> ReplicaSource<'a> {
@@ -71,6 +73,7 @@ impl<'a> ReplicaSource<'a> {
             connection,
             throttle: None,
             verifier: None,
+            zero_lost_blocks: false,
         })
     }
 
@@ -134,14 +137,19 @@ impl Source for ReplicaSource<'_> {
         if let Some(throttle) = &self.throttle {
             throttle.admit(buffer.len() as u64).await;
         }
-        let data = self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error))?;
-        if let Some(verifier) = &self.verifier {
-            verifier.verify(offset, &data).await.map_err(|error| match error {
-                AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
-                error => self.failed(&error),
-            })?;
-        }
-        Ok(data)
+        let Some(snapshot) = self.snapshot else {
+            return self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error));
+        };
+        let repairer = self.services.replicas.repairer(self.replica, snapshot);
+        let error = match repairer.read(&self.connection, self.verifier.as_ref(), offset, buffer).await {
+            Ok((data, lost)) if lost.is_empty() || self.zero_lost_blocks => return Ok(data),
+            Ok((_, lost)) => repairer.loss_error(lost, self.size).await,
+            Err(error) => error,
+        };
+        Err(match error {
+            AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
+            error => self.failed(&error),
+        })
     }
 
     async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
@@ -160,6 +168,9 @@ impl Job<'_> {
         request.compression = task.compression.parse().map_err(unknown)?;
         request.snapshot_created_at = parse_time("snapshot_created_unix_ms", task.snapshot_created_unix_ms)?;
         request.labels = task.labels.clone().into_iter().collect();
+        if task.zero_lost_blocks {
+            request.labels.insert(addax_backup_store::LABEL_ZERO_LOST_BLOCKS.to_owned(), true.to_string());
+        }
         request.full = task.full;
         request.volume_uid.clone_from(&task.volume_uid);
         request.sequence = task.sequence;
@@ -171,8 +182,10 @@ impl Job<'_> {
         steps::before("backup_started");
         let info = match self.open_snapshot(&task, snapshot, &mut request).await {
             Ok(mut source) => {
+                source.zero_lost_blocks = task.zero_lost_blocks;
                 // Without an intact image in the store, the backup is self-contained.
                 if let Some(image) = &task.backing_image
+                    && !task.zero_lost_blocks
                     && let (stored, 0) = self.store_image(&task.volume, &task.replica, image, !task.full).await?
                 {
                     let reference = BackingImageReference { name: stored.name, checksum: stored.checksum };

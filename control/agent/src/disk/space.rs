@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 
+use engine_rpc::lvol::DamagedLvol;
 use uuid::Uuid;
 
 use super::MIB;
@@ -27,13 +28,22 @@ pub struct Usage {
     pub allocated: BTreeMap<String, u64>,
     /// Space allocated to the replicas' snapshots, including partial copies.
     pub snapshots: u64,
+    /// The byte ranges that may be unreadable, keyed by the name of a replica's lvol.
+    pub suspected: BTreeMap<String, Vec<std::ops::Range<u64>>>,
+    /// The number of failed reads that `suspected` reflects.
+    pub read_errors: u64,
     /// Lvols that belong to no replica of this node.
     pub unmanaged: Vec<Unmanaged>,
+    /// Lvols that could not be loaded.
+    pub damaged: Vec<DamagedLvol>,
+    /// Name of the lvstore's format.
+    pub format: &'static str,
 }
 
 impl Usage {
     /// Returns the number of bytes that can still be written. For a sparse file, the free space of its file system also
-    /// limits the result. So do the metadata pages: once half of them are used, the limit falls from the capacity to 0.
+    /// limits the result. So do the metadata pages of the journaled format: once half of them are used,
+    /// the limit falls from the capacity to 0.
     pub fn available(&self) -> u64 {
         let free = self.size.saturating_sub(self.used);
         let by_pages = |pages: MdPages| (self.size / pages.total.max(1)).saturating_mul(2 * pages.free);

@@ -30,6 +30,8 @@ pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// Deadline of a call to another agent. A longer drain continues on that agent, and the next fence request finds it
 /// complete.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(5);
+/// Deadline of reading a block of a snapshot. The other agent may wait for checksums, or meet a bad sector itself.
+const BLOCK_DEADLINE: Duration = Duration::from_secs(15);
 
 /// The agents of the replicas; cheap to clone.
 #[derive(Clone, Debug)]
@@ -41,11 +43,18 @@ pub struct Peers {
 
 /// Awaits a read-only call to another agent. Every failure other than corruption is temporary.
 async fn query<T>(call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>) -> Result<T, AgentError> {
-    match tokio::time::timeout(CALL_DEADLINE, call).await {
+    query_within(CALL_DEADLINE, call).await
+}
+
+async fn query_within<T>(
+    deadline: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, AgentError> {
+    match tokio::time::timeout(deadline, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) if status.code() == Code::DataLoss => Err(AgentError::Damaged(status.message().to_owned())),
         Ok(Err(status)) => Err(AgentError::Unavailable(status.message().to_owned())),
-        Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
+        Err(_) => Err(AgentError::Unavailable(format!("no response within {deadline:?}"))),
     }
 }
 
@@ -258,6 +267,22 @@ impl Peers {
         let request = pb::HashSnapshotRequest { name, snapshot: snapshot.to_string(), offset, length: length as u32 };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.hash_snapshot(request)).await
+    }
+
+    /// Reads one block of a replica's snapshot. Returns [`AgentError::Damaged`] if it is unreadable or corrupt there.
+    pub(crate) async fn read_snapshot_block(
+        &self,
+        holder: &Holder,
+        snapshot: Uuid,
+        offset: u64,
+    ) -> Result<Vec<u8>, AgentError> {
+        if self.is_local(&holder.replica) {
+            return self.local.repairer(&holder.replica, snapshot).provide(offset).await;
+        }
+        let request =
+            pb::ReadSnapshotBlockRequest { name: holder.replica.clone(), snapshot: snapshot.to_string(), offset };
+        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        Ok(query_within(BLOCK_DEADLINE, client.read_snapshot_block(request)).await?.data)
     }
 
     /// Lists the clusters in which a replica's snapshot may differ from a base or from zeroes. Returns the batch that

@@ -10,7 +10,7 @@
 //! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
 //!   took, and sources obey their node's rebuild rate limit.
-//! - A source verifies each part before it copies it (see `verify`).
+//! - A source verifies each part before it copies it (see `verify`), and repairs what it cannot read (see `repair`).
 //! - A source needs no state between parts. It connects and disconnects for each one.
 //! - Nothing is copied while less than [`FREE_PERCENT`] of the disk is free, which leaves space for host writes. The
 //!   disk's [`Ledger`] admits each part.
@@ -30,6 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
+use super::chains::Located;
 use super::export::serial;
 use crate::disk::{Claim, Ledger, ReadyDisk};
 use crate::engine::Peers;
@@ -282,13 +283,13 @@ fn next_part(bytes: u64, took: Duration) -> u64 {
     }
 }
 
-/// Copies a part of a snapshot on this node onto another data plane's namespace.
+/// Copies a part of a snapshot on this node onto another data plane's namespace. Returns `None` if the part has an
+/// unreadable block that was not marked there.
 pub(super) async fn send(
-    disk: &ReadyDisk,
-    lvol: String,
-    base: Option<String>,
+    Located { disk, lvol, base }: &Located,
     request: PartRequest,
-) -> Result<pb::SendSnapshotResponse, AgentError> {
+    mark_unreadable: bool,
+) -> Result<Option<pb::SendSnapshotResponse>, AgentError> {
     let client = &disk.plane.client;
     // Use one controller name per target, so that a connection left by a cancelled call is closed first.
     let target = Uuid::new_v5(&Uuid::NAMESPACE_OID, request.nqn.as_bytes());
@@ -309,24 +310,27 @@ pub(super) async fn send(
     };
     let cluster = disk.cluster_bytes.max(1);
     let part = CopyDifference {
-        lvol_name: lvol,
-        base_name: base,
+        lvol_name: lvol.clone(),
+        base_name: base.clone(),
         bdev_name: format!("{name}n1"),
         first_cluster: request.first / cluster,
         max_clusters: request.most.div_ceil(cluster).max(1),
+        mark_unreadable,
     };
     let sent = match disk.plane.attach(&params, &request.keys, ATTACH_DEADLINE).await {
-        Ok(_) => client.addax_lvol_copy_difference(&part, PART_DEADLINE).await.map_err(AgentError::from),
+        Ok(_) => match client.addax_lvol_copy_difference(&part, PART_DEADLINE).await {
+            Err(error) if error.is_unreadable() => Ok(None),
+            copied => copied.map(Some).map_err(AgentError::from),
+        },
         Err(error) => Err(error),
     };
     // Detaching also ends a copy call that hangs.
     client.bdev_nvme_detach_controller(&name).await?;
-    let sent = sent?;
-    Ok(pb::SendSnapshotResponse {
+    Ok(sent?.map(|sent| pb::SendSnapshotResponse {
         next_byte: sent.next_cluster.saturating_mul(cluster),
         size_bytes: sent.clusters.saturating_mul(cluster),
         copied_bytes: sent.copied_clusters.saturating_mul(cluster),
-    })
+    }))
 }
 
 #[cfg(test)]

@@ -44,6 +44,12 @@ pub(super) async fn delete_step(disk: &ReadyDisk, lvol: &str, first: u64) -> Res
         // The snapshot may have received another child meanwhile, so check the earlier clusters again.
         Ok(None) if first > 0 => return Ok(Some(0)),
         Ok(None) => {}
+        Err(error) if error.is_unreadable() => {
+            return Err(AgentError::Unavailable(format!(
+                "lvol {lvol} has unreadable blocks, which `addax events --warnings` names; the deletion continues \
+                 after their repair; if no replica can read them, run `addax disk upgrade` for its disk"
+            )));
+        }
         // An earlier engine lacks the method. For an lvol that is missing or has several children, the deletion decides.
         Err(error @ RpcError::Method { .. }) if !error.is_busy() => {
             tracing::debug!(lvol, %error, "deletion not prepared")

@@ -23,6 +23,7 @@ mod merge;
 mod metadata_snapshots;
 mod owner;
 mod permit;
+mod repair;
 mod restore;
 mod retained;
 mod rollback;
@@ -178,6 +179,7 @@ pub struct Replicas {
     /// Permit that allows one snapshot copy at a time.
     copy_permit: Arc<Semaphore>,
     verifiers: Arc<verify::Verifiers>,
+    repair_waits: Arc<repair::Waits>,
     /// The public keys of revoked nodes.
     revoked: watch::Sender<BTreeSet<String>>,
 }
@@ -196,6 +198,7 @@ impl Replicas {
             owners: Arc::default(),
             copy_permit: Arc::new(Semaphore::new(1)),
             verifiers: Arc::default(),
+            repair_waits: Arc::default(),
             revoked: watch::Sender::new(BTreeSet::new()),
         };
         for record in blocking(move || state::cached_replicas(&directory)).await? {
@@ -446,15 +449,15 @@ impl Replicas {
         let snapshot = request.snapshot;
         let base = request.base;
         // Copy outside the owner task, so that it stays responsive.
-        let Located { disk, lvol, base } =
-            call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let located = call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let Located { disk, lvol, base } = &located;
         let Some(verifier) = self.shared_verifier(name, snapshot).await? else {
-            return copies::send(&disk, lvol, base, request).await;
+            return self.repairer(name, snapshot).send(&located, request).await;
         };
         // Verify first, because the next source may not overwrite the same clusters of the target.
         let cluster = disk.cluster_bytes.max(1);
         let first = request.first / cluster;
-        let mut batch = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first).await?;
+        let mut batch = disk.plane.client.addax_lvol_get_difference(lvol, base.as_deref(), first).await?;
         let most = request.most.min(copies::PART_MAX).div_ceil(cluster).max(1) as usize;
         let window = first..batch.next_cluster;
         let checked = verifier.widen_part(&batch.differing_clusters, request.base, (window, cluster), most).await;
@@ -467,7 +470,7 @@ impl Replicas {
             return Ok(pb::SendSnapshotResponse { next_byte: end * cluster, size_bytes, copied_bytes: 0 });
         }
         request.most = batch.differing_clusters.len() as u64 * cluster;
-        let sent = copies::send(&disk, lvol, base, request).await?;
+        let sent = self.repairer(name, snapshot).send(&located, request).await?;
         Ok(pb::SendSnapshotResponse { next_byte: sent.next_byte.min(end * cluster), ..sent })
     }
 

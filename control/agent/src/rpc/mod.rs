@@ -3,7 +3,8 @@
 //! One connection carries many concurrent calls. Responses are matched by `id`, because asynchronous methods complete
 //! out of order. [`Client`] is a cheap handle, and two tasks own the two halves of the socket.
 //!
-//! *Invariants.* Every call has a deadline. At most [`CALLS_MAX`] calls are in flight on a connection. A client never
+//! *Invariants.* Every call has a deadline, which restarts while a long operation makes progress. At most [`CALLS_MAX`]
+//! calls on a connection are within their first deadline. A client never
 //! reconnects: once its connection is closed, every call fails with [`RpcError::Disconnected`], and the supervisor
 //! identifies the new process. A response therefore always comes from the process that the caller expects.
 //!
@@ -41,7 +42,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use self::coalesce::CoalescedLists;
@@ -143,6 +144,11 @@ impl RpcError {
         self.reason() == Some(code::NO_SPACE)
     }
 
+    /// Returns whether a copy has met an unreadable block that it could not mark as lost.
+    pub fn is_unreadable(&self) -> bool {
+        self.reason() == Some(code::NO_DATA)
+    }
+
     /// Returns whether the object is busy with another operation.
     pub fn is_busy(&self) -> bool {
         self.reason() == Some(code::BUSY)
@@ -221,12 +227,50 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn call(&self, method: &str, params: Value, deadline: Duration) -> Result<Value, RpcError> {
-        let late = |after| RpcError::Timeout { method: method.to_owned(), after };
+        let _permit = self.permit(method).await?;
+        let late = |_| RpcError::Timeout { method: method.to_owned(), after: deadline };
+        tokio::time::timeout(deadline, self.exchange(method, params)).await.map_err(late)?
+    }
+
+    async fn permit(&self, method: &str) -> Result<SemaphorePermit<'_>, RpcError> {
         let turn = tokio::time::timeout(QUEUE_DEADLINE, self.permits.acquire()).await;
-        let _permit = turn
-            .map_err(|_| late(QUEUE_DEADLINE))?
-            .map_err(|_| RpcError::Disconnected { method: method.to_owned() })?;
-        tokio::time::timeout(deadline, self.exchange(method, params)).await.map_err(|_| late(deadline))?
+        turn.map_err(|_| RpcError::Timeout { method: method.to_owned(), after: QUEUE_DEADLINE })?
+            .map_err(|_| RpcError::Disconnected { method: method.to_owned() })
+    }
+
+    /// Calls a method whose duration grows with the data. The call times out only after a period of `deadline` in which
+    /// the disk has completed no request. `disk` is as in [`Self::addax_lvol_get_activity`].
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn call_long<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        params: Value,
+        disk: Option<&str>,
+        deadline: Duration,
+    ) -> Result<T, RpcError> {
+        let permit = self.permit(method).await?;
+        let stalled = async {
+            // Most calls end before the first sample.
+            tokio::time::sleep(deadline / 2).await;
+            // Long calls must not keep all others waiting, which include the samples.
+            drop(permit);
+            let sample = async || self.addax_lvol_get_activity(disk).await.ok().map(|activity| activity.requests);
+            let mut before = sample().await;
+            loop {
+                tokio::time::sleep(deadline).await;
+                match sample().await {
+                    now @ Some(_) if now != before => before = now,
+                    _ => break,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = self.exchange(method, params) => parse(method, answer?),
+            () = Box::pin(stalled) => Err(RpcError::Timeout { method: method.to_owned(), after: deadline }),
+        }
     }
 
     /// Calls a method and reads its result as a type.
@@ -239,9 +283,7 @@ impl Client {
         params: Value,
         deadline: Duration,
     ) -> Result<T, RpcError> {
-        let value = self.call(method, params, deadline).await?;
-        serde_json::from_value(value)
-            .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })
+        parse(method, self.call(method, params, deadline).await?)
     }
 
     async fn exchange(&self, method: &str, params: Value) -> Result<Value, RpcError> {
@@ -263,6 +305,11 @@ impl Client {
             Err(_) => Err(gone()),
         }
     }
+}
+
+fn parse<T: DeserializeOwned>(method: &str, value: Value) -> Result<T, RpcError> {
+    serde_json::from_value(value)
+        .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })
 }
 
 /// Removes a call's waiter on drop, so that cancelled calls leave nothing behind.

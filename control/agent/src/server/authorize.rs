@@ -39,6 +39,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "DeleteReplicaSnapshot"
                 | "SendSnapshot"
                 | "HashSnapshot"
+                | "ReadSnapshotBlock"
                 | "VerifySnapshot"
                 | "CompareSnapshots"
         ),
@@ -85,6 +86,7 @@ mod tests {
             ("Replicas/DeleteReplica", "yyy---"),
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/HashSnapshot", "yyyy--"),
+            ("Replicas/ReadSnapshotBlock", "yyyy--"),
             ("Replicas/VerifySnapshot", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyyyy-"),
             ("Backups/RunJob", "yyy---"),

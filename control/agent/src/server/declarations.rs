@@ -3,9 +3,10 @@
 //! *Invariant.* The agent formats a path, runs a binary or opens a backup target only if the API declares it. A stolen
 //! or forged certificate therefore does not give root on the node.
 
+use addax_api::backing_image::{LABEL_BACKING_IMAGE, image_of_copy};
 use addax_api::backup_target::BackupTargetSpec;
 use addax_api::restore::RestoreStatus;
-use addax_api::{BackupTarget, EngineImage, NAMESPACE, Node, Snapshot, Volume};
+use addax_api::{BackupTarget, EngineImage, NAMESPACE, Node, Replica, ResourceExt, Snapshot, Volume};
 use addax_proto::engine_v1 as pb;
 use kube::api::{ListParams, ObjectMeta};
 use kube::core::NamespaceResourceScope;
@@ -70,12 +71,14 @@ impl Declarations {
         object.filter(declares).ok_or_else(refusal)
     }
 
-    /// Fails unless the Node's spec lists the disk at the requested path and permits the requested `create` and `erase`
-    /// options.
+    /// Fails unless the Node's spec lists the disk at the requested path and permits each requested option that cannot be
+    /// undone.
     pub(super) async fn require_disk(&self, request: &pb::PutDiskRequest) -> Result<(), AgentError> {
         let pb::PutDiskRequest { name, path, create, erase, .. } = request;
         self.require(&self.node, &format!("disk {name:?} as requested"), |node: &Node| {
             let disk = node.spec.disks.get(name).filter(|disk| disk.path == *path);
+            let disk = disk.filter(|disk| !request.upgrade || !disk.upgrade_to.is_empty());
+            let disk = disk.filter(|disk| request.delete_damaged.iter().all(|id| disk.delete_damaged.contains(id)));
             disk.is_some_and(|disk| (disk.create || !create) && (erase.is_empty() || disk.erase == *erase))
         })
         .await
@@ -181,21 +184,61 @@ impl Declarations {
     ) -> Result<Vec<Holder>, AgentError> {
         let mut holders = Vec::new();
         for name in self.holders(volume, uuid).await?.into_iter().filter(|name| name != replica) {
-            let Some(other) = self.get::<addax_api::Replica>(&name).await? else { continue };
-            let status = self.get::<Node>(&other.spec.node_id).await?.and_then(|node| node.status);
-            holders.extend(status.map(|status| Holder { replica: name, agent: status.agent_address }));
+            let Some(other) = self.get::<Replica>(&name).await? else { continue };
+            holders.extend(self.with_agent(&other).await?);
         }
         Ok(holders)
     }
 
-    async fn holders(&self, volume: &str, uuid: &str) -> Result<Vec<String>, AgentError> {
-        let api = Api::<Snapshot>::namespaced(self.client.clone(), NAMESPACE);
-        let params = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
+    /// Returns the replicas from which `replica` may repair a snapshot or a backing image, or `None` if it is not a holder.
+    pub(crate) async fn repair_sources(
+        &self,
+        volume: &str,
+        replica: &str,
+        uuid: &str,
+    ) -> Result<Option<Vec<Holder>>, AgentError> {
+        let mut holders: Vec<Replica> = Vec::new();
+        if let Some(image) = image_of_copy(replica) {
+            holders = self.list(LABEL_BACKING_IMAGE, image).await?;
+            holders.retain(|copy| {
+                copy.holds_image() && copy.spec.image_copy.as_ref().is_some_and(|of| of.snapshot == uuid)
+            });
+        } else {
+            for name in self.holders(volume, uuid).await? {
+                holders.extend(self.get::<Replica>(&name).await?);
+            }
+            let config = self.get::<Volume>(volume).await?.and_then(|volume| volume.status?.config);
+            holders.retain(|holder| config.as_ref().is_none_or(|config| !holder.is_rolled_back(config)));
+        }
+        let Some(own) = holders.iter().position(|holder| holder.name_any() == replica) else { return Ok(None) };
+        holders.remove(own);
+        let mut sources = Vec::new();
+        for holder in &holders {
+            sources.extend(self.with_agent(holder).await?);
+        }
+        Ok(Some(sources))
+    }
+
+    async fn with_agent(&self, replica: &Replica) -> Result<Option<Holder>, AgentError> {
+        let status = self.get::<Node>(&replica.spec.node_id).await?.and_then(|node| node.status);
+        Ok(status.map(|status| Holder { replica: replica.name_any(), agent: status.agent_address }))
+    }
+
+    async fn list<K>(&self, label: &str, value: &str) -> Result<Vec<K>, AgentError>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        let api = Api::<K>::namespaced(self.client.clone(), NAMESPACE);
+        let params = ListParams::default().labels(&format!("{label}={value}"));
+        let kind = K::kind(&());
         let unavailable =
-            |error: String| AgentError::Unavailable(format!("cannot list the Snapshots of volume {volume:?}: {error}"));
+            |error: String| AgentError::Unavailable(format!("cannot list the {kind}s of {value:?}: {error}"));
         let read = tokio::time::timeout(READ_DEADLINE, api.list(&params)).await;
-        let all =
-            read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?;
+        Ok(read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?.items)
+    }
+
+    async fn holders(&self, volume: &str, uuid: &str) -> Result<Vec<String>, AgentError> {
+        let all = self.list::<Snapshot>(addax_api::LABEL_VOLUME, volume).await?;
         let statuses = all.into_iter().filter_map(|snapshot| snapshot.status).filter(|status| status.uuid == uuid);
         Ok(statuses.flat_map(|status| status.replicas.into_keys()).collect())
     }

@@ -267,6 +267,15 @@ impl pb::replicas_server::Replicas for Services {
         answer(hashed.await)
     }
 
+    async fn read_snapshot_block(
+        &self,
+        request: Request<pb::ReadSnapshotBlockRequest>,
+    ) -> Answer<pb::ReadSnapshotBlockResponse> {
+        let pb::ReadSnapshotBlockRequest { name, snapshot, offset } = request.into_inner();
+        let read = async { self.replicas.repairer(&name, parse_snapshot(&snapshot)?).provide(offset).await };
+        answer(read.await.map(|data| pb::ReadSnapshotBlockResponse { data }))
+    }
+
     async fn verify_snapshot(&self, request: Request<pb::VerifySnapshotRequest>) -> Answer<pb::VerifySnapshotResponse> {
         let pb::VerifySnapshotRequest { name, snapshot, head } = request.into_inner();
         let verified = async {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_api::{Replica, Snapshot};
-use addax_proto::backup_v1::ReadSnapshotRequest;
+use addax_proto::backup_v1::{LostRange, ReadSnapshotRequest};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use tempfile::NamedTempFile;
@@ -38,6 +38,9 @@ pub struct ExportArgs {
     /// Replace the file if it exists.
     #[arg(long)]
     force: bool,
+    /// Write zeroes for blocks that no replica can read, instead of failing.
+    #[arg(long)]
+    zero_lost_blocks: bool,
     /// Maximum time to wait for the snapshot, and then for each part of the data, in seconds.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
     timeout: u64,
@@ -108,16 +111,23 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     let status = snapshots.get(name).await.map_err(api_error)?.status.unwrap_or_default();
     let size_bytes = u64::try_from(status.size)?;
     let bar = bar(cx.quiet, format!("{owner}: exporting"), size_bytes);
-    let mut failure = anyhow!("no replica holds snapshot {name}");
+    let mut failures = Vec::new();
     file.set_len(size_bytes)?;
     for replica in status.replicas.into_keys() {
-        let request = ReadSnapshotRequest { replica, snapshot: status.uuid.clone(), size_bytes };
+        let request = ReadSnapshotRequest {
+            replica,
+            snapshot: status.uuid.clone(),
+            size_bytes,
+            zero_lost_blocks: args.zero_lost_blocks,
+        };
         match read_replica(cx, request, file, limit, &bar).await {
             Ok(()) => return Ok(()),
-            Err(error) => failure = error,
+            Err(error) => failures.push(format!("{error:#}")),
         }
     }
-    Err(failure)
+    ensure!(!failures.is_empty(), "no replica holds snapshot {name}");
+    failures.dedup();
+    Err(anyhow!(failures.join("; ")))
 }
 
 async fn read_replica(
@@ -138,6 +148,10 @@ async fn read_replica(
         let chunk = chunk.map_err(agent::error)?.with_context(stopped)?;
         if chunk.offset >= size {
             return Ok(());
+        }
+        for LostRange { start, end } in chunk.lost {
+            let length = end.saturating_sub(start);
+            bar.suspend(|| eprintln!("warning: {length} bytes at offset {start} are lost, and are exported as zeroes"));
         }
         file.write_all_at(&chunk.data, chunk.offset)?;
         bar.set_position(chunk.offset);

@@ -6,7 +6,9 @@ use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
 use addax_api::facts::VolumeFacts;
 use addax_api::integrity::{Corruption, CorruptionOutcome};
-use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
+use addax_api::node::{
+    DamagedLvol, DiskErrors, DiskProgress, DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol,
+};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::paths::{HostListener, PathReport};
 use addax_api::reach::{Link, StorageNetwork};
@@ -99,6 +101,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         fresh: replica.fresh,
         source: replica.source_snapshot,
         corrupt_source: replica.corrupt_source,
+        unreadable: replica.unreadable.into_iter().map(corruption).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
@@ -244,18 +247,16 @@ fn trim(told: pb::Trim) -> AgentTrim {
     }
 }
 
-fn integrity(told: pb::Integrity) -> AgentIntegrity {
-    let outcome = |place: &pb::Corruption| match place.outcome() {
+fn corruption(place: pb::Corruption) -> Corruption {
+    let outcome = match place.outcome() {
         pb::CorruptionOutcome::Repaired => CorruptionOutcome::Repaired,
         pb::CorruptionOutcome::Undecided => CorruptionOutcome::Undecided,
         pb::CorruptionOutcome::Lost | pb::CorruptionOutcome::Unspecified => CorruptionOutcome::Lost,
     };
-    let place = |place: pb::Corruption| Corruption {
-        outcome: outcome(&place),
-        replica: place.replica,
-        offset: bytes(place.offset),
-        length: bytes(place.length),
-    };
+    Corruption { outcome, replica: place.replica, offset: bytes(place.offset), length: bytes(place.length) }
+}
+
+fn integrity(told: pb::Integrity) -> AgentIntegrity {
     AgentIntegrity {
         checksums: told.checksums,
         without_checksums: told.without_checksums,
@@ -266,13 +267,14 @@ fn integrity(told: pb::Integrity) -> AgentIntegrity {
         lost: bytes(told.lost),
         undecided: bytes(told.undecided),
         damaged: told.corrupted,
-        corruptions: told.corruptions.into_iter().map(place).collect(),
+        corruptions: told.corruptions.into_iter().map(corruption).collect(),
     }
 }
 
 /// Converts the reported state of a disk.
 pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
     let lvol = |lvol: pb::Lvol| (lvol.name, UnmanagedLvol { uuid: lvol.uuid, size: bytes(lvol.size_bytes) });
+    let damaged = |lvol: pb::DamagedLvol| (lvol.id, DamagedLvol { name: lvol.name, reason: lvol.reason });
     let seen = AgentDisk {
         desired: disk.spec.map(desired).unwrap_or_default(),
         uuid: disk.uuid,
@@ -289,6 +291,22 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
             .file_system
             .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
         expansion_error: disk.expansion_error,
+        format: disk.format,
+        upgrade_error: disk.upgrade_error,
+        errors: disk.errors.map(|errors| DiskErrors {
+            reads: bytes(errors.reads),
+            writes: bytes(errors.writes),
+            flushes: bytes(errors.flushes),
+            repaired_pages: bytes(errors.repaired_pages),
+            failing: errors.failing,
+            cleared: errors.cleared,
+        }),
+        damaged: disk.damaged.into_iter().map(damaged).collect(),
+        progress: disk.progress.map(|progress| DiskProgress {
+            operation: progress.operation,
+            percent: progress.percent,
+            requests: bytes(progress.requests),
+        }),
         smart: disk.smart.map(|smart| SmartHealth {
             model: smart.model,
             firmware: smart.firmware,
@@ -338,6 +356,9 @@ fn desired(request: pb::PutDiskRequest) -> DesiredDisk {
         device: request.device,
         reserved: bytes(request.reserved_bytes),
         over_provisioning: request.over_provisioning_percent,
+        upgrade: request.upgrade,
+        clear_errors: request.clear_errors,
+        delete_damaged: request.delete_damaged,
     }
 }
 
@@ -366,6 +387,9 @@ pub(super) fn put_disk(name: String, desired: DesiredDisk) -> pb::PutDiskRequest
         device: desired.device,
         reserved_bytes: u64::try_from(desired.reserved).unwrap_or(0),
         over_provisioning_percent: desired.over_provisioning,
+        upgrade: desired.upgrade,
+        clear_errors: desired.clear_errors,
+        delete_damaged: desired.delete_damaged,
     }
 }
 

@@ -420,6 +420,7 @@ mod tests {
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
             corrupt_source: false,
+            unreadable: Vec::new(),
             facts: None,
             checked: None,
             volume: String::new(),

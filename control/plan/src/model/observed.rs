@@ -18,7 +18,10 @@ use addax_api::access::AccessPolicy;
 use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Corruption;
-use addax_api::node::{DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol};
+use addax_api::node::{
+    DamagedLvol, DiskErrors, DiskProgress, DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace,
+    SmartHealth, UnmanagedLvol,
+};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
@@ -226,6 +229,12 @@ pub struct DesiredDisk {
     pub reserved: i64,
     /// Over-provisioning limit, in percent, that the agent enforces for new replicas and snapshots.
     pub over_provisioning: Option<u32>,
+    /// Whether to change a journaled lvstore to the redundant format.
+    pub upgrade: bool,
+    /// ID of a request to reset the error counts.
+    pub clear_errors: String,
+    /// IDs of the damaged lvols to delete.
+    pub delete_damaged: Vec<String>,
 }
 
 /// A disk as reported by its agent. Sizes are in bytes.
@@ -259,6 +268,16 @@ pub struct AgentDisk {
     pub smart: Option<SmartHealth>,
     /// Why the lvstore does not use all of its device; empty when it does.
     pub expansion_error: String,
+    /// On-disk format; empty while the disk is not open.
+    pub format: String,
+    /// Why the last attempt to upgrade the format failed.
+    pub upgrade_error: String,
+    /// Error counts. An agent of version 0.1 reports none.
+    pub errors: Option<DiskErrors>,
+    /// Damaged lvols by ID. The list may be truncated.
+    pub damaged: BTreeMap<String, DamagedLvol>,
+    /// The long operation that is running.
+    pub progress: Option<DiskProgress>,
     /// Space that the snapshots of its replicas occupy.
     pub snapshot_bytes: i64,
     /// Space that unmanaged lvols (those that are not replicas) may occupy.
@@ -304,6 +323,8 @@ pub struct AgentReplica {
     pub copying: Option<SnapshotProgress>,
     /// Whether it is a linked clone that was not created, because its snapshot is corrupt.
     pub corrupt_source: bool,
+    /// The ranges that it has failed to read.
+    pub unreadable: Vec<Corruption>,
     /// The progress of flattening; `None` unless it was requested since the replica's disk was opened.
     pub flatten: Option<addax_api::replica::FlattenProgress>,
     /// The label that the replica stores on its disk, with `volume_uuid` left empty; `None` if the agent is too old to

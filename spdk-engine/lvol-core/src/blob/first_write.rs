@@ -325,7 +325,11 @@ impl Inner {
                 blob.not_busy(cluster).await;
                 match next_step() {
                     TrimStep::Done => break,
-                    TrimStep::Detach => self.allocate(blob, [cluster], Fill::Detached).await?,
+                    TrimStep::Detach => match self.allocate(blob, [cluster], Fill::Detached).await {
+                        // The caller then writes zeroes, which needs no copy.
+                        Err(Error::Unreadable(_)) => break,
+                        detached => detached?,
+                    },
                     TrimStep::Settle(position) => self.settle(journal, position).await?,
                     step @ TrimStep::Publish { old, new } => {
                         self.prepare_entry(journal, blob, cluster).await?;

@@ -74,12 +74,14 @@ fn an_older_format_refuses_to_copy_a_bad_sector_but_lets_it_be_overwritten() {
 }
 
 #[test]
-fn the_neighbor_of_a_bad_sector_can_be_written_repeatedly() {
+fn the_neighbor_of_a_bad_sector_can_be_rewritten_and_trimmed() {
     run(async {
         let Scene { head, .. } = scene(Format::Journaled).await;
         for byte in [2, 3] {
             head.write(BAD + BLOCK, &[byte; 512]).await.unwrap();
         }
+        head.unmap(BAD + 2 * BLOCK, BLOCK).await.unwrap();
+        assert_eq!(head.read(BAD + BLOCK, 1024).await.unwrap(), [[3; 512], [0; 512]].concat());
         assert_eq!(unreadable(&head).await, [BAD]);
     });
 }

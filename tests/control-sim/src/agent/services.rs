@@ -89,6 +89,7 @@ service! {
         list_replica_snapshots(ListReplicaSnapshotsRequest) -> ListReplicaSnapshotsResponse;
         compare_snapshots(CompareSnapshotsRequest) -> CompareSnapshotsResponse;
         hash_snapshot(HashSnapshotRequest) -> HashSnapshotResponse;
+        read_snapshot_block(ReadSnapshotBlockRequest) -> ReadSnapshotBlockResponse;
         verify_snapshot(VerifySnapshotRequest) -> VerifySnapshotResponse;
         send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
     }

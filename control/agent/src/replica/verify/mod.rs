@@ -11,7 +11,7 @@
 //! A transfer reads only the clusters that the replica lists as allocated or changed, so it would skip a cluster whose
 //! allocation the disk has lost. [`Verifier::widen`] therefore adds the clusters that the other holders list.
 //!
-//! *Invariants.* Verification only reads, and needs no engine. Volumes without checksums are not verified.
+//! *Invariants.* Verification changes no readable data, and needs no engine. Volumes without checksums are not verified.
 //!
 //! *Failures.* [`AgentError::Damaged`] means that this replica cannot provide the data, and that the caller should use
 //! another one. Every other error is temporary.
@@ -49,7 +49,7 @@ use crate::error::AgentError;
 use crate::server::Declarations;
 use crate::state::{meta_lvol_name, meta_snapshot_lvol_name};
 
-const BLOCK_BYTES: usize = SUM_UNIT as usize;
+pub(super) const BLOCK_BYTES: usize = SUM_UNIT as usize;
 /// Time for which one verifier waits for pages. An engine saves the page of a region 5 seconds after its last write.
 const SETTLE_TIME: Duration = Duration::from_secs(7);
 const SETTLE_POLL: Duration = Duration::from_millis(200);
@@ -68,7 +68,7 @@ const MISMATCH: &str = "does not match its checksum";
 #[derive(Debug)]
 pub(super) struct Verifiers {
     /// The API, and the certificates for other agents. Nothing is verified without them, which is for tests.
-    cluster: OnceLock<(Declarations, Option<TlsFiles>)>,
+    pub(super) cluster: OnceLock<(Declarations, Option<TlsFiles>)>,
     /// The verifiers of recent snapshot copies by replica and snapshot, with their creation times.
     recent: Mutex<HashMap<(String, Uuid), (Instant, Option<Arc<Verifier>>)>>,
     /// The verification for the latest revert of each replica, with the ID of the revert's head.
@@ -121,7 +121,7 @@ fn checksums_of(data: &[u8]) -> Vec<u32> {
     data.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| checksum(block)).collect()
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -360,7 +360,7 @@ impl Evidence for LocalSnapshot {
     }
 }
 
-fn unreadable(replica: &str, error: &std::io::Error) -> AgentError {
+pub(super) fn unreadable(replica: &str, error: &std::io::Error) -> AgentError {
     AgentError::Unavailable(format!("cannot read replica '{replica}': {error}"))
 }
 
@@ -394,10 +394,7 @@ impl Replicas {
             .corruptions
             .iter()
             .filter(|range| range.outcome == CorruptionOutcome::Repaired)
-            .map(|range| {
-                let end = range.offset.saturating_add(range.length);
-                (range.replica.clone(), range.offset.unsigned_abs()..end.unsigned_abs())
-            })
+            .map(|found| (found.replica.clone(), found.range()))
             .collect();
         let holders = declarations.other_holders(&volume, name, &snapshot.to_string()).await?;
         let holders = holders.into_iter().map(|holder| (holder, Mutex::default())).collect();
@@ -454,8 +451,8 @@ impl Replicas {
         let name = &verifier.replica;
         let connection = self.export_for_job(name, Some(snapshot)).await?.connect().await?;
         for (offset, length) in chunks(extents, connection.size()) {
-            let data = connection.read(offset, vec![0; length]).await.map_err(|error| unreadable(name, &error))?;
-            verifier.verify(offset, &data).await?;
+            // A lost block needs no verification, because it stays an error.
+            self.repairer(name, snapshot).read(&connection, Some(verifier), offset, vec![0; length]).await?;
         }
         Ok(())
     }

@@ -124,6 +124,9 @@ pub struct CreateArgs {
     /// Read and upload every block again.
     #[arg(long)]
     full: bool,
+    /// Store zeroes for blocks that no replica can read, instead of failing.
+    #[arg(long)]
+    zero_lost_blocks: bool,
     /// Label to store with the backup. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
@@ -243,7 +246,7 @@ fn sort(backups: &mut [Backup]) {
 }
 
 async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
-    let CreateArgs { volume, name, target, snapshot, full, labels, wait } = args;
+    let CreateArgs { volume, name, target, snapshot, full, zero_lost_blocks, labels, wait } = args;
     let name = name.unwrap_or_else(|| generate_name("backup"));
     name::validate_label("backup name", &name, name::MAX_LABEL)?;
     let found = existing::<Volume>(&cx.client, &volume).await?;
@@ -254,7 +257,13 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
         Some(text) => names::object_name::<Snapshot>(&cx.client, &text, Some(&volume)).await.context("--snapshot")?,
         None => String::new(),
     };
-    let spec = BackupSpec { snapshot, full, labels: labels.into_iter().collect(), ..BackupSpec::new(&volume, &target) };
+    let spec = BackupSpec {
+        snapshot,
+        full,
+        zero_lost_blocks,
+        labels: labels.into_iter().collect(),
+        ..BackupSpec::new(&volume, &target)
+    };
     let build = |object: &str| {
         let mut backup = Backup::new(object, BackupSpec { name: spec_name(object, &name), ..spec.clone() });
         // The CSI driver searches by this label for a backup whose object has another name.

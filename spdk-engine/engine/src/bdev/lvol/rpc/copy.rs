@@ -93,7 +93,7 @@ async fn run(lvols: Rc<Lvols>, store: Rc<LvolStore>, blob: BlobId, desc: Desc, c
     let entry = Arc::clone(desc.entry());
     let progress = Arc::clone(&copy.progress);
     let copied = lvols.on_owner(&store, move |core, owned| async move {
-        let target = owned.open_device(&core, &entry)?;
+        let target = owned.open_target(&core, &entry, true)?;
         let tell = move |p: CopyProgress| {
             progress.total.store(p.total_clusters, Ordering::Relaxed);
             progress.copied.store(p.copied_clusters, Ordering::Relaxed);

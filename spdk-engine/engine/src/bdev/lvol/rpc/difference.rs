@@ -80,7 +80,7 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let began = app.core().now();
     let copied = lvols.on_owner(&store, move |core, owned| async move {
-        let target = owned.open_device(&core, &entry)?;
+        let target = owned.open_target(&core, &entry, request.mark_unreadable)?;
         let base = base.map(|base| owned.lvol(base)).transpose()?;
         owned.lvol(blob)?.copy_difference(base.as_ref(), &target, part).await
     });
@@ -155,6 +155,7 @@ async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
+    let _running = store.begin(engine_rpc::lvol::Operation::Deleting);
     let next = lvols.on_owner(&store, move |_, owned| async move {
         let _change = owned.shared.durability.change();
         owned.lvol(blob)?.prepare_delete(part).await

@@ -1,0 +1,48 @@
+//! Addax extensions that find unreadable blocks and repair them in snapshots (rule 35). SPDK has no equivalent.
+//!
+//! `addax_lvol_find_unreadable` reads a range of an lvol, and returns the byte ranges that are lost or that the disk cannot
+//! read. It fails if the disk fails as a whole.
+//!
+//! `addax_lvol_repair` durably rewrites the unreadable blocks in a range of a snapshot. Readable blocks do not change.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::lvol::{FIND_BYTES_MAX, FindUnreadable, Repair};
+use serde_json::{Value, json};
+
+use super::{failed_with_errno, find_volume};
+use crate::app::App;
+use crate::bdev::lvol::stores::Lvols;
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+
+/// Registers the RPC methods.
+pub fn register(m: &mut Methods) {
+    m.add("addax_lvol_find_unreadable", When::Runtime, |app, p| async move { find(&app, p).await });
+    m.add("addax_lvol_repair", When::Runtime, |app, p| async move { repair(&app, p).await });
+}
+
+async fn find(app: &App, params: Option<Value>) -> RpcResult {
+    let FindUnreadable { lvol_name, offset, length } = decode(params, decode_failed)?;
+    if length > FIND_BYTES_MAX {
+        return Err(RpcError::invalid_params(format!("length is {length}; at most {FIND_BYTES_MAX} is allowed")));
+    }
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &lvol_name)?;
+    let blob = volume.blob();
+    let found = lvols.on_owner(&store, move |_, owned| async move {
+        owned.lvol(blob)?.find_unreadable(offset, length as usize).await
+    });
+    Ok(json!(found.await.map_err(|e| failed_with_errno(&e))?))
+}
+
+async fn repair(app: &App, params: Option<Value>) -> RpcResult {
+    let Repair { lvol_name, offset, data } = decode(params, decode_failed)?;
+    let data = BASE64.decode(data).map_err(|error| RpcError::invalid_params(format!("data is not base64: {error}")))?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &lvol_name)?;
+    let blob = volume.blob();
+    let repaired = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.repair(offset, &data).await });
+    repaired.await.map_err(|e| failed_with_errno(&e))?;
+    Ok(json!(true))
+}
