@@ -127,7 +127,7 @@ ifeq ($(SIM),model)
 	$(OPTIMIZED)/mirror-model
 else ifeq ($(SIM),fleet)
 	$(RELEASE) --bin dataplane-sim
-	$(OPTIMIZED)/dataplane-sim --seeds $(or $(SEEDS),0..200)
+	$(OPTIMIZED)/dataplane-sim --jobs $(JOBS) --seeds $(or $(SEEDS),0..200)
 else
 	$(if $(SIM),$(error SIM=$(SIM) is not a simulator; use fleet or model, or leave it unset))
 	$(RELEASE) --bin mirror-sim

@@ -29,14 +29,14 @@ macro_rules! injected_bugs {
 
 #[cfg(feature = "injected-bugs")]
 thread_local! {
-    pub(crate) static PLANTED: std::cell::Cell<Option<InjectedBug>> = const { std::cell::Cell::new(None) };
+    pub(crate) static DEFAULT_BUG: std::cell::Cell<Option<InjectedBug>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(feature = "injected-bugs")]
 impl InjectedBug {
     /// Injects the bug into the default options on this thread, for tests in which an engine creates the mirror.
     pub fn plant(self) {
-        PLANTED.set(Some(self));
+        DEFAULT_BUG.set(Some(self));
     }
 }
 

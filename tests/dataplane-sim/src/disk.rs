@@ -1,23 +1,26 @@
-//! The disk of a simulated machine, with a volatile cache.
+//! The disk of a simulated machine, which fails as real drives do (rule 35).
 //!
 //! *What it is.* A [`DiskImage`] holds the contents, and survives process restarts and power losses. [`SimDisk`] is the
-//! bdev through which one process accesses it.
+//! bdev through which one process accesses it. The seed decides whether the disk has Write Zeroes and discard, whether a
+//! discard zeroes, and whether the disk is blank at first.
 //!
-//! *Power loss.* Each block that was written since the last flush independently takes any of the values that it had
-//! since then. Writes may therefore be lost, torn between blocks, and reordered. A single block is written atomically,
-//! except with [`DiskImage::tear`].
+//! *Cache loss.* A power loss or a failed flush drops the cache. Each 512-byte sector that was written since the last
+//! flush then takes any of the values that it had since then, so writes may be lost, torn and reordered.
 //!
-//! *Failures.* A disk may hang. I/O that is submitted meanwhile completes when the hang ends.
+//! *Failures.* A disk may hang, fail a request ([`Failure`]), and have blocks with an unreadable sector or a flipped bit
+//! until they are rewritten ([`Damage`]). [`crate::atlas`] decides which blocks may be damaged.
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_engine::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::Nanos;
+use blobstore_format::ReadAt;
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::Value;
@@ -25,19 +28,77 @@ use uuid::Uuid;
 
 /// Block size in bytes.
 pub const BLOCK_BYTES: usize = 4096;
+/// The unit that the disk writes atomically, in bytes.
+pub const SECTOR_BYTES: usize = 512;
+/// Size of a disk in bytes.
+pub const DISK_BYTES: u64 = 64 << 20;
+/// Size of a disk in blocks.
+pub const DISK_BLOCKS: u64 = DISK_BYTES / BLOCK_BYTES as u64;
 /// Minimum and maximum I/O latency.
 const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
 
-type Block = Option<Arc<[u8]>>;
+/// The content of a block.
+pub type Block = Arc<[u8]>;
+
+/// The failure of one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// A write fails, and only some of its sectors take effect.
+    Write,
+    /// A flush fails, and the cache is lost. Later flushes succeed.
+    Flush,
+    /// A flush fails for lack of space, and the cache is kept.
+    NoSpace,
+}
+
+/// Damage to a block, which lasts until the block is rewritten.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    Unreadable,
+    FlippedBit,
+}
+
+/// Numbers of the faults that have taken effect.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct FaultCounts {
+    pub torn_blocks: u64,
+    pub flipped_bits: u64,
+    pub failed_reads: u64,
+    pub failed_writes: u64,
+    /// Flushes that failed and dropped the cache.
+    pub failed_flushes: u64,
+}
+
+impl std::ops::AddAssign for FaultCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.torn_blocks += other.torn_blocks;
+        self.flipped_bits += other.flipped_bits;
+        self.failed_reads += other.failed_reads;
+        self.failed_writes += other.failed_writes;
+        self.failed_flushes += other.failed_flushes;
+    }
+}
 
 #[derive(Debug)]
 struct Medium {
-    blocks: BTreeMap<u64, Arc<[u8]>>,
+    io_types: IoTypes,
+    unmap_reads_zeroes: bool,
+    /// The blocks that have been written.
+    blocks: BTreeMap<u64, Block>,
+    /// The content of all other blocks.
+    initial: Block,
     /// Per block: its values since it was last durable, oldest first, each with the sequence number of the write.
     unflushed: BTreeMap<u64, Vec<(u64, Block)>>,
+    unreadable: BTreeSet<u64>,
+    /// Per damaged block: its other copy, which does not tear until the damaged block is durably rewritten.
+    spared: BTreeMap<u64, u64>,
     writes: u64,
+    /// Only the [`SimDisk`] with this number reaches the disk.
+    connection: u64,
     rng: Rng,
     hangs_until: Nanos,
+    next_failure: Option<Failure>,
+    counts: FaultCounts,
     /// The disk acknowledges flushes without performing them.
     ignores_flushes: bool,
     /// Number of writes and flushes that the disk still receives before its power fails.
@@ -49,40 +110,142 @@ struct Medium {
 pub struct DiskImage(Arc<Mutex<Medium>>);
 
 impl Medium {
+    fn read(&self, lba: u64) -> Block {
+        Arc::clone(self.blocks.get(&lba).unwrap_or(&self.initial))
+    }
+
     fn write(&mut self, lba: u64, block: Block) {
         self.writes += 1;
-        let before = self.blocks.get(&lba).cloned();
-        let versions = self.unflushed.entry(lba).or_insert_with(|| vec![(0, before)]);
-        versions.push((self.writes, block.clone()));
-        match block {
-            Some(block) => self.blocks.insert(lba, block),
-            None => self.blocks.remove(&lba),
-        };
+        let before = self.read(lba);
+        self.unflushed.entry(lba).or_insert_with(|| vec![(0, before)]).push((self.writes, Arc::clone(&block)));
+        self.blocks.insert(lba, block);
+        self.unreadable.remove(&lba);
     }
 
     /// Makes the writes up to sequence number `upto` durable for the blocks in `range`.
-    fn keep(&mut self, upto: u64, range: std::ops::Range<u64>) {
+    fn keep(&mut self, upto: u64, range: Range<u64>) {
         if self.ignores_flushes {
             return;
         }
-        for (_, versions) in self.unflushed.range_mut(range) {
+        for (lba, versions) in self.unflushed.range_mut(range) {
             let last = versions.iter().rposition(|(write, _)| *write <= upto).unwrap_or(0);
             versions.drain(..last);
+            if last > 0 {
+                self.spared.remove(lba);
+            }
         }
         self.unflushed.retain(|_, versions| versions.len() > 1);
+    }
+
+    /// Returns one of the versions of a block, or a mixture of their sectors.
+    fn tear(&mut self, lba: u64, versions: &[Block]) -> Block {
+        if self.rng.percent(30) || self.spared.values().any(|copy| *copy == lba) {
+            return Arc::clone(&versions[self.rng.index(versions.len())]);
+        }
+        let mut torn = Vec::with_capacity(BLOCK_BYTES);
+        for at in (0..BLOCK_BYTES).step_by(SECTOR_BYTES) {
+            torn.extend_from_slice(&versions[self.rng.index(versions.len())][at..at + SECTOR_BYTES]);
+        }
+        let torn = torn.into();
+        self.counts.torn_blocks += u64::from(!versions.contains(&torn));
+        torn
+    }
+
+    fn drop_cache(&mut self) {
+        for (lba, versions) in std::mem::take(&mut self.unflushed) {
+            let versions: Vec<Block> = versions.into_iter().map(|(_, block)| block).collect();
+            let kept = self.tear(lba, &versions);
+            self.blocks.insert(lba, kept);
+        }
+    }
+
+    fn fails_with(&mut self, failure: Failure) -> bool {
+        self.next_failure.take_if(|next| *next == failure).is_some()
+    }
+
+    /// Performs the part of a request that takes effect when it is submitted.
+    fn start(&mut self, io: &Io) -> Status {
+        let range = io.lba..io.lba + io.blocks;
+        match io.op {
+            IoOp::Read if self.unreadable.range(range.clone()).next().is_some() => {
+                self.counts.failed_reads += 1;
+                return Status::UNRECOVERED_READ_ERROR;
+            }
+            IoOp::Read => {
+                let bytes = range.map(|lba| self.read(lba)).collect::<Vec<_>>().concat();
+                let mut at = 0;
+                for buf in &io.bufs {
+                    buf.copy_from(&bytes[at..at + buf.len()], 0);
+                    at += buf.len();
+                }
+            }
+            IoOp::Write { .. } => {
+                let fails = self.fails_with(Failure::Write);
+                let bytes = io.bufs.iter().map(|buf| buf.to_vec()).collect::<Vec<_>>().concat();
+                for (lba, block) in range.zip(bytes.chunks(BLOCK_BYTES)) {
+                    if !fails {
+                        self.write(lba, block.into());
+                    } else if !self.unreadable.contains(&lba) && !self.spared.contains_key(&lba) {
+                        let torn = self.tear(lba, &[self.read(lba), block.into()]);
+                        self.write(lba, torn);
+                    }
+                }
+                if fails {
+                    self.counts.failed_writes += 1;
+                    return Status::WRITE_FAULT;
+                }
+            }
+            IoOp::Unmap if self.io_types.unmap && !self.unmap_reads_zeroes => {}
+            IoOp::Unmap if self.io_types.unmap => self.zero(range),
+            IoOp::WriteZeroes if self.io_types.write_zeroes => self.zero(range),
+            IoOp::Flush | IoOp::Reset => {}
+            _ => return Status::INVALID_OPCODE.with_dnr(),
+        }
+        Status::SUCCESS
+    }
+
+    fn zero(&mut self, range: Range<u64>) {
+        let zeroes: Block = Arc::new([0; BLOCK_BYTES]);
+        range.for_each(|lba| self.write(lba, Arc::clone(&zeroes)));
+    }
+
+    /// Completes a flush, or the flush that is part of a write with forced unit access.
+    fn flush(&mut self, upto: u64, range: Range<u64>) -> Status {
+        if self.fails_with(Failure::NoSpace) {
+            return Status::CAPACITY_EXCEEDED;
+        }
+        if self.fails_with(Failure::Flush) {
+            self.counts.failed_flushes += 1;
+            self.drop_cache();
+            return Status::INTERNAL_ERROR;
+        }
+        self.keep(upto, range);
+        Status::SUCCESS
     }
 }
 
 impl DiskImage {
-    /// Creates an empty disk whose latencies and losses are generated from `seed`.
+    /// Creates a disk whose features, latencies and losses are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        let mut rng = Rng::salted(seed);
+        let unmap = rng.percent(60);
+        let write_zeroes = rng.percent(50);
+        let is_blank = rng.percent(25);
         Self(Arc::new(Mutex::new(Medium {
+            io_types: IoTypes { unmap, write_zeroes, flush: true, reset: true, ..IoTypes::READ_WRITE },
+            unmap_reads_zeroes: unmap && rng.percent(50),
             blocks: BTreeMap::new(),
+            initial: (0..BLOCK_BYTES).map(|_| if is_blank { 0 } else { rng.draw() as u8 }).collect(),
             unflushed: BTreeMap::new(),
+            unreadable: BTreeSet::new(),
+            spared: BTreeMap::new(),
             writes: 0,
-            rng: Rng::salted(seed),
+            connection: 0,
+            rng,
             hangs_until: 0,
+            next_failure: None,
+            counts: FaultCounts::default(),
             ignores_flushes: false,
             cut_after: None,
         })))
@@ -92,18 +255,16 @@ impl DiskImage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Ignores all further requests of the existing bdevs.
+    pub fn disconnect(&self) {
+        self.lock().connection += 1;
+    }
+
     /// Simulates a power loss.
     pub fn lose_power(&self) {
         let mut medium = self.lock();
         medium.cut_after = None;
-        let Medium { blocks, unflushed, rng, .. } = &mut *medium;
-        for (lba, versions) in std::mem::take(unflushed) {
-            let kept = rng.index(versions.len());
-            match versions.into_iter().nth(kept).and_then(|(_, block)| block) {
-                Some(block) => blocks.insert(lba, block),
-                None => blocks.remove(&lba),
-            };
-        }
+        medium.drop_cache();
     }
 
     /// Stops the disk during the `count`th write or flush from now. It responds again after [`Self::lose_power`].
@@ -117,25 +278,54 @@ impl DiskImage {
         self.lock().cut_after == Some(0)
     }
 
-    /// Simulates a power loss for the unflushed blocks whose values all match `selects`. Each of their 512-byte sectors
-    /// independently takes one of its values.
-    pub fn tear(&self, selects: impl Fn(&[u8]) -> bool) {
+    /// Fails the next request to which the failure applies.
+    pub fn fail_next(&self, failure: Failure) {
+        self.lock().next_failure = Some(failure);
+    }
+
+    /// Damages a block. If the block has another copy on this disk, that copy stays intact until the damage is repaired.
+    pub fn damage(&self, lba: u64, damage: Damage, duplicate: Option<u64>) {
         let mut medium = self.lock();
-        let Medium { blocks, unflushed, rng, .. } = &mut *medium;
-        unflushed.retain(|lba, versions| {
-            let values = || versions.iter().filter_map(|(_, block)| block.as_deref());
-            if values().next().is_none() || !values().all(&selects) {
-                return true;
-            }
-            let mut torn = vec![0; BLOCK_BYTES];
-            for at in (0..BLOCK_BYTES).step_by(512) {
-                if let Some(block) = &versions[rng.index(versions.len())].1 {
-                    torn[at..at + 512].copy_from_slice(&block[at..at + 512]);
-                }
-            }
-            blocks.insert(*lba, torn.into());
-            false
-        });
+        medium.spared.extend(duplicate.map(|copy| (lba, copy)));
+        if damage == Damage::Unreadable {
+            medium.unreadable.insert(lba);
+        } else {
+            let mut block = medium.read(lba).to_vec();
+            let bit = medium.rng.index(8 * BLOCK_BYTES);
+            block[bit / 8] ^= 1 << (bit % 8);
+            medium.blocks.insert(lba, block.into());
+            medium.counts.flipped_bits += 1;
+        }
+    }
+
+    /// Returns the content of a block, if it is durable and readable.
+    #[must_use]
+    pub fn durable(&self, lba: u64) -> Option<Block> {
+        let medium = self.lock();
+        (!medium.unflushed.contains_key(&lba) && !medium.unreadable.contains(&lba)).then(|| medium.read(lba))
+    }
+
+    /// Whether a block has ever been written.
+    #[must_use]
+    pub fn is_written(&self, lba: u64) -> bool {
+        self.lock().blocks.contains_key(&lba)
+    }
+
+    /// Returns the written blocks whose content matches.
+    pub fn find(&self, mut matches: impl FnMut(&[u8]) -> bool) -> Vec<u64> {
+        self.lock().blocks.iter().filter(|(_, block)| matches(block)).map(|(lba, _)| *lba).collect()
+    }
+
+    /// Zeroes blocks durably, as another program would.
+    pub fn wipe(&self, range: Range<u64>) {
+        let mut medium = self.lock();
+        medium.zero(range.clone());
+        medium.keep(u64::MAX, range);
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> FaultCounts {
+        self.lock().counts
     }
 
     /// Makes the disk ignore all further flushes.
@@ -149,30 +339,46 @@ impl DiskImage {
     }
 }
 
+/// The simulator's own view, in which every block is readable.
+impl ReadAt for DiskImage {
+    fn size(&self) -> u64 {
+        DISK_BYTES
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        let medium = self.lock();
+        let range = offset / BLOCK_BYTES as u64..(offset + buf.len() as u64).div_ceil(BLOCK_BYTES as u64);
+        let bytes = range.map(|lba| medium.read(lba)).collect::<Vec<_>>().concat();
+        buf.copy_from_slice(&bytes[offset as usize % BLOCK_BYTES..][..buf.len()]);
+        Ok(())
+    }
+}
+
 /// The bdev through which a process accesses a [`DiskImage`].
 #[derive(Debug)]
 pub struct SimDisk {
     info: BdevInfo,
-    disk_image: DiskImage,
+    channel: SimChannel,
 }
 
 impl SimDisk {
-    /// Creates a device with `num_blocks` blocks.
+    /// Creates a device on a disk.
     #[must_use]
-    pub fn new(name: &str, uuid: Uuid, num_blocks: u64, disk_image: DiskImage) -> Self {
-        let io_types = IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE };
+    pub fn new(name: &str, uuid: Uuid, disk_image: DiskImage) -> Self {
+        let io_types = disk_image.lock().io_types;
         let info = BdevInfo {
             name: name.to_owned(),
             product_name: "Simulated disk",
             uuid,
             block_size: BLOCK_BYTES as u32,
-            num_blocks,
+            num_blocks: DISK_BLOCKS,
             physical_block_size: BLOCK_BYTES as u32,
             optimal_io_boundary: 0,
             io_types,
             write_cache: true,
         };
-        Self { info, disk_image }
+        let connection = disk_image.lock().connection;
+        Self { info, channel: SimChannel { disk_image, connection } }
     }
 }
 
@@ -184,10 +390,10 @@ impl Bdev for SimDisk {
         self.info.num_blocks
     }
     fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        Ok(Rc::new(SimChannel(self.disk_image.clone())))
+        Ok(Rc::new(self.channel.clone()))
     }
     fn unmap_reads_zeroes(&self) -> bool {
-        true
+        self.channel.disk_image.lock().unmap_reads_zeroes
     }
     fn config(&self) -> Option<(&'static str, Value)> {
         None
@@ -197,59 +403,36 @@ impl Bdev for SimDisk {
     }
 }
 
-struct SimChannel(DiskImage);
-
-impl SimChannel {
-    fn run(medium: &mut Medium, io: &Io) -> Status {
-        let range = io.lba..io.lba + io.blocks;
-        match io.op {
-            IoOp::Read => {
-                let bytes: Vec<u8> = range.flat_map(|lba| read(medium, lba).to_vec()).collect();
-                let mut at = 0;
-                for buf in &io.bufs {
-                    buf.copy_from(&bytes[at..at + buf.len()], 0);
-                    at += buf.len();
-                }
-            }
-            IoOp::Write { .. } => {
-                let bytes: Vec<u8> = io.bufs.iter().flat_map(|buf| buf.to_vec()).collect();
-                for (lba, block) in range.zip(bytes.chunks(BLOCK_BYTES)) {
-                    medium.write(lba, Some(block.into()));
-                }
-            }
-            IoOp::Unmap | IoOp::WriteZeroes => range.for_each(|lba| medium.write(lba, None)),
-            IoOp::Flush | IoOp::Reset => {}
-            IoOp::Compare | IoOp::Hash => return Status::INVALID_OPCODE.with_dnr(),
-        }
-        Status::SUCCESS
-    }
-}
-
-fn read(medium: &Medium, lba: u64) -> Arc<[u8]> {
-    medium.blocks.get(&lba).cloned().unwrap_or_else(|| Arc::new([0; BLOCK_BYTES]))
+#[derive(Debug, Clone)]
+struct SimChannel {
+    disk_image: DiskImage,
+    connection: u64,
 }
 
 impl Channel for SimChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let disk_image = self.0.clone();
+        let disk_image = self.disk_image.clone();
         let now = core.now();
         let mut medium = disk_image.lock();
-        if medium.cut_after == Some(0) {
-            return;
+        if medium.cut_after == Some(0) || medium.connection != self.connection {
+            // The submitter would notice a dropped request.
+            return std::mem::forget(io);
         }
         medium.cut_after = medium.cut_after.map(|left| left - u64::from(io.op != IoOp::Read));
-        let status = Self::run(&mut medium, &io);
+        let status = medium.start(&io);
         let writes = medium.writes;
         let takes = medium.rng.range(LATENCY_NS.0, LATENCY_NS.1) + medium.hangs_until.saturating_sub(now);
         drop(medium);
         let waiting = RefCell::new(Some(io));
         let answer = move |core: &Core| {
             let Some(io) = waiting.borrow_mut().take() else { return };
-            match io.op {
-                IoOp::Flush => disk_image.lock().keep(writes, 0..u64::MAX),
-                IoOp::Write { fua: true } => disk_image.lock().keep(writes, io.lba..io.lba + io.blocks),
-                _ => {}
-            }
+            let status = match io.op {
+                IoOp::Flush => disk_image.lock().flush(writes, 0..DISK_BLOCKS),
+                IoOp::Write { fua: true } if status.is_success() => {
+                    disk_image.lock().flush(writes, io.lba..io.lba + io.blocks)
+                }
+                _ => status,
+            };
             core.complete(io, status);
         };
         core.after(takes, Rc::new(answer));
@@ -262,12 +445,12 @@ mod tests {
     use super::*;
 
     fn block(byte: u8) -> Block {
-        Some(Arc::from(vec![byte; BLOCK_BYTES]))
+        Arc::from(vec![byte; BLOCK_BYTES])
     }
 
     #[test]
     fn power_takes_only_what_was_not_flushed() {
-        let mut kept = std::collections::BTreeSet::new();
+        let mut kept = BTreeSet::new();
         for seed in 0..64 {
             let disk_image = DiskImage::new(seed);
             let mut medium = disk_image.lock();
@@ -280,9 +463,26 @@ mod tests {
             drop(medium);
             disk_image.lose_power();
             let medium = disk_image.lock();
-            assert_eq!(read(&medium, 2)[0], 2);
-            kept.insert(read(&medium, 1)[0]);
+            assert_eq!(medium.read(2)[0], 2);
+            kept.insert(medium.read(1)[0]);
         }
         assert_eq!(kept, [1, 3, 4].into(), "each version since the flush is possible, and nothing older");
+    }
+
+    #[test]
+    fn a_failed_flush_tears_blocks_except_the_last_copy_of_a_page() {
+        let mut torn = BTreeSet::new();
+        for seed in 0..16 {
+            let disk_image = DiskImage::new(seed);
+            disk_image.wipe(0..3);
+            disk_image.damage(0, Damage::Unreadable, Some(1));
+            disk_image.fail_next(Failure::Flush);
+            let mut medium = disk_image.lock();
+            (0..3).for_each(|lba| medium.write(lba, block(1)));
+            assert!(!medium.flush(u64::MAX, 0..3).is_success());
+            assert!(medium.flush(u64::MAX, 0..3).is_success());
+            torn.extend((0..3).filter(|lba| ![block(0), block(1)].contains(&medium.read(*lba))));
+        }
+        assert_eq!(torn, [0, 2].into());
     }
 }

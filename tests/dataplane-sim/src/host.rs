@@ -1,12 +1,14 @@
 //! Simulated hosts that read and write through the product's own initiator, and verify every read.
 //!
-//! *What it is.* Two machines whose engines attach the volume alternately, with clients on each. A block contains one
-//! number, repeated, and every write uses a unique number. Two writes to one block are never in flight together,
+//! *What it is.* Two machines whose engines attach the volume alternately, with clients on each. Every write fills its
+//! blocks with a unique value ([`crate::pattern`]). Two writes to one block are never in flight together,
 //! because an initiator may resend a write whose response was lost, and no other write may come between the two
 //! attempts.
 //!
 //! *Failures.* A failed write may or may not have taken effect. When the volume moves to another engine, a few readers
 //! briefly keep reading from the old one. That path is then detached, and its in-flight commands are abandoned.
+//! A block may be torn only by a write that was not acknowledged, or when all in-sync replicas have lost their caches.
+//! No read may fail with a media error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -21,10 +23,12 @@ use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_hugepages::Buf;
 use mirror_sim::Rng;
 use mirror_sim::history::{FIRST_STAMP, History};
+use nvme_wire::Status;
 use serde_json::{Value, json};
 
 use crate::disk::BLOCK_BYTES;
 use crate::net::address;
+use crate::pattern::Owner;
 use crate::site::{CallError, Site};
 use crate::volume::{NQN, PORT, Serving};
 
@@ -46,6 +50,10 @@ pub struct Hosts {
     paths: Cell<u64>,
     active: Cell<usize>,
     writing: RefCell<BTreeSet<u64>>,
+    /// Values of the writes that have failed or are in flight.
+    unacknowledged: RefCell<BTreeSet<u64>>,
+    /// The last time at which all in-sync replicas had lost their caches.
+    caches_lost: Cell<u64>,
     stopped: Cell<bool>,
     pub commands: Cell<u64>,
     pub errors: Cell<u64>,
@@ -54,24 +62,6 @@ pub struct Hosts {
 
 fn buffer(bytes: &[u8]) -> Bufs {
     Bufs::from_iter([Buf::copy_of(bytes).into_slice()])
-}
-
-/// Reads a whole device. Returns `None` if a read fails.
-pub async fn read_whole(core: &Core, entry: &Arc<Entry>, bytes: u64) -> Option<Vec<u8>> {
-    const PART: u64 = 32;
-    let chan = entry.open(core).ok()?;
-    let mut whole = Vec::new();
-    for lba in (0..bytes / BLOCK_BYTES as u64).step_by(PART as usize) {
-        let bufs = buffer(&vec![0; PART as usize * BLOCK_BYTES]);
-        let status = awaited::run(core, &chan, IoOp::Read, (lba, PART), bufs.clone()).await;
-        if !status.is_success() {
-            chan.close(core);
-            return None;
-        }
-        whole.extend(bufs.iter().flat_map(|buf| buf.to_vec()));
-    }
-    chan.close(core);
-    Some(whole)
 }
 
 impl Hosts {
@@ -86,6 +76,8 @@ impl Hosts {
             paths: Cell::new(0),
             active: Cell::new(0),
             writing: RefCell::default(),
+            unacknowledged: RefCell::default(),
+            caches_lost: Cell::new(0),
             stopped: Cell::new(false),
             commands: Cell::new(0),
             errors: Cell::new(0),
@@ -139,6 +131,7 @@ impl Hosts {
                 self.fail(contradiction.to_string());
             }
             self.history.borrow_mut().restart_after_power_loss(self.blocks);
+            self.caches_lost.set(self.now());
             site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
         }
         // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
@@ -242,10 +235,12 @@ impl Hosts {
         self.writing.borrow_mut().extend(range.clone());
         range.clone().for_each(|block| self.history.borrow_mut().write_begins(block, value, value));
         let count = range.end - range.start;
-        let bytes = value.to_le_bytes().repeat(count as usize * BLOCK_BYTES / 8);
+        let bytes = Owner::Volume.fill(range.clone(), value);
+        self.unacknowledged.borrow_mut().insert(value);
         let status = awaited::run(core, chan, IoOp::Write { fua: false }, (range.start, count), buffer(&bytes)).await;
         if status.is_success() {
             let end = self.now();
+            self.unacknowledged.borrow_mut().remove(&value);
             range.clone().for_each(|block| self.history.borrow_mut().write_ends(block, value, end));
         } else {
             self.errors.set(self.errors.get() + 1);
@@ -259,17 +254,26 @@ impl Hosts {
         let count = range.end - range.start;
         let bufs = buffer(&vec![0xEE; count as usize * BLOCK_BYTES]);
         let status = awaited::run(core, chan, IoOp::Read, (range.start, count), bufs.clone()).await;
+        if status.is(Status::UNRECOVERED_READ_ERROR) {
+            self.fail(format!("blocks {range:?} are unreadable at {} ms", core.now() / NANOS_PER_MS));
+        }
         if !status.is_success() {
             self.errors.set(self.errors.get() + 1);
             return false;
         }
         let end = self.now();
-        let bytes: Vec<u8> = bufs.iter().flat_map(|buf| buf.to_vec()).collect();
+        let bytes = bufs[0].to_vec();
         for (block, bytes) in range.zip(bytes.chunks(BLOCK_BYTES)) {
-            let (words, _) = bytes.as_chunks::<8>();
-            let value = u64::from_le_bytes(words[0]);
-            if words.iter().any(|word| u64::from_le_bytes(*word) != value) {
-                self.fail(format!("block {block} is torn"));
+            let Some(values) = Owner::Volume.values(block, bytes) else {
+                self.fail(format!("block {block} holds foreign data"));
+                continue;
+            };
+            // The history follows one sector of each block.
+            let value = values[block as usize % values.len()];
+            let may_tear =
+                |write: &u64| *write < self.caches_lost.get() || self.unacknowledged.borrow().contains(write);
+            if values.iter().any(|other| *other != value) && !values.iter().max().is_some_and(may_tear) {
+                self.fail(format!("block {block} is torn: {values:?}"));
             }
             if let Err(contradiction) = self.history.borrow_mut().read(block, value, start, end) {
                 self.fail(contradiction.to_string());

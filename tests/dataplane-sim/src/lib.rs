@@ -2,7 +2,7 @@
 //!
 //! *What it is.* `mirror-sim` runs the mirror state machine against a model of its environment, at many thousands of
 //! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
-//! initiator, lvols in SPDK's format, and the mirror device. Only the operating system's part is simulated: clock,
+//! initiator, lvstores, and the mirror device. Only the operating system's part is simulated: clock,
 //! network, disks and power ([`net`], [`disk`], [`driver`]). The agents are a few tasks that perform the same steps in
 //! the same order as the real ones ([`replica`], [`volume`]).
 //!
@@ -12,15 +12,19 @@
 //! The mirrors and the opener check their invariants after every input, and a violation ends the process with a panic.
 #![forbid(unsafe_code)]
 
+pub mod atlas;
 pub mod disk;
 pub mod driver;
 pub mod host;
+mod lone_disk;
 pub mod membership_store;
+pub mod neighbor;
 pub mod net;
+pub mod pattern;
 pub mod power_cuts;
 pub mod replica;
 pub mod run;
 pub mod site;
 pub mod volume;
 
-pub use run::{Broken, Outcome, run};
+pub use run::{Broken, Outcome, Part, run};

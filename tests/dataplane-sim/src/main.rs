@@ -1,9 +1,15 @@
-//! `dataplane-sim`: runs a range of seeds in one process.
+//! `dataplane-sim`: runs a range of seeds.
+//!
+//! A killed engine leaks its buffers, so each seed of a range runs in a child process.
 
+use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
+use dataplane_sim::Outcome;
+use dataplane_sim::disk::FaultCounts;
 
 /// Run complete engines on simulated machines with disk, network and power faults
 #[derive(Parser, Debug)]
@@ -12,7 +18,7 @@ struct Args {
     /// Seeds to run: a single number, or a range `A..B` that excludes B.
     #[arg(long, default_value = "0..20", value_parser = parse_seeds)]
     seeds: Range<u64>,
-    /// Print one line per event: time in milliseconds and description.
+    /// Print one line per event: time in milliseconds and description. The engines' logs appear in between.
     #[arg(long)]
     trace: bool,
     /// Guarantee of the simulated environment to violate on purpose.
@@ -21,6 +27,15 @@ struct Args {
     /// Cut the power at every disk write of a series of partial-block writes, instead of injecting random faults.
     #[arg(long)]
     power_cuts: bool,
+    /// Part of each seed to run, instead of all parts.
+    #[arg(long, conflicts_with = "power_cuts")]
+    only: Option<dataplane_sim::Part>,
+    /// Number of seeds that run concurrently.
+    #[arg(long, default_value = "1", conflicts_with = "trace")]
+    jobs: NonZeroUsize,
+    /// Run only this seed, and print its result for the parent process.
+    #[arg(long, hide = true)]
+    child: Option<u64>,
 }
 
 fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
@@ -31,31 +46,67 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     }
 }
 
+fn run_in_child(seed: u64) -> Result<Outcome, String> {
+    let output = std::env::current_exe().and_then(|program| {
+        Command::new(program)
+            .args(std::env::args_os().skip(1))
+            .arg(format!("--child={seed}"))
+            .stderr(Stdio::inherit())
+            .output()
+    });
+    let output = output.map_err(|error| format!("cannot start its process: {error}"))?;
+    serde_json::from_slice(&output.stdout).map_err(|_| format!("its process ended with {}", output.status))?
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.trace {
+        tracing_subscriber::fmt().without_time().with_ansi(false).init();
+    }
     let mut failed = 0;
-    let mut sum = dataplane_sim::Outcome::default();
-    let run = if args.power_cuts { dataplane_sim::power_cuts::run } else { dataplane_sim::run };
-    let mode = if args.power_cuts { " --power-cuts" } else { "" };
-    for seed in args.seeds.clone() {
+    let mut sum = Outcome::default();
+    let run = |seed| {
         // The engines report a violated invariant with a panic, which does not name the seed.
-        std::panic::set_hook(Box::new(move |panic| eprintln!("seed {seed}{mode} panicked: {panic}")));
-        match run(seed, args.trace, args.broken) {
-            Ok(outcome) => {
-                sum.commands += outcome.commands;
-                sum.errors += outcome.errors;
-                sum.openings += outcome.openings;
-                sum.faults += outcome.faults;
-                sum.took_ns += outcome.took_ns;
-            }
-            Err(error) => {
-                failed += 1;
-                println!(
-                    "seed {seed} FAILED: {error}\nagain, with every event: dataplane-sim --seeds {seed}{mode} --trace"
-                );
+        std::panic::set_hook(Box::new(move |panic| eprintln!("seed {seed} panicked: {panic}")));
+        if args.power_cuts {
+            dataplane_sim::power_cuts::run(seed, args.trace, args.broken)
+        } else {
+            dataplane_sim::run(seed, args.trace, args.broken, args.only)
+        }
+    };
+    if let Some(seed) = args.child {
+        println!("{}", serde_json::json!(run(seed)));
+        return ExitCode::SUCCESS;
+    }
+    let mode = match args.only.and_then(|part| part.to_possible_value()) {
+        Some(part) => format!(" --only {}", part.get_name()),
+        None if args.power_cuts => " --power-cuts".to_owned(),
+        None => String::new(),
+    };
+    let has_children = !args.trace && args.seeds.clone().count() > 1;
+    std::thread::scope(|scope| {
+        let (sender, results) = mpsc::channel();
+        for job in 0..args.jobs.get() {
+            let sender = sender.clone();
+            let mut seeds = args.seeds.clone().skip(job).step_by(args.jobs.get());
+            scope.spawn(move || {
+                seeds
+                    .try_for_each(|seed| sender.send((seed, if has_children { run_in_child(seed) } else { run(seed) })))
+            });
+        }
+        drop(sender);
+        for (seed, result) in results {
+            match result {
+                Ok(outcome) => sum += outcome,
+                Err(error) => {
+                    failed += 1;
+                    println!(
+                        "seed {seed} FAILED: {error}\nagain, with every event: dataplane-sim --seeds {seed}{mode} --trace"
+                    );
+                }
             }
         }
-    }
+    });
     println!(
         "seeds {}..{}: {failed} failed; {} commands, {} ended with an error, {} faults, {} openings in {} simulated seconds",
         args.seeds.start,
@@ -66,5 +117,12 @@ fn main() -> ExitCode {
         sum.openings,
         sum.took_ns / 1_000_000_000
     );
+    if !args.power_cuts {
+        let FaultCounts { torn_blocks, flipped_bits, failed_reads, failed_writes, failed_flushes } = sum.drives;
+        println!(
+            "drives: {torn_blocks} torn blocks, {flipped_bits} flipped bits, {failed_reads} failed reads, \
+             {failed_writes} failed writes, {failed_flushes} failed flushes"
+        );
+    }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,7 +1,7 @@
 //! Power cuts at every disk write during partial-block writes to a volume with 512-byte sectors.
 //!
 //! One workload is repeated for each write and flush that each of the three disks receives, with and without checksums.
-//! All machines lose power during that operation. Unflushed data blocks are torn between their sectors.
+//! All machines lose power during that operation. Unflushed blocks are torn between their sectors.
 //!
 //! *Checks.* After the restart, the data is readable. Each sector has its last durable value or a later one, so a sector
 //! that the host did not write is unchanged. The resync makes all replicas equal to that data, and finds no corruption.
@@ -10,21 +10,17 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use addax_engine::bdev::{Bufs, IoOp, awaited};
+use addax_engine::bdev::IoOp;
 use addax_engine::reactor::driver::NANOS_PER_MS;
-use addax_hugepages::Buf;
-use futures::channel::oneshot;
-use futures::future::{AbortHandle, Abortable};
 use serde_json::json;
 
-use crate::disk::BLOCK_BYTES;
+use crate::disk::{BLOCK_BYTES, SECTOR_BYTES};
 use crate::membership_store::MembershipStore;
 use crate::replica::Replica;
 use crate::run::{Broken, Outcome, REPLICAS, record};
 use crate::site::{CallError, Fleet, Order};
-use crate::volume::{MIRROR, RECOVERY_TIMEOUT_NS, Serving, Volume};
+use crate::volume::{MIRROR, Serving, Volume};
 
-const SECTOR_BYTES: usize = 512;
 /// Size of the volume.
 const MIB: u64 = 2;
 /// The machine that serves the volume.
@@ -83,7 +79,7 @@ fn cut_once(
 ) -> Result<bool, String> {
     let core = fleet.agents().clone();
     let site = Rc::clone(fleet.site());
-    let replicas = REPLICAS.map(|machine| (machine, Replica::new(machine, MIB, broken))).collect();
+    let replicas = REPLICAS.map(|machine| (machine, Replica::new(machine, MIB, seed, broken))).collect();
     let mut config = record(|error| error.to_string())?;
     config.size_blocks = (MIB << 20) / BLOCK_BYTES as u64;
     let store = MembershipStore::new(config, seed);
@@ -94,35 +90,18 @@ fn cut_once(
         let volume = Rc::clone(&host.volume);
         core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
     }
-    drive(fleet, Rc::clone(&host).prepare(), || false)?;
+    fleet.drive(Rc::clone(&host).prepare(), || false)?;
     if broken == Some(Broken::Flush) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
     }
     let image = site.disk_image(disk);
     image.cut_after(count);
-    drive(fleet, Rc::clone(&host).perform(WORKLOAD.to_vec()), || image.is_cut())?;
+    fleet.drive(Rc::clone(&host).perform(WORKLOAD.to_vec()), || image.is_cut())?;
     let was_cut = image.is_cut();
     for machine in REPLICAS {
-        // This selects the host's data. The blobstore format requires atomic metadata pages.
-        site.disk_image(machine).tear(|block| block.chunks(SECTOR_BYTES).all(is_uniform));
         site.order(machine, Order::PowerOff);
     }
-    drive(fleet, host.verify(), || false).map(|()| was_cut)
-}
-
-/// Runs a task until it ends or `interrupt` returns true.
-fn drive(
-    fleet: &mut Fleet,
-    task: impl Future<Output = Result<(), String>> + 'static,
-    interrupt: impl Fn() -> bool,
-) -> Result<(), String> {
-    let result = Rc::new(RefCell::new(None));
-    let (handle, registration) = AbortHandle::new_pair();
-    let output = Rc::clone(&result);
-    fleet.agents().spawn(async move { drop(output.replace(Abortable::new(task, registration).await.ok())) });
-    fleet.run(fleet.site().network.now() + RECOVERY_TIMEOUT_NS, || result.borrow().is_some() || interrupt())?;
-    handle.abort();
-    result.take().unwrap_or(Ok(()))
+    fleet.drive(host.verify(), || false).map(|()| was_cut)
 }
 
 fn is_uniform(sector: &[u8]) -> bool {
@@ -169,23 +148,9 @@ impl Host {
 
     /// Performs one I/O on the mirror, and returns the contents of its buffer.
     async fn io(&self, (op, sectors, byte): Step) -> Result<Vec<u8>, String> {
-        let app = self.volume.site.process(ENGINE).ok_or("the engine is not running")?.app;
-        let core = app.core().clone();
-        let entry = app.registry().find(MIRROR).ok_or("the mirror does not exist")?;
-        let chan = entry.open(&core).map_err(|error| error.to_string())?;
-        let data = matches!(op, IoOp::Read | IoOp::Write { .. })
-            .then(|| Buf::copy_of(&vec![byte; sectors.len() * SECTOR_BYTES]).into_slice());
-        let bufs = Bufs::from_iter(data.clone());
-        let range = (sectors.start as u64, sectors.len() as u64);
-        let (sender, receiver) = oneshot::channel();
-        app.core().spawn(async move {
-            let _ = sender.send(awaited::try_run(&core, &chan, op, range, bufs).await);
-            chan.close(&core);
-        });
-        match receiver.await {
-            Ok(Ok(())) => Ok(data.map(|data| data.to_vec()).unwrap_or_default()),
-            failure => Err(format!("{op:?} of sectors {sectors:?} failed: {failure:?}")),
-        }
+        let data = if matches!(op, IoOp::Write { .. }) { vec![byte; sectors.len() * SECTOR_BYTES] } else { Vec::new() };
+        let result = self.volume.site.io((ENGINE, MIRROR), op, sectors.start as u64..sectors.end as u64, &data).await;
+        result.map_err(|status| format!("{op:?} of sectors {sectors:?} failed: {status:?}"))
     }
 
     async fn perform(self: Rc<Self>, steps: Vec<Step>) -> Result<(), String> {
@@ -207,7 +172,7 @@ impl Host {
     async fn verify(self: Rc<Self>) -> Result<(), String> {
         let serving = self.open().await?;
         let volume = &self.volume;
-        let data = self.io((IoOp::Read, CHECKED, 0xee)).await?;
+        let data = self.io((IoOp::Read, CHECKED, 0)).await?;
         for (number, sector) in CHECKED.zip(data.chunks(SECTOR_BYTES)) {
             let allowed = self.allowed.borrow()[number].clone();
             if !is_uniform(sector) || !allowed.contains(&sector[0]) {
@@ -224,11 +189,11 @@ impl Host {
             }
             volume.core.sleep(20 * NANOS_PER_MS).await;
         }
-        if self.io((IoOp::Read, CHECKED, 0xee)).await? != data {
+        if self.io((IoOp::Read, CHECKED, 0)).await? != data {
             return Err("the resync changed data that the host had read".to_owned());
         }
         for (machine, replica) in &volume.replicas {
-            let contents = replica.contents(&volume.core, &volume.site).await.map_err(describe)?;
+            let contents = replica.contents(&volume.site).await.map_err(describe)?;
             if contents[CHECKED.start * SECTOR_BYTES..CHECKED.end * SECTOR_BYTES] != data {
                 return Err(format!("r{machine} differs from the data that the host read"));
             }

@@ -3,24 +3,33 @@
 //!
 //! *Invariants.* The epoch is durable before any engine is admitted. Older sessions end before a new one may begin.
 //! After the data-plane process restarts, no engine is admitted until the replica is fenced again.
+//!
+//! *Failures.* After a failed flush, the agent loads the lvstore again and reports another boot ID (rule 35). Like the real
+//! agent, it learns of the failure only from the data plane. The [`atlas`] damages the lvstore before each load.
 
 use std::cell::{Cell, RefCell};
 
+use addax_engine::bdev::IoOp;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_rpc::lvstore::LvstoreFormat;
 use futures::lock::Mutex;
 use mirror_core::{PromoteError, ReplicaFacts};
+use mirror_sim::Rng;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::disk::{BLOCK_BYTES, SimDisk};
+use crate::atlas;
+use crate::disk::{BLOCK_BYTES, DISK_BYTES, SimDisk};
+use crate::neighbor::NEIGHBOR;
 use crate::net::address;
 use crate::run::Broken;
 use crate::site::{CallError, Site};
 
-/// Size of a replica's disk in bytes.
-const DISK_BYTES: u64 = 64 << 20;
+/// Name of the bdev with the replica's data.
+pub const DATA: &str = "store/data";
+/// Number of failed loads in a row after which an lvstore counts as lost. A single load may meet a fault.
+const LOADS_MAX: u32 = 5;
 /// Size of the metadata area in MiB.
 const META_MIB: u64 = 1;
 const PORT: u16 = 4420;
@@ -52,15 +61,22 @@ fn host_nqn(epoch: u64, instance: &str) -> String {
 
 /// One replica's agent.
 pub struct Replica {
-    machine: usize,
+    pub machine: usize,
     mib: u64,
     /// Incarnation ID of the process that currently exports the replica.
     exported: Cell<u64>,
     /// Durable state: the epoch and engine instance that last fenced the replica.
     promoted: RefCell<(u64, String)>,
     formatted: Cell<bool>,
-    /// The last process that examined the formatted disk could not open its lvstore.
-    is_store_lost: Cell<bool>,
+    /// Number of times that the replica has been exported.
+    exports: Cell<u64>,
+    failed_loads: Cell<u32>,
+    /// Number of cache losses that the data plane had recorded at the last load.
+    cache_losses: Cell<u64>,
+    /// Number of writes and flushes that the disk had failed before the last load.
+    failed_requests: Cell<u64>,
+    violation: RefCell<Option<String>>,
+    rng: RefCell<Rng>,
     one_at_a_time: Mutex<()>,
     broken: Option<Broken>,
 }
@@ -68,7 +84,7 @@ pub struct Replica {
 impl Replica {
     /// Creates the agent for a replica of `mib` MiB.
     #[must_use]
-    pub fn new(machine: usize, mib: u64, broken: Option<Broken>) -> Self {
+    pub fn new(machine: usize, mib: u64, seed: u64, broken: Option<Broken>) -> Self {
         let promoted = RefCell::new((0, String::new()));
         let one_at_a_time = Mutex::new(());
         Self {
@@ -77,7 +93,12 @@ impl Replica {
             exported: Cell::new(0),
             promoted,
             formatted: Cell::new(false),
-            is_store_lost: Cell::new(false),
+            exports: Cell::new(0),
+            failed_loads: Cell::new(0),
+            failed_requests: Cell::new(0),
+            cache_losses: Cell::new(0),
+            violation: RefCell::default(),
+            rng: RefCell::new(Rng::salted(seed.rotate_left(23) ^ machine as u64)),
             one_at_a_time,
             broken,
         }
@@ -89,25 +110,35 @@ impl Replica {
         self.formatted.get()
     }
 
-    /// Fails if the lvstore did not open after a crash, which no later step can repair.
+    /// Fails if the lvstore has lost an lvol, or the data plane has reported a cache loss that did not happen.
     ///
     /// # Errors
     /// Returns a description of the violation.
     pub fn check_store(&self) -> Result<(), String> {
-        if self.is_store_lost.get() {
-            Err(format!("the lvstore of {} does not open", name(self.machine)))
-        } else {
-            Ok(())
-        }
+        self.violation.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns a number that identifies the current export of the replica, if there is one.
+    #[must_use]
+    pub fn incarnation(&self, site: &Site) -> Option<u64> {
+        site.process(self.machine).filter(|process| process.run == self.exported.get()).map(|_| self.exports.get())
     }
 
     async fn call(&self, core: &Core, site: &Site, method: &str, params: Value) -> Result<Value, CallError> {
         site.call(core, self.machine, method, params).await
     }
 
-    /// Supervises the data-plane process: after each start, registers the disk and exports the replica.
+    /// Supervises the data-plane process: after each start or cache loss, registers the disk and exports the replica.
     pub async fn supervise(&self, core: &Core, site: &Site) {
+        let mut next_poll = 0;
         loop {
+            if core.now() >= next_poll {
+                // The agent notices some cache losses within the mirror's grace window, and others after it.
+                next_poll = core.now() + self.rng.borrow_mut().below(2 * NANOS_PER_S);
+                if self.has_lost_cache(core, site).await {
+                    self.exported.set(0);
+                }
+            }
             if let Some(process) = site.process(self.machine).filter(|p| p.run != self.exported.get()) {
                 let _turn = self.one_at_a_time.lock().await;
                 match self.bring_up(core, site).await {
@@ -119,22 +150,60 @@ impl Replica {
         }
     }
 
-    async fn bring_up(&self, core: &Core, site: &Site) -> Result<(), CallError> {
+    /// Returns whether the data plane has stopped using the lvstore because of a failed flush.
+    pub async fn has_lost_cache(&self, core: &Core, site: &Site) -> bool {
+        let stores = self.call(core, site, "bdev_lvol_get_lvstores", Value::Null).await;
+        stores.is_ok_and(|stores| stores[0]["addax_disk"]["cache_lost"] == true)
+    }
+
+    /// Loads the lvstore, after abandoning the one that the process may have.
+    async fn load(&self, core: &Core, site: &Site) -> Result<(), CallError> {
         let process = site.process(self.machine).ok_or(CallError::Away)?;
-        if process.app.registry().find("disk").is_none() {
-            let uuid = Uuid::from_u128(0xD15C_0000 + self.machine as u128);
-            let disk =
-                SimDisk::new("disk", uuid, DISK_BYTES / BLOCK_BYTES as u64, site.disk_image(self.machine).clone());
-            let registered = process.app.registry().register(std::sync::Arc::new(disk), Vec::new(), "sim");
-            registered.map_err(|error| CallError::Refused(error.to_string()))?;
+        let image = site.disk_image(self.machine);
+        if process.app.registry().find("disk").is_some() {
+            self.call(core, site, crate::site::DELETE_DISK, Value::Null).await?;
         }
+        self.note_cache_losses(site);
+        let watch = json!({ "bdev_name": "disk", "cache_file": site.cache_file(self.machine) });
+        self.call(core, site, "addax_lvol_watch_disk", watch).await?;
+        if self.formatted.get() {
+            atlas::damage_lvstore(site, self.machine, &mut self.rng.borrow_mut());
+        }
+        let disk = SimDisk::new("disk", Uuid::from_u128(0xD15C_0000 + self.machine as u128), image.clone());
+        let registered = process.app.registry().register(std::sync::Arc::new(disk), Vec::new(), "sim");
+        registered.map_err(|error| CallError::Refused(error.to_string()))?;
         self.call(core, site, "bdev_wait_for_examine", Value::Null).await?;
         if !self.formatted.get() {
             self.format(core, site).await?;
             self.formatted.set(true);
         }
-        let is_running = site.process(self.machine).is_some_and(|now| now.run == process.run);
-        self.is_store_lost.set(is_running && process.app.registry().find("store/data").is_none());
+        let missing =
+            [DATA, "store/meta", NEIGHBOR].into_iter().find(|lvol| process.app.registry().find(lvol).is_none());
+        self.failed_loads.set(if missing.is_some() { self.failed_loads.get() + 1 } else { 0 });
+        let Some(lvol) = missing else { return Ok(()) };
+        let problem = format!("{lvol} on disk {} does not open", self.machine);
+        if self.failed_loads.get() == LOADS_MAX {
+            self.violation.replace(Some(problem.clone()));
+        }
+        Err(CallError::Refused(problem))
+    }
+
+    fn note_cache_losses(&self, site: &Site) {
+        let losses = site.count_cache_losses(self.machine);
+        let counts = site.disk_image(self.machine).counts();
+        // An lvstore also stops when a failed write leaves the state of its metadata unknown.
+        let failed = counts.failed_flushes + counts.failed_writes;
+        if losses - self.cache_losses.replace(losses) > failed - self.failed_requests.replace(failed) {
+            self.violation.replace(Some(format!("disk {} reports a cache loss, but has kept its cache", self.machine)));
+        }
+    }
+
+    async fn bring_up(&self, core: &Core, site: &Site) -> Result<(), CallError> {
+        // An earlier export or a partially failed attempt may have left the subsystem.
+        let _ = self.call(core, site, "nvmf_delete_subsystem", json!({ "nqn": nqn(self.machine) })).await;
+        self.load(core, site).await?;
+        self.exports.set(self.exports.get() + 1);
+        site.log_event(|| format!("{} is loaded with {}", name(self.machine), self.instance(site)));
         let subsystem = json!({ "nqn": nqn(self.machine), "serial_number": name(self.machine), "max_namespaces": 2 });
         let namespace = |nsid: u32, lvol: &str| {
             let uuid = Uuid::from_u128((u128::from(nsid) << 64) + self.machine as u128);
@@ -143,12 +212,10 @@ impl Replica {
         };
         let listen = json!({ "trtype": "TCP", "adrfam": "IPv4",
             "traddr": address(self.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string() });
-        // Remove the leftovers of a partially failed attempt first.
-        let _ = self.call(core, site, "nvmf_delete_subsystem", json!({ "nqn": nqn(self.machine) })).await;
         let _ = self.call(core, site, "nvmf_create_transport", json!({ "trtype": "TCP" })).await;
         self.call(core, site, "nvmf_create_subsystem", subsystem).await?;
         self.call(core, site, "nvmf_subsystem_add_ns", namespace(2, "store/meta")).await?;
-        self.call(core, site, "nvmf_subsystem_add_ns", namespace(1, "store/data")).await?;
+        self.call(core, site, "nvmf_subsystem_add_ns", namespace(1, DATA)).await?;
         let listener = json!({ "nqn": nqn(self.machine), "listen_address": listen });
         self.call(core, site, "nvmf_subsystem_add_listener", listener).await?;
         Ok(())
@@ -157,7 +224,7 @@ impl Replica {
     async fn format(&self, core: &Core, site: &Site) -> Result<(), CallError> {
         let store = LvstoreFormat::for_new_disk(DISK_BYTES).create_params("disk", "store");
         self.call(core, site, "bdev_lvol_create_lvstore", store).await?;
-        for (lvol, mib) in [("data", self.mib), ("meta", META_MIB)] {
+        for (lvol, mib) in [("data", self.mib), ("meta", META_MIB), ("neighbor", 1)] {
             let lvol = json!({ "lvol_name": lvol, "size_in_mib": mib, "thin_provision": true, "lvs_name": "store" });
             self.call(core, site, "bdev_lvol_create", lvol).await?;
         }
@@ -167,7 +234,8 @@ impl Replica {
     /// Returns the boot ID, which changes whenever unflushed data may have been lost.
     #[must_use]
     pub fn instance(&self, site: &Site) -> String {
-        format!("boot{}", if self.broken == Some(Broken::Power) { 1 } else { site.boot(self.machine) })
+        let boot = if self.broken == Some(Broken::Power) { 1 } else { site.boot(self.machine) };
+        format!("boot{boot}+{}", self.cache_losses.get())
     }
 
     /// Fences all other engines and admits this one.
@@ -189,7 +257,7 @@ impl Replica {
         if (known, owner.as_str()) != (epoch, instance) && known >= epoch {
             return Err(PromoteError::Newer);
         }
-        if site.process(self.machine).is_none_or(|p| p.run != self.exported.get()) {
+        if self.incarnation(site).is_none() {
             return Err(PromoteError::Unreachable);
         }
         *self.promoted.borrow_mut() = (epoch, instance.to_owned());
@@ -227,20 +295,15 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the data cannot be read.
-    pub async fn contents(&self, core: &Core, site: &Site) -> Result<Vec<u8>, CallError> {
-        let process = site.process(self.machine).ok_or(CallError::Away)?;
-        let refused = |what: &str| CallError::Refused(format!("{}: {what}", name(self.machine)));
-        let entry = process.app.registry().find("store/data").ok_or_else(|| refused("no data"))?;
-        let (answer, answered) = futures::channel::oneshot::channel();
-        let there = process.app.core().clone();
-        let bytes = self.mib << 20;
-        process.app.core().spawn(async move {
-            let _ = answer.send(crate::host::read_whole(&there, &entry, bytes).await);
-        });
-        match core.timeout(60 * NANOS_PER_S, answered).await {
-            Some(Ok(Some(bytes))) => Ok(bytes),
-            _ => Err(refused("cannot be read")),
+    pub async fn contents(&self, site: &Site) -> Result<Vec<u8>, CallError> {
+        const PART: u64 = 32;
+        let mut whole = Vec::new();
+        for lba in (0..(self.mib << 20) / BLOCK_BYTES as u64).step_by(PART as usize) {
+            let part = site.io((self.machine, DATA), IoOp::Read, lba..lba + PART, &[]).await;
+            let unreadable = |status| format!("{} is unreadable near block {lba}: {status:?}", name(self.machine));
+            whole.append(&mut part.map_err(|status| CallError::Refused(unreadable(status)))?);
         }
+        Ok(whole)
     }
 }
 

@@ -7,25 +7,33 @@
 //! *Invariants.* There is one thread, and it never sleeps. The clock jumps from one event to the next.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
-use addax_engine::bdev::{self, examine};
+use addax_engine::bdev::{self, Bufs, IoOp, awaited, examine};
 use addax_engine::bdev::{mirror, nvme};
 use addax_engine::nvmf;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_engine::reactor::idle::Policy;
 use addax_engine::reactor::{CONTROL, Core, Reactor};
-use addax_engine::rpc::{self, Methods};
-use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
+use addax_engine::rpc::{self, Methods, When};
+use addax_hugepages::{Buf, BufPool, ClassConfig, MapPolicy, PoolConfig};
 use futures::channel::oneshot;
+use futures::future::{AbortHandle, Abortable, Either, FutureExt, Shared, select};
+use nvme_wire::Status;
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::disk::DiskImage;
 use crate::driver::Driver;
 use crate::net::Network;
+use crate::volume::RECOVERY_TIMEOUT_NS;
 
+/// The RPC method that removes the bdev of a simulated disk.
+pub const DELETE_DISK: &str = "bdev_sim_delete";
 /// Timeout of an RPC call.
 const CALL_NS: Nanos = 20 * NANOS_PER_S;
 /// Number of poll iterations without the clock advancing after which an engine is considered stuck.
@@ -47,6 +55,19 @@ pub struct Process {
     methods: Rc<Methods>,
     /// Incarnation ID, which distinguishes the process from earlier ones on the machine.
     pub run: u64,
+    ended: Shared<oneshot::Receiver<()>>,
+}
+
+impl Process {
+    /// Runs a task in the process. Returns `None` if the process ends first.
+    async fn perform<T: 'static>(self, task: impl Future<Output = T> + 'static) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.app.core().spawn(async move { drop(sender.send(task.await)) });
+        match select(receiver, self.ended).await {
+            Either::Left((result, _)) => result.ok(),
+            Either::Right(_) => None,
+        }
+    }
 }
 
 /// An action that is applied to a machine between two poll iterations.
@@ -64,6 +85,11 @@ struct Machine {
     /// Number of times that the machine has booted.
     boot: Cell<u64>,
     process: RefCell<Option<Process>>,
+    /// The directory of the process's cache file.
+    directory: RefCell<Option<TempDir>>,
+    cache_losses: Cell<u64>,
+    /// Dropped when the process ends.
+    alive: Cell<Option<oneshot::Sender<()>>>,
 }
 
 /// The agents' interface to the simulated machines.
@@ -94,6 +120,20 @@ impl Site {
         self.machines[machine].boot.get()
     }
 
+    /// Returns the file in which the machine's process records a failed flush.
+    #[must_use]
+    pub fn cache_file(&self, machine: usize) -> Option<PathBuf> {
+        self.machines[machine].directory.borrow().as_ref().map(|directory| directory.path().join("cache"))
+    }
+
+    /// Returns how often the machine's processes have written that file. Its content is random, so it is not used.
+    pub fn count_cache_losses(&self, machine: usize) -> u64 {
+        let is_written = self.cache_file(machine).is_some_and(|file| std::fs::remove_file(file).is_ok());
+        let losses = &self.machines[machine].cache_losses;
+        losses.set(losses.get() + u64::from(is_written));
+        losses.get()
+    }
+
     pub fn order(&self, machine: usize, order: Order) {
         self.orders.borrow_mut().push((machine, order));
     }
@@ -115,14 +155,42 @@ impl Site {
         let found = process.methods.table.get(method).ok_or_else(|| CallError::Refused(format!("no {method}")))?;
         let handler = Rc::clone(&found.handler);
         let app = process.app.clone();
-        let (answer, answered) = oneshot::channel();
-        process.app.core().spawn(async move {
-            let _ = answer.send(handler(app, Some(params).filter(|p| !p.is_null())).await);
-        });
+        let answered = process.perform(async move { handler(app, Some(params).filter(|p| !p.is_null())).await });
         match from.timeout(CALL_NS, answered).await {
-            Some(Ok(result)) => result.map_err(|e| CallError::Refused(format!("{method}: {}", e.message))),
+            Some(Some(result)) => result.map_err(|e| CallError::Refused(format!("{method}: {}", e.message))),
             _ => Err(CallError::Away),
         }
+    }
+
+    /// Performs one I/O on a bdev of a machine, and returns the contents of its buffer. Only a write has `data`.
+    ///
+    /// # Errors
+    /// Returns the status of the I/O, or a path error if the process or the bdev is gone.
+    pub async fn io(
+        &self,
+        (machine, bdev): (usize, &str),
+        op: IoOp,
+        blocks: Range<u64>,
+        data: &[u8],
+    ) -> Result<Vec<u8>, Status> {
+        const GONE: Status = Status::INTERNAL_PATH_ERROR;
+        let process = self.process(machine).ok_or(GONE)?;
+        let core = process.app.core().clone();
+        let entry = process.app.registry().find(bdev).ok_or(GONE)?;
+        let chan = entry.open(&core).map_err(|_| GONE)?;
+        let count = blocks.end - blocks.start;
+        let buf = match op {
+            IoOp::Read => Some(Buf::copy_of(&vec![0xEE; count as usize * entry.bdev.info().block_size as usize])),
+            _ => (!data.is_empty()).then(|| Buf::copy_of(data)),
+        };
+        let buf = buf.map(Buf::into_slice);
+        let bufs = Bufs::from_iter(buf.clone());
+        let done = process.perform(async move {
+            let result = awaited::try_run(&core, &chan, op, (blocks.start, count), bufs).await;
+            chan.close(&core);
+            result
+        });
+        done.await.unwrap_or(Err(GONE)).map(|()| buf.map(|buf| buf.to_vec()).unwrap_or_default())
     }
 }
 
@@ -152,6 +220,10 @@ fn methods() -> Methods {
     bdev::lvol::register(&mut methods);
     mirror::register(&mut methods);
     nvmf::register(&mut methods);
+    methods.add(DELETE_DISK, When::Runtime, |app, _| async move {
+        app.registry().unregister(app.core(), "disk").await?;
+        Ok(Value::Null)
+    });
     methods
 }
 
@@ -164,6 +236,9 @@ impl Fleet {
             disk_image: DiskImage::new(seed.rotate_left(7) ^ number as u64),
             boot: Cell::new(0),
             process: RefCell::default(),
+            directory: RefCell::default(),
+            cache_losses: Cell::new(0),
+            alive: Cell::default(),
         };
         let agents = reactor(&network, 1);
         let orders = RefCell::default();
@@ -207,13 +282,22 @@ impl Fleet {
                 app.set_phase(Phase::Runtime);
                 let methods = Rc::new(methods());
                 examine::start(&app, methods.examiners.clone());
-                *machine.process.borrow_mut() = Some(Process { app, methods, run: site.runs.get() });
+                let (alive, ended) = oneshot::channel();
+                machine.directory.replace(Some(TempDir::new().expect("a directory for a simulated machine")));
+                machine.alive.set(Some(alive));
+                *machine.process.borrow_mut() =
+                    Some(Process { app, methods, run: site.runs.get(), ended: ended.shared() });
                 self.reactors[number] = Some(reactor);
             }
             Order::Kill | Order::PowerOff => {
                 let power = order == Order::PowerOff;
                 site.network.ended(number, power);
                 machine.process.borrow_mut().take();
+                machine.alive.take();
+                // Tasks of the process still run when their requests are cancelled, but must have no effect.
+                site.count_cache_losses(number);
+                machine.directory.take();
+                machine.disk_image.disconnect();
                 if let Some(reactor) = self.reactors[number].take() {
                     reactor.dismantle();
                 }
@@ -231,6 +315,51 @@ impl Fleet {
             self.execute(machine, order);
         }
         self.agents.dismantle();
+        // The cancelled tasks are in a queue of the thread, which must be empty when the thread ends.
+        reactor(&self.site.network, 1).settle(POLLS_MAX);
+    }
+
+    /// Runs a task until it ends or `interrupt` returns true.
+    pub(crate) fn drive(
+        &mut self,
+        task: impl Future<Output = Result<(), String>> + 'static,
+        interrupt: impl Fn() -> bool,
+    ) -> Result<(), String> {
+        let result = Rc::new(RefCell::new(None));
+        let (handle, registration) = AbortHandle::new_pair();
+        let output = Rc::clone(&result);
+        self.agents().spawn(async move { drop(output.replace(Abortable::new(task, registration).await.ok())) });
+        self.run(self.site().network.now() + RECOVERY_TIMEOUT_NS, || result.borrow().is_some() || interrupt())?;
+        handle.abort();
+        result.take().unwrap_or(Ok(()))
+    }
+
+    /// Polls the reactors in turn and executes orders until nothing happens. Returns the time of the next timer.
+    fn settle(&mut self) -> Result<Option<Nanos>, String> {
+        let count = self.reactors.len() + 1;
+        let mut idle = 0;
+        let mut due = None;
+        for index in (0..count).cycle().take(POLLS_MAX as usize) {
+            if let Some(reactor) = self.reactors.get_mut(index).map_or(Some(&mut self.agents), Option::as_mut) {
+                let (worked, next) = reactor.settle(POLLS_MAX).ok_or("an engine does not come to rest")?;
+                if worked {
+                    idle = 0;
+                    due = None;
+                }
+                due = [due, next].into_iter().flatten().min();
+            }
+            idle += 1;
+            if idle == count {
+                let orders = self.site.orders.take();
+                if orders.is_empty() {
+                    return Ok(due);
+                }
+                orders.into_iter().for_each(|(machine, order)| self.execute(machine, order));
+                idle = 0;
+                due = None;
+            }
+        }
+        Err("the engines do not come to rest".to_owned())
     }
 
     /// Runs until `done` returns true.
@@ -239,26 +368,7 @@ impl Fleet {
     /// Fails if that has not happened by `limit`, or if an engine never becomes idle.
     pub fn run(&mut self, limit: Nanos, done: impl Fn() -> bool) -> Result<(), String> {
         loop {
-            let mut due: Option<Nanos> = None;
-            for turn in 0.. {
-                let mut worked = false;
-                due = None;
-                for reactor in self.reactors.iter_mut().flatten().chain([&mut self.agents]) {
-                    let (any, next) = reactor.settle(POLLS_MAX).ok_or("an engine does not come to rest")?;
-                    worked |= any;
-                    due = [due, next].into_iter().flatten().min();
-                }
-                for (machine, order) in self.site.orders.take() {
-                    worked = true;
-                    self.execute(machine, order);
-                }
-                if !worked {
-                    break;
-                }
-                if turn > POLLS_MAX {
-                    return Err("the engines do not come to rest".to_owned());
-                }
-            }
+            let due = self.settle()?;
             if done() {
                 return Ok(());
             }

@@ -58,10 +58,11 @@ pub struct Volume {
     /// The `options` of `addax_mirror_create`.
     pub options: Value,
     openings: Cell<u64>,
-    /// Incarnation ID of each replica's process when the replica was fenced.
+    /// The [`Replica::incarnation`] of each replica when the replica was fenced.
     runs: RefCell<BTreeMap<usize, u64>>,
-    /// A rollback that an opener or a mirror has reported. This is always a false alarm, because no disk is ever
-    /// restored here.
+    /// Whether replicas have been damaged. One whose newest superblock is unreadable appears to be rolled back.
+    pub expects_corruption: Cell<bool>,
+    /// Corruption or a rollback that an opener or a mirror has reported without a cause.
     pub false_alarm: RefCell<Option<String>>,
 }
 
@@ -90,6 +91,7 @@ impl Volume {
             options: json!({ "checksums": true }),
             openings: Cell::new(0),
             runs: RefCell::default(),
+            expects_corruption: Cell::new(false),
             false_alarm: RefCell::default(),
         }
     }
@@ -201,7 +203,7 @@ impl Volume {
                         }));
                     }
                     OpenAction::WakeAt { at } => wake_at = at,
-                    OpenAction::Event(OpenEvent::RolledBack(rollback)) => {
+                    OpenAction::Event(OpenEvent::RolledBack(rollback)) if !self.expects_corruption.get() => {
                         self.false_alarm.replace(Some(format!("{instance} reports a rollback: {rollback}")));
                     }
                     OpenAction::Event(event) => self.site.log_event(|| format!("{instance}: {event:?}")),
@@ -227,7 +229,7 @@ impl Volume {
         let there = machine_of(replica.as_str()).and_then(|there| self.replicas.get_key_value(&there));
         let (there, replica) = there.ok_or(PromoteError::Unusable)?;
         let facts = replica.promote(&self.core, &self.site, (machine, epoch, instance)).await?;
-        let run = self.site.process(*there).map_or(0, |p| p.run);
+        let run = replica.incarnation(&self.site).unwrap_or(0);
         let old = json!({ "name": controller(*there, epoch) });
         let _ = self.call(machine, "bdev_nvme_detach_controller", old).await;
         let attached = self.call(machine, "bdev_nvme_attach_controller", replica.attach_params(epoch, instance)).await;
@@ -284,8 +286,12 @@ impl Volume {
         }
         let list = self.call(serving.machine, "addax_mirror_get", json!({ "name": MIRROR })).await.ok()?;
         let mirror = list.get(0).cloned()?;
-        if mirror["rollbacks"].as_object().is_some_and(|found| !found.is_empty()) {
+        if !self.expects_corruption.get() && mirror["rollbacks"].as_object().is_some_and(|found| !found.is_empty()) {
             self.false_alarm.replace(Some(format!("{} reports a rollback: {}", serving.instance, mirror["rollbacks"])));
+        }
+        let corruptions = &mirror["integrity"]["corruptions"];
+        if !self.expects_corruption.get() && corruptions.get(0).is_some() {
+            self.false_alarm.replace(Some(format!("{} reports corruption: {corruptions}", serving.instance)));
         }
         let ours = mirror["config"]["engine_incarnation"] == json!(serving.instance);
         (ours && mirror["state"] != json!("stopped")).then_some(mirror)
@@ -375,11 +381,11 @@ impl Volume {
                 "meta_bdev_name": format!("{device}n2"), "local": there == serving.machine, "boot_id": facts.instance });
             return self.call(serving.machine, "addax_mirror_add_leg", leg).await.map(drop).map_err(|e| describe(&e));
         };
-        let run = self.site.process(there).map(|p| p.run);
+        let run = replica.incarnation(&self.site);
         if leg["state"] != json!("lost") || run.is_none() || run == self.runs.borrow().get(&there).copied() {
             return Ok(());
         }
-        // The replica's process has restarted and admits no engine. The mirror must learn the new boot ID before the
+        // The replica was exported again and admits no engine. The mirror must learn the new boot ID before the
         // replica is fenced (rule 1).
         let instance = replica.instance(&self.site);
         let told = json!({ "name": MIRROR, "replica": name(there), "boot_id": instance });

@@ -51,7 +51,9 @@ impl Tier {
     pub fn uses_release_binaries(self, job: &str) -> bool {
         matches!(
             (self, job),
-            (GuestLatest | Kubelet, _) | (Spdk, "spdk::guest_pci" | "cluster::demo") | (_, "guest::guest_systemd")
+            (GuestLatest | Kubelet, _)
+                | (Spdk, "spdk::guest_pci" | "cluster::demo")
+                | (_, "guest::guest_drives" | "guest::guest_systemd")
         )
     }
 
@@ -120,6 +122,7 @@ const PREFIXES: &[(&str, Tier)] = &[
     // Crate tests that take too long for the fast tier.
     ("agent::volume::", Engine),
     ("sim::injected::", Simulation),
+    ("runs::injected::", Simulation),
     ("model::", Simulation),
     ("store::", Simulation),
     ("step::", Simulation),
@@ -148,6 +151,7 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
 /// themselves.
 pub const ALONE: &[&str] = &[
     "engine::load",
+    "guest::guest_drives",
     "guest::guest_frontends",
     "guest::guest_systemd",
     "guest::kubelet",

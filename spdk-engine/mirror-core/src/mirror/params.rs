@@ -141,7 +141,7 @@ impl Default for Options {
             // Shorter than the typical command timeout, after which a host resets the path itself.
             snapshot_hold_max_ns: 20_000_000_000,
             #[cfg(feature = "injected-bugs")]
-            bug: None,
+            bug: crate::injected_bugs::DEFAULT_BUG.get(),
         }
     }
 }

@@ -1,26 +1,31 @@
 //! One run: a volume with three replicas, hosts, and faults generated from the seed.
 //!
 //! *Machines.* Machine 0 hosts the membership store. Machines 1 to 3 have one replica each and may serve the volume.
-//! Machines 4 and 5 are the hosts.
+//! Machines 4 and 5 are the hosts. Each replica shares its disk with a [`Neighbor`].
 //!
 //! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
 //! sync again within [`RECOVERY_TIMEOUT_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
-//! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost power.
+//! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost its cache.
 //! Every fourth seed begins with the loss of the engine's node, and the open elsewhere must take at most [`OPEN_NS`].
 //! Every eighth begins with the loss of the membership store and a replica, which may pause hosts for [`PAUSE_NS`].
+
+mod bad_sectors;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use addax_engine::bdev::IoOp;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
+use serde_json::json;
 
-use crate::disk::BLOCK_BYTES;
+use crate::disk::{BLOCK_BYTES, Failure, FaultCounts};
 use crate::host::Hosts;
 use crate::membership_store::{MEMBERSHIP_STORE, MembershipStore};
+use crate::neighbor::{NEIGHBOR, Neighbor};
 use crate::replica::{Replica, name};
 use crate::site::{Fleet, Order, Site};
 use crate::volume::{RECOVERY_TIMEOUT_NS, Serving, Volume};
@@ -40,14 +45,37 @@ const OPEN_NS: Nanos = 3 * NANOS_PER_S;
 const PAUSE_NS: Nanos = 3 * NANOS_PER_S;
 
 /// Statistics of a run.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Outcome {
     pub commands: u64,
     pub errors: u64,
     pub openings: u64,
     pub faults: u64,
+    pub drives: FaultCounts,
     /// Simulated duration of the run.
     pub took_ns: Nanos,
+}
+
+impl std::ops::AddAssign for Outcome {
+    fn add_assign(&mut self, other: Self) {
+        self.commands += other.commands;
+        self.errors += other.errors;
+        self.openings += other.openings;
+        self.faults += other.faults;
+        self.drives += other.drives;
+        self.took_ns += other.took_ns;
+    }
+}
+
+/// A part of a run that can also run alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// Drive faults and crashes under one busy lvstore.
+    LoneDisk,
+    /// The volume with unreadable sectors, but without the random faults before them.
+    BadSectors,
+    /// The volume with all of its faults.
+    Volume,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -64,18 +92,41 @@ enum Fault {
     Hang(usize),
     /// The volume is opened on the given machine, whether or not its engine is still running.
     Move(usize),
+    /// A disk fails one request.
+    Fail(usize, Failure),
+    /// A disk fails a flush of the replica's neighbor.
+    FailNeighbor(usize),
+}
+
+impl Fault {
+    /// Returns the only machine whose replica the fault can take out of the in-sync set, if that is known.
+    fn victim(self) -> Option<usize> {
+        match self {
+            Self::Kill(one)
+            | Self::PowerOff(one)
+            | Self::Hang(one)
+            | Self::Move(one)
+            | Self::Fail(one, _)
+            | Self::FailNeighbor(one) => Some(one),
+            Self::Cut(..) | Self::Reset(..) => None,
+        }
+    }
 }
 
 fn draw(rng: &mut Rng) -> Fault {
     let one = 1 + rng.index(3);
     let other = rng.index(5);
-    match rng.range(0, 100) {
+    match rng.range(0, 130) {
         0..20 => Fault::Kill(one),
         20..35 => Fault::PowerOff(one),
         35..55 => Fault::Cut(one, other),
         55..75 => Fault::Reset(one, other),
         75..85 => Fault::Hang(one),
-        _ => Fault::Move(one),
+        85..100 => Fault::Move(one),
+        100..108 => Fault::Fail(one, Failure::Write),
+        108..116 => Fault::Fail(one, Failure::Flush),
+        116..122 => Fault::Fail(one, Failure::NoSpace),
+        _ => Fault::FailNeighbor(one),
     }
 }
 
@@ -88,7 +139,6 @@ struct Run {
     /// The machine that should serve the volume.
     wanted: Cell<usize>,
     moves: Cell<bool>,
-    faults_over: Cell<bool>,
     /// Machines that have lost power.
     lost_power: RefCell<BTreeSet<usize>>,
     outcome: Cell<Outcome>,
@@ -123,29 +173,42 @@ pub enum Broken {
     Idle,
 }
 
-/// Runs one seed.
+/// Runs one seed, or only a part of it.
 ///
 /// # Errors
 /// Returns a description of the violation.
-pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
+pub fn run(seed: u64, trace: bool, broken: Option<Broken>, only: Option<Part>) -> Result<Outcome, String> {
+    let mut outcome = Outcome::default();
+    for part in only.map_or(vec![Part::LoneDisk, Part::Volume], |part| vec![part]) {
+        outcome += match part {
+            Part::LoneDisk => crate::lone_disk::run(seed, trace)?,
+            Part::BadSectors | Part::Volume => run_volume(seed, trace, broken, part)?,
+        };
+    }
+    Ok(outcome)
+}
+
+fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Result<Outcome, String> {
     let mut fleet = Fleet::new(MACHINES, seed, trace);
     let core = fleet.agents().clone();
     let site = Rc::clone(fleet.site());
-    let replica = |machine| (machine, Replica::new(machine, MIB, broken));
+    let replica = |machine| (machine, Replica::new(machine, MIB, seed, broken));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
     if broken == Some(Broken::Flush) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
     }
     let membership_store = MembershipStore::new(record(|error| error.to_string())?, seed);
+    let mut volume = Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas);
+    // Checksums would hide some wrong data from the hosts.
+    volume.options = json!({ "checksums": !seed.is_multiple_of(3) });
     let run = Rc::new(Run {
         core: core.clone(),
         site: Rc::clone(&site),
-        volume: Rc::new(Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas)),
+        volume: Rc::new(volume),
         hosts: Rc::new(Hosts::new(HOSTS, (MIB << 20) / BLOCK_BYTES as u64)),
         serving: RefCell::default(),
         wanted: Cell::new(1),
         moves: Cell::new(false),
-        faults_over: Cell::new(false),
         lost_power: RefCell::default(),
         outcome: Cell::default(),
         end: RefCell::default(),
@@ -156,14 +219,19 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
     for machine in REPLICAS {
         let volume = Rc::clone(&run.volume);
         core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
+        // The hosts have to detect a broken environment without the neighbors.
+        if broken.is_none() {
+            core.spawn(Rc::clone(&run).run_neighbor(machine, seed));
+        }
     }
     core.spawn(Rc::clone(&run).manage());
-    core.spawn(Rc::clone(&run).play(seed));
+    core.spawn(Rc::clone(&run).play(seed, part));
     let ended = Rc::clone(&run);
     fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
     let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
     let took_ns = site.network.now();
     for machine in 1..MACHINES {
+        run.count(|outcome| outcome.drives += site.disk_image(machine).counts());
         site.order(machine, Order::Kill);
     }
     fleet.close();
@@ -182,6 +250,19 @@ impl Run {
         self.outcome.set(outcome);
     }
 
+    async fn run_neighbor(self: Rc<Self>, machine: usize, seed: u64) {
+        let mut rng = Rng::salted(seed.rotate_left(29) ^ machine as u64);
+        let mut neighbor =
+            Neighbor::new(&self.core, &self.site, &self.volume.replicas[&machine], Rng::salted(rng.draw()));
+        loop {
+            self.core.sleep(rng.below(200 * NANOS_PER_MS)).await;
+            let result = if rng.percent(5) { neighbor.verify().await } else { neighbor.step().await };
+            if let Err(violation) = result {
+                self.end.borrow_mut().get_or_insert(Err(violation));
+            }
+        }
+    }
+
     /// Ensures that an engine serves the volume.
     async fn manage(self: Rc<Self>) {
         while !self.volume.replicas.values().all(Replica::is_formatted) {
@@ -190,9 +271,7 @@ impl Run {
         loop {
             let serving = self.serving.borrow().clone();
             let well = match &serving {
-                Some(serving) if !self.moves.get() || self.faults_over.get() => {
-                    self.volume.state(serving).await.is_some()
-                }
+                Some(serving) if !self.moves.get() => self.volume.state(serving).await.is_some(),
                 _ => false,
             };
             if !well {
@@ -213,9 +292,11 @@ impl Run {
 
     async fn serve(self: &Rc<Self>, serving: Serving) {
         self.count(|outcome| outcome.openings += 1);
-        let spared = serving.members.iter().find(|machine| !self.lost_power.borrow().contains(machine));
+        let spared = serving.members.iter().find(|machine| {
+            !self.lost_power.borrow().contains(machine) && self.site.count_cache_losses(**machine) == 0
+        });
         if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
-            self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
+            self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} kept its cache")));
         }
         let updates = Rc::clone(&self.volume);
         let maintained = Rc::clone(&self.volume);
@@ -232,13 +313,13 @@ impl Run {
         }
     }
 
-    async fn play(self: Rc<Self>, seed: u64) {
-        let end = self.run_scenario(seed).await;
+    async fn play(self: Rc<Self>, seed: u64, part: Part) {
+        let end = self.run_scenario(seed, part).await;
         let alarm = self.volume.false_alarm.borrow_mut().take();
         self.end.borrow_mut().get_or_insert(end.and(alarm.map_or(Ok(()), Err)));
     }
 
-    async fn run_scenario(self: &Rc<Self>, seed: u64) -> Result<(), String> {
+    async fn run_scenario(self: &Rc<Self>, seed: u64, part: Part) -> Result<(), String> {
         let mut rng = Rng::salted(seed);
         while self.serving.borrow().is_none() {
             self.core.sleep(10 * NANOS_PER_MS).await;
@@ -250,6 +331,19 @@ impl Run {
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
         }
+        if part == Part::Volume {
+            self.inject_random_faults(seed, &mut rng).await?;
+        }
+        self.core.sleep(NANOS_PER_S / 2).await;
+        self.wait_until_in_sync().await?;
+        self.survive_bad_sectors(&mut rng).await?;
+        self.verify_hosts().await?;
+        self.repair_on_read(&mut rng).await?;
+        self.lose_block(&mut rng).await?;
+        self.equal().await
+    }
+
+    async fn inject_random_faults(self: &Rc<Self>, seed: u64, rng: &mut Rng) -> Result<(), String> {
         match seed % 8 {
             0 => self.lose_membership_store().await?,
             1 | 5 => self.power_cycle_engine().await,
@@ -258,24 +352,26 @@ impl Run {
             _ => {}
         }
         let until = self.core.now() + FAULTS_NS;
+        let mut last_end = until;
         while self.core.now() < until {
             self.volume.replicas.values().try_for_each(Replica::check_store)?;
-            self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
+            self.core.sleep(rng.range(50 * NANOS_PER_MS, 3 * NANOS_PER_S / 2)).await;
             // About half of the faults end before any timeout expires.
             let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
-            let fault = draw(&mut rng);
+            let fault = draw(rng);
             let lasts = rng.range(10 * NANOS_PER_MS, most);
             self.core.spawn(Rc::clone(self).inject(fault, lasts));
+            last_end = last_end.max(self.core.now() + lasts);
         }
-        self.core.sleep(4 * NANOS_PER_S).await;
-        self.faults_over.set(true);
-        self.wait_until_in_sync().await?;
+        self.core.sleep(last_end - self.core.now()).await;
+        Ok(())
+    }
+
+    async fn stop_hosts(&self) {
         self.hosts.stop();
         while !self.hosts.are_done() {
             self.core.sleep(NANOS_PER_MS).await;
         }
-        self.verify_hosts().await?;
-        self.equal().await
     }
 
     /// Cuts the power of the engine's machine so briefly that the volume reopens there, next to the replica that has
@@ -358,6 +454,12 @@ impl Run {
                 self.wanted.set(machine);
                 self.moves.set(true);
             }
+            Fault::Fail(machine, failure) => self.site.disk_image(machine).fail_next(failure),
+            Fault::FailNeighbor(machine) => {
+                self.site.disk_image(machine).fail_next(Failure::Flush);
+                // Another flush may be in flight and fail instead.
+                let _ = self.site.io((machine, NEIGHBOR), IoOp::Flush, 0..0, &[]).await;
+            }
             Fault::Cut(..) | Fault::Reset(..) => {}
         }
     }
@@ -375,7 +477,14 @@ impl Run {
             };
             let equal =
                 mirror.as_ref().is_some_and(|mirror| mirror["inherited_regions"] == 0 && mirror["caught_up"] == true);
-            if equal && record.in_sync.len() == 3 && record.rebuilding.is_empty() {
+            let mut is_stable =
+                !self.moves.get() && mirror.as_ref().is_some_and(|mirror| mirror["pending_update"].is_null());
+            for (index, replica) in self.volume.replicas.values().enumerate() {
+                is_stable &= mirror.as_ref().is_some_and(|mirror| mirror["legs"][index]["state"] != "lost")
+                    && replica.incarnation(&self.site).is_some()
+                    && !replica.has_lost_cache(&self.core, &self.site).await;
+            }
+            if equal && is_stable && record.in_sync.len() == 3 && record.rebuilding.is_empty() {
                 return Ok(());
             }
             if self.core.now() > limit {
@@ -403,10 +512,10 @@ impl Run {
         self.volume.close(&serving).await.map_err(|error| format!("not closed: {error:?}"))?;
         let mut first: Option<Vec<u8>> = None;
         for (machine, replica) in &self.volume.replicas {
-            let bytes = replica.contents(&self.core, &self.site).await.map_err(|error| format!("{error:?}"))?;
+            let bytes = replica.contents(&self.site).await.map_err(|error| format!("{error:?}"))?;
             let first = first.get_or_insert_with(|| bytes.clone());
-            if let Some(at) = first.iter().zip(&bytes).position(|(a, b)| a != b) {
-                return Err(format!("r{machine} differs from r1 in block {}", at / BLOCK_BYTES));
+            if let Some(at) = first.chunks(BLOCK_BYTES).zip(bytes.chunks(BLOCK_BYTES)).position(|(a, b)| a != b) {
+                return Err(format!("r{machine} differs from r1 in block {at}"));
             }
         }
         Ok(())

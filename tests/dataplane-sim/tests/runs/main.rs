@@ -1,7 +1,9 @@
 //! Simulated runs pass, and they detect faults that are injected into the engines' environment.
 //!
-//! The tests run the release build of the simulator, because an unoptimized engine is too slow.
+//! Whole runs use the release build of the simulator, because an unoptimized engine is too slow.
 #![allow(clippy::unwrap_used)]
+
+mod injected;
 
 use std::path::Path;
 use std::process::Command;

@@ -1,0 +1,52 @@
+//! The simulator finds an injected bug for each clause of rule 35 that the data plane implements.
+//!
+//! A release build has no injected bugs, so these tests run the short parts of a seed in their own process.
+
+use dataplane_sim::Part;
+use lvol_core::injected::{self, Bug};
+use mirror_core::InjectedBug;
+
+/// Number of seeds within which a bug has to be found.
+const FOUND_WITHIN: u64 = 40;
+
+fn is_found(name: &str, part: Part, plant: fn()) {
+    let run = move |seed| dataplane_sim::run(seed, false, None, Some(part));
+    let violation = |seed| {
+        // A bug applies to the thread that plants it. An engine reports a violated invariant with a panic.
+        let thread = std::thread::spawn(move || {
+            plant();
+            run(seed).err()
+        });
+        thread.join().unwrap_or_else(|panic| Some(*panic.downcast().unwrap()))
+    };
+    let found = (0..FOUND_WITHIN).find_map(|seed| Some((seed, violation(seed)?)));
+    let (seed, violation) = found.unwrap_or_else(|| panic!("{name} is not found by any seed below {FOUND_WITHIN}"));
+    println!("{name}: seed {seed}: {violation}");
+    assert_eq!(run(seed).err(), None, "seed {seed} also fails without the bug");
+}
+
+macro_rules! found {
+    ($($test:ident: $part:ident, $plant:expr;)*) => {$(
+        #[test]
+        fn $test() {
+            is_found(stringify!($test), Part::$part, || $plant);
+        }
+    )*};
+}
+
+found! {
+    both_copies_are_overwritten_at_once: LoneDisk, injected::plant(Some(Bug::BothCopiesAtOnce));
+    second_copies_are_never_read: LoneDisk, injected::plant(Some(Bug::NoSecondCopy));
+    a_torn_journal_page_is_dropped: LoneDisk, injected::plant(Some(Bug::AtomicJournalPage));
+    earlier_metadata_is_accepted: LoneDisk, injected::plant(Some(Bug::StaleMetadata));
+    metadata_pages_run_out: LoneDisk, injected::plant(Some(Bug::NoMetadataGrowth));
+    only_the_caller_sees_a_failed_flush: LoneDisk, injected::plant(Some(Bug::FlushFailureOnlyForCaller));
+    a_failed_flush_is_forgotten: LoneDisk, injected::plant(Some(Bug::FlushFailureNotRecorded));
+    a_lack_of_space_counts_as_a_cache_loss: LoneDisk, injected::plant(Some(Bug::NoSpaceIsCacheLoss));
+    an_lvstore_copies_a_lost_block_as_zeroes: BadSectors, injected::plant(Some(Bug::LostBlockAsZeroes));
+    an_unreadable_block_is_not_reported: BadSectors, InjectedBug::Rule35NotReported.plant();
+    an_unreadable_block_is_not_repaired: BadSectors, InjectedBug::Rule35NoRepair.plant();
+    a_stale_replica_is_the_source_of_a_repair: BadSectors, InjectedBug::Rule35RepairFromAnyReplica.plant();
+    a_rebuild_copies_a_lost_block_as_zeroes: BadSectors, InjectedBug::Rule35LostBecomesZeroes.plant();
+    a_lost_block_stops_a_rebuild: BadSectors, InjectedBug::Rule35LostStopsRebuild.plant();
+}
