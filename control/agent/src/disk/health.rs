@@ -593,7 +593,8 @@ mod tests {
     fn the_heartbeat_page_is_neither_metadata_nor_data() {
         let geometry = FakeStore::geometry(SIZE);
         assert_eq!(heartbeat_offset(&geometry), Some((1 << 20) - 4096));
-        let filled = Geometry { md_len: geometry.pages_per_cluster() - geometry.md_start, ..geometry };
+        let mut filled = geometry;
+        filled.md_len = geometry.pages_per_cluster() - geometry.md_start;
         assert_eq!(heartbeat_offset(&filled), None);
     }
 
