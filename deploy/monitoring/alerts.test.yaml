@@ -46,6 +46,23 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, node: up, disk: d }
             exp_annotations: { summary: Disk d of node up is not ready }
+  # The alert about errors ends by itself, but that about a failing disk does not.
+  - interval: 1m
+    input_series:
+      - { series: 'addax_disk_errors{node="a",disk="d",kind="read"}', values: 0 9x90 }
+      - { series: 'addax_disk_failing{node="a",disk="d"}', values: 0 1x90 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: AddaxDiskErrors
+        exp_alerts:
+          - exp_labels: { severity: warning, node: a, disk: d }
+            exp_annotations: { summary: Disk d of node a has had I/O errors in the last hour }
+      - { eval_time: 80m, alertname: AddaxDiskErrors }
+      - eval_time: 80m
+        alertname: AddaxDiskFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, node: a, disk: d }
+            exp_annotations: { summary: Disk d of node a is failing and gets no new replicas }
   - interval: 1m
     input_series:
       - { series: 'addax_volume_last_backup_timestamp_seconds{volume="old"}', values: 0x1700 }

@@ -36,6 +36,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} is not ready"
+      - alert: AddaxDiskErrors
+        expr: sum by (node, disk) (addax_disk_errors - min_over_time(addax_disk_errors[1h])) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} has had I/O errors in the last hour"
+      - alert: AddaxDiskFailing
+        expr: addax_disk_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} is failing and gets no new replicas"
+      - alert: AddaxDiskDamaged
+        expr: addax_disk_damaged_lvols > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} has lvols with damaged metadata"
       - alert: AddaxDiskFull
         expr: addax_disk_available_bytes < 0.1 * addax_disk_capacity_bytes
         for: 10m

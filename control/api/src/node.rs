@@ -40,6 +40,33 @@ pub const CONDITION_LOW_SPACE: &str = "LowSpace";
 pub const CONDITION_CHANGE_REJECTED: &str = "ChangeRejected";
 /// Condition of a disk, present only while it is true: `released` is set, but an attached volume has its last in-sync replica there.
 pub const CONDITION_RELEASE_BLOCKED: &str = "ReleaseBlocked";
+/// Condition of a disk, present only while it is true: the disk has had I/O errors since they were last cleared.
+pub const CONDITION_IO_ERRORS: &str = "IOErrors";
+/// Condition of a disk, present only while it is true: some lvols could not be loaded, or a replica has lost one.
+pub const CONDITION_METADATA_DAMAGED: &str = "MetadataDamaged";
+/// Condition of a disk, present only while it is true: the disk's format has limits that the redundant format lacks.
+pub const CONDITION_FORMAT_LIMITED: &str = "FormatLimited";
+/// SPDK's own disk format.
+pub const FORMAT_SPDK: &str = "spdk";
+/// The disk format of version 0.1.
+pub const FORMAT_JOURNALED: &str = "journaled";
+/// The disk format with two copies of all metadata.
+pub const FORMAT_REDUNDANT: &str = "redundant";
+
+/// Explains why no disk of a cluster with these nodes may be upgraded to the redundant format yet.
+pub fn format_upgrade_obstacle<'a>(mut nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
+    let is_old = |text: &str| text.split(' ').any(|word| word.starts_with("0.1."));
+    nodes.find_map(|node| {
+        let state = match &node.status {
+            Some(status) if is_old(&status.version) => format!("runs Addax {}", status.version),
+            Some(status) if is_old(&status.data_plane) => format!("runs {}", status.data_plane),
+            Some(status) if !status.version.is_empty() => return None,
+            _ => "has not reported its version".to_owned(),
+        };
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        Some(format!("node {name} {state}; upgrade all nodes and their data planes to 0.2 or later first"))
+    })
+}
 
 /// Whether a disk with this `Ready` condition is not ready, and is expected to become ready without an operator's action.
 pub fn is_transient(ready: &Condition) -> bool {
@@ -245,6 +272,22 @@ pub struct DiskSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub released: bool,
 
+    /// Set it to `redundant` to upgrade a disk in the `journaled` format while it stays in use. The upgrade waits until all
+    /// nodes run version 0.2 or later, and cannot be undone.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(extend("enum" = ["redundant"]))]
+    pub upgrade_to: String,
+
+    /// Set it to a new value to reset the `errors` in the disk's status, which makes a failing disk schedulable again.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub clear_errors: String,
+
+    /// IDs of the lvols to delete, from `damaged` in the disk's status. The manager removes each ID when its lvol is gone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(min = 1, max = 32)))]
+    pub delete_damaged: Vec<String>,
+
     /// Space that is not available to replicas, in bytes or as a quantity such as `10Gi`.
     #[serde(default, skip_serializing_if = "is_default", deserialize_with = "quantity::deserialize")]
     #[schemars(schema_with = "quantity::schema")]
@@ -276,6 +319,9 @@ impl DiskSpec {
             eviction_requested: false,
             storage_reserved: 0,
             released: false,
+            upgrade_to: String::new(),
+            clear_errors: String::new(),
+            delete_damaged: Vec::new(),
             tags: Vec::new(),
         }
     }
@@ -402,6 +448,23 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lvstore: String,
 
+    /// On-disk format of the lvstore: `redundant`, `journaled` or `spdk`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub format: String,
+
+    /// Errors of the disk since it was added, or since they were cleared. Absent if there have never been any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub errors: Option<DiskErrors>,
+
+    /// Up to 64 lvols whose metadata is damaged, by ID. They cannot be read, and occupy space until they are deleted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64))]
+    pub damaged: BTreeMap<String, DamagedLvol>,
+
+    /// The long operation that is running on the disk, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<DiskProgress>,
+
     /// Identity of the underlying device. Empty if the device has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub device: String,
@@ -480,6 +543,70 @@ impl DiskStatus {
     pub fn failure(&self) -> Option<&Condition> {
         let ready = condition::get(&self.conditions, CONDITION_READY)?;
         (ready.status != ConditionStatus::True && !is_transient(ready)).then_some(ready)
+    }
+}
+
+/// Error counts of a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskErrors {
+    /// Number of failed reads.
+    pub reads: i64,
+    /// Number of failed writes.
+    pub writes: i64,
+    /// Number of failed flushes.
+    pub flushes: i64,
+    /// Number of metadata pages that were rewritten from their second copy.
+    pub repaired_pages: i64,
+    /// Whether the errors have so many independent causes that the disk gets no new replicas.
+    pub failing: bool,
+    /// The last value of the disk's `clearErrors` that took effect.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cleared: String,
+}
+
+impl DiskErrors {
+    /// Returns the counts, each with the name of its kind.
+    pub fn by_kind(&self) -> [(&'static str, i64); 4] {
+        [("read", self.reads), ("write", self.writes), ("flush", self.flushes), ("metadata", self.repaired_pages)]
+    }
+
+    /// Returns the sum of the counts.
+    pub fn total(&self) -> i64 {
+        self.by_kind().into_iter().map(|(_, count)| count).fold(0, i64::saturating_add)
+    }
+}
+
+/// An lvol whose metadata is damaged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DamagedLvol {
+    /// Name of the lvol. Absent if the name is unreadable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Description of the damage.
+    pub reason: String,
+}
+
+/// Progress of a long operation on a disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskProgress {
+    /// The operation: `formatting`, `loading`, `upgrading`, `growing`, `deleting` or `unloading`.
+    pub operation: String,
+    /// Progress of the operation's current stage, in percent. Absent if the length of the stage is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub percent: Option<u32>,
+    /// Number of completed device requests. It increases while the operation advances.
+    pub requests: i64,
+}
+
+impl std::fmt::Display for DiskProgress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.percent {
+            Some(percent) => write!(f, "{} ({percent}%)", self.operation),
+            None => write!(f, "{} ({} device requests)", self.operation, self.requests),
+        }
     }
 }
 

@@ -128,7 +128,7 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         timeline.print(format!("{} runs addax-spdk as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
-    volume::wait_created(&client, VOLUME, WAIT_TIMEOUT).await?;
+    volume::wait_created(&client, VOLUME, WAIT_TIMEOUT.into()).await?;
     timeline.print(format!("created volume {VOLUME:?} of {} with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
     let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };

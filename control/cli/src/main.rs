@@ -19,7 +19,6 @@ mod ui;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use addax_standalone::address::Address;
 use addax_standalone::{UpOptions, data_plane};
@@ -113,8 +112,9 @@ enum Command {
     #[command(after_help = "Example: addax leave")]
     Leave {
         /// Maximum time to wait for the replicas to move, in seconds.
-        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
-        timeout: u64,
+        /// By default, the command fails only after 3600 seconds without progress.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+        timeout: Option<u64>,
     },
     /// Restart the API server, the agents and the managers of this machine. The data planes keep
     /// running, so volumes stay attached.
@@ -474,9 +474,8 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Enroll(args) => commands::members::enroll(options, args).await,
         Command::ControlPlane { command } => commands::control_plane::run(options, command).await,
         Command::Leave { timeout } => {
-            let limit = Duration::from_secs(timeout);
             let vacate =
-                async |client, node: &str| commands::node::vacate(&options.context(client)?, node, limit).await;
+                async |client, node: &str| commands::node::vacate(&options.context(client)?, node, timeout).await;
             let remove =
                 async |client, node: &str| commands::node::remove_stopped(&options.context(client)?, node).await;
             addax_standalone::join::leave(&layout?, options.quiet, vacate, remove).await

@@ -235,7 +235,8 @@ impl State {
         match self.free_pages.filter(|free| *free <= needed) {
             None => Ok(()),
             Some(free) => Err(AgentError::NoSpace(format!(
-                "{what} needs metadata pages on disk {}, but only {free} are free, and replicas reserve {needed}",
+                "{what} needs metadata pages on disk {}, but only {free} are free, and replicas reserve {needed}; \
+                 `addax disk upgrade` removes this limit",
                 self.place
             ))),
         }

@@ -269,7 +269,7 @@ fn read_page(file: &File, offset: u64) -> io::Result<Vec<u8>> {
 /// Returns a usable copy of the super block, if the device has one.
 ///
 /// # Errors
-/// Returns an error of `read_page` if no other copy is usable.
+/// Returns an error of `read_page` if no super block is usable.
 pub fn super_block(read_page: impl Fn(u64) -> io::Result<Vec<u8>>) -> io::Result<Option<SuperBlock>> {
     let mut head = Vec::new();
     let mut outcome = Ok(());
@@ -316,7 +316,7 @@ pub fn lvstore(
     Ok(Store::Unknown)
 }
 
-/// Returns the first intact copy of a metadata page. Fails if there is none and a copy is unreadable.
+/// Returns the first intact copy of a metadata page. Fails if there is none and a read has failed.
 fn intact_copy(
     offsets: impl Iterator<Item = u64>,
     read_page: impl Fn(u64) -> io::Result<Vec<u8>>,

@@ -1,12 +1,13 @@
 //! Converts a disk's state to gRPC messages.
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvol::DamagedLvol;
 
-use super::Usage;
+use super::{Usage, damage};
 use crate::state::{DesiredDisk, Place};
 
-/// Maximum number of unmanaged lvols that are listed.
-const UNMANAGED_MAX: usize = 64;
+/// Maximum number of unmanaged lvols, and of damaged ones, that are listed.
+const LISTED_MAX: usize = 64;
 
 /// Converts a disk's spec to the request that declares it.
 pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
@@ -18,6 +19,9 @@ pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
         device: desired.device.clone(),
         reserved_bytes: desired.reserved,
         over_provisioning_percent: desired.over_provisioning,
+        upgrade: desired.upgrade,
+        clear_errors: desired.clear_errors.clone(),
+        delete_damaged: desired.delete_damaged.clone(),
         ..pb::PutDiskRequest::default()
     };
     match &desired.place {
@@ -62,5 +66,11 @@ pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
         size_bytes: lvol.size,
         allocated_bytes: lvol.allocated,
     };
-    disk.unmanaged = usage.unmanaged.iter().take(UNMANAGED_MAX).map(lvol).collect();
+    disk.unmanaged = usage.unmanaged.iter().take(LISTED_MAX).map(lvol).collect();
+    let damaged = |lvol: &DamagedLvol| pb::DamagedLvol {
+        id: damage::id(lvol),
+        name: lvol.name.clone().unwrap_or_default(),
+        reason: lvol.reason.clone(),
+    };
+    disk.damaged = usage.damaged.iter().take(LISTED_MAX).map(damaged).collect();
 }

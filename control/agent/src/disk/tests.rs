@@ -130,11 +130,11 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_disk_gets_spdks_format_if_the_data_plane_predates_the_journal() {
+async fn a_disk_gets_an_older_format_from_an_older_data_plane() {
     use engine_rpc::lvstore::LvstoreFormat;
     let node = node().await;
     for (name, has_journal, format) in
-        [("old", false, LvstoreFormat::spdk(64 << 20)), ("new", true, LvstoreFormat::for_new_disk(64 << 20))]
+        [("old", false, LvstoreFormat::spdk(64 << 20)), ("new", true, LvstoreFormat::journaled(64 << 20))]
     {
         node.with_plane(|plane| plane.has_journal = has_journal);
         node.disks.put(node.desired(name, true)).await.unwrap();

@@ -17,8 +17,9 @@ use uuid::Uuid;
 use super::{Engines, check_id, not_found};
 use crate::error::AgentError;
 
-/// Timeout for trimming one file system.
+/// Timeout for trimming one file system, for each [`DEADLINE_BYTES`] of its size. `fstrim` reports no progress.
 const DEADLINE: Duration = Duration::from_secs(1800);
+const DEADLINE_BYTES: u64 = 256 << 30;
 
 impl Engines {
     /// Starts a trim, unless one with this ID is already known; see the proto file.
@@ -53,11 +54,15 @@ impl Engines {
 async fn trim(uuid: Uuid, done: &mut pb::Trim) -> io::Result<()> {
     for mount in tokio::task::spawn_blocking(move || mounts(Path::new("/"), uuid)).await?? {
         done.file_systems += 1;
+        let path = mount.clone();
+        let space = tokio::task::spawn_blocking(move || nix::sys::statvfs::statvfs(&path)).await?;
+        let size = space.map_or(0, |space| space.blocks().saturating_mul(space.fragment_size()));
+        let deadline = DEADLINE * u32::try_from(size / DEADLINE_BYTES + 1).unwrap_or(u32::MAX);
         let run =
             tokio::process::Command::new("fstrim").arg("-v").arg(&mount).env("LC_ALL", "C").kill_on_drop(true).output();
         let failed = |why: &dyn std::fmt::Display| io::Error::other(format!("fstrim {}: {why}", mount.display()));
         let output =
-            tokio::time::timeout(DEADLINE, run).await.map_err(|late| failed(&late))?.map_err(|error| failed(&error))?;
+            tokio::time::timeout(deadline, run).await.map_err(|late| failed(&late))?.map_err(|error| failed(&error))?;
         if !output.status.success() {
             return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()));
         }

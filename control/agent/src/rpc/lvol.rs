@@ -343,7 +343,7 @@ impl Client {
     /// See [`RpcError`].
     pub async fn create_base_bdev(&self, name: &str, path: &str, block_size: u32) -> Result<(), RpcError> {
         let params = json!({"name": name, "filename": path, "block_size": block_size});
-        self.call_long::<Value>("bdev_uring_create", params, None, CALL_DEADLINE).await.map(drop)
+        self.call_long::<Value>("bdev_uring_create", params, None, SLOW_DEADLINE).await.map(drop)
     }
 
     /// Names the file in which the data plane records the failed flushes of a base bdev.

@@ -140,3 +140,28 @@ async fn a_deletion_fails_if_its_method_does_not_exist() {
         assert_eq!(result.unwrap_err().code(), Some(code::METHOD_NOT_FOUND));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_call_times_out_only_when_its_disk_stops_making_progress() {
+    for advances_until in [1000, 30] {
+        // The test takes the place of the socket, because paused time does not wait for real I/O.
+        let (near, _far) = UnixStream::pair().unwrap();
+        let (requests, mut queue) = mpsc::channel::<Vec<u8>>(1);
+        let socket = Client::over(near);
+        let client = Client { requests, ..socket.clone() };
+        let waiters = client.waiters.clone();
+        tokio::spawn(async move {
+            queue.recv().await;
+            let answer = |id, value| lock(&waiters).remove(&id).unwrap().send(Ok(value)).unwrap();
+            for id in 2..100_u64 {
+                queue.recv().await?;
+                answer(id, json!({"requests": id.min(advances_until)}));
+            }
+            answer(1, json!(true));
+            queue.recv().await
+        });
+        let result = client.bdev_lvol_delete("lvs/large").await;
+        assert_eq!(matches!(result, Err(RpcError::Timeout { .. })), advances_until < 100, "{result:?}");
+        assert!(client.ids.load(Ordering::Relaxed) > 30);
+    }
+}

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::table::{Row, Table};
+use crate::disk::ErrorLog;
 
 /// Location of a disk's storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +77,15 @@ pub struct DesiredDisk {
     /// Percentage of the remaining capacity that replicas and snapshots may reserve; `None` for no limit.
     #[serde(default)]
     pub over_provisioning: Option<u32>,
+    /// Whether to change a journaled lvstore to the redundant format.
+    #[serde(default)]
+    pub upgrade: bool,
+    /// ID of a request to reset the error counts.
+    #[serde(default)]
+    pub clear_errors: String,
+    /// IDs of the damaged lvols to delete. They are not stored, because an ID can be reused after its lvol is gone.
+    #[serde(skip)]
+    pub delete_damaged: Vec<String>,
 }
 
 /// Observed identity of a disk.
@@ -110,6 +120,9 @@ pub struct DiskRecord {
     /// The format in progress, if any.
     #[serde(default)]
     pub forming: Option<PendingFormat>,
+    /// The errors of the disk.
+    #[serde(default)]
+    pub errors: ErrorLog,
 }
 
 /// The disks of this node, by name.
@@ -146,8 +159,12 @@ mod tests {
                 device: String::new(),
                 reserved: 0,
                 over_provisioning: None,
+                upgrade: false,
+                clear_errors: String::new(),
+                delete_damaged: Vec::new(),
             },
             identity: (n == 1).then(|| DiskIdentity { lvstore: Uuid::new_v4(), device: "serial".to_owned() }),
+            errors: ErrorLog::default(),
             forming: (n == 2).then(|| PendingFormat { lvstore: "addax-1".to_owned(), device: "serial".to_owned() }),
         };
         let records = [record(0), record(1), record(2)];

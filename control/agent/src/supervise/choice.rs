@@ -30,6 +30,9 @@ pub(super) struct ImageChoice {
     /// Whether the previous process had a journaled disk open, which an image on trial must be able to open too.
     #[serde(default)]
     pub(super) needs_journal: bool,
+    /// Like `needs_journal`, for a disk in the redundant format.
+    #[serde(default)]
+    pub(super) needs_redundancy: bool,
 }
 
 impl ImageChoice {

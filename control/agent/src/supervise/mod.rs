@@ -276,8 +276,8 @@ pub enum SuperviseError {
         pid: i32,
     },
     /// The image on trial predates the format of a disk.
-    #[error("the engine image cannot open the journaled disks of this node; select a newer image")]
-    ImageTooOld,
+    #[error("the engine image cannot open the {0} disks of this node; select a newer image")]
+    ImageTooOld(&'static str),
     /// An RPC failed during initialization.
     #[error(transparent)]
     Rpc(#[from] RpcError),
@@ -399,6 +399,7 @@ impl Supervisor {
         }
         if let Ok(stores) = plane.client.bdev_lvol_get_lvstores().await {
             self.choice.needs_journal = stores.iter().any(|store| store.md_pages.is_some());
+            self.choice.needs_redundancy = stores.iter().any(|store| store.is_redundant);
             self.choice.keep(&self.config.runtime_dir).await;
         }
         // A graceful shutdown would close disks under in-flight commands, and hosts would see errors. A kill only
@@ -428,7 +429,10 @@ impl Supervisor {
         self.starts = self.starts.max(1);
         let plane = self.initialize(client, process).await?;
         if self.choice.needs_journal && self.choice.is_on_trial() && !plane.client.supports_journal().await? {
-            return Err(SuperviseError::ImageTooOld);
+            return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_JOURNALED));
+        }
+        if self.choice.needs_redundancy && self.choice.is_on_trial() && !plane.client.supports_redundancy().await? {
+            return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_REDUNDANT));
         }
         Ok(plane)
     }

@@ -3,14 +3,13 @@
 //! *Failures.* Arguments are validated before any object is created. If a clone fails after its snapshot was taken, the
 //! snapshot is kept and the error names it.
 
-use std::time::Duration;
-
 use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeSource;
 use addax_api::{Snapshot, Volume, VolumeSpec, name};
 use anyhow::{Context, Result, bail};
 use kube::{Client, ResourceExt};
 
+use super::limit::Limit;
 use super::{api, api_error, capacity, existing, names, snapshot, volume};
 use crate::output;
 
@@ -81,14 +80,14 @@ pub async fn run(
     source: &str,
     new: &str,
     (replicas, full): (Option<u32>, bool),
-    limit: Duration,
+    limit: Limit<'_>,
 ) -> Result<()> {
     name::validate_volume_name(new)?;
     volume::require_absent(client, new).await?;
     let found = existing::<Volume>(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
     let taken = snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}")).await?;
-    snapshot::wait_taken(client, &taken, limit).await?;
+    snapshot::wait_taken(client, &taken, limit.time).await?;
     let made = async {
         let from = VolumeSource { snapshot: taken.clone(), full };
         let size = size(client, Some(&taken), None).await?;

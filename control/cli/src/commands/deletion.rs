@@ -18,6 +18,7 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::adopt::{self, AdoptArgs};
+use super::limit::Limit;
 use super::{api, api_error, existing, ignore_not_found, list, prompt, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
@@ -52,7 +53,7 @@ pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<()> {
 }
 
 /// Waits until the Volume no longer exists.
-pub(super) async fn wait_gone(client: &Client, volume: &Volume, limit: Duration) -> Result<()> {
+pub(super) async fn wait_gone(client: &Client, volume: &Volume, limit: Limit<'_>) -> Result<()> {
     let mut reason = None;
     let waited = wait_until(&api::<Volume>(client), &volume.name_any(), limit, "gone", |found| {
         let found = found.filter(|found| found.uid() == volume.uid());
@@ -65,7 +66,7 @@ pub(super) async fn wait_gone(client: &Client, volume: &Volume, limit: Duration)
 }
 
 /// Asks for confirmation unless `yes` is set, erases a detached volume, and waits until it is gone.
-pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Duration) -> Result<()> {
+pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Limit<'_>) -> Result<()> {
     let client = &cx.client;
     let volume = existing::<Volume>(client, name).await?;
     if !yes {
@@ -116,7 +117,7 @@ pub(super) async fn keep(cx: &Context, name: &str, timeout: u64) -> Result<()> {
     volumes.delete(name, &DeleteParams::orphan().preconditions(only(&volume))).await.map_err(api_error)?;
     let resume =
         || format!("the data of volume {name} is kept; to recreate the volume, run `addax volume adopt {name}`");
-    wait_gone(client, &volume, Duration::from_secs(timeout)).await.with_context(resume)?;
+    wait_gone(client, &volume, Duration::from_secs(timeout).into()).await.with_context(resume)?;
     bar.finish_and_clear();
     adopt::run(cx, AdoptArgs::of(&volume, timeout)).await.with_context(resume)?;
     // The disks do not store these fields. The annotations of other tools could have the volume pruned again.

@@ -1,12 +1,11 @@
 //! `addax volume flatten`: sets `spec.flatten` and waits until no replica depends on the source snapshot.
 
-use std::time::Duration;
-
 use addax_api::volume::CONDITION_FLATTENED;
 use addax_api::{Volume, condition};
 use anyhow::{Result, ensure};
 use serde_json::json;
 
+use super::limit::Limit;
 use super::{api, existing, merge_spec, wait_until, with_reason};
 use crate::context::Context;
 
@@ -16,7 +15,7 @@ pub fn is_complete(volume: &Volume) -> bool {
 }
 
 /// Requests flattening and waits for it, or cancels it.
-pub async fn run(cx: &Context, name: &str, cancel: bool, limit: Duration) -> Result<()> {
+pub async fn run(cx: &Context, name: &str, cancel: bool, limit: Limit<'_>) -> Result<()> {
     let volume = existing::<Volume>(&cx.client, name).await?;
     ensure!(!cancel || !is_complete(&volume), "cannot cancel flattening volume {name}: it has already completed");
     merge_spec::<Volume>(&cx.client, name, json!({ "flatten": !cancel })).await?;

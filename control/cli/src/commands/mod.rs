@@ -22,6 +22,7 @@ pub mod hugepages;
 pub mod instructions;
 pub mod inventory;
 mod libvirt;
+pub mod limit;
 mod lost_nodes;
 pub mod members;
 pub mod mount;
@@ -82,21 +83,24 @@ fn request_id() -> String {
 }
 
 /// Polls an object until `done` returns a value. `what` names the awaited state in the timeout error.
-pub async fn wait_until<K: Object, T>(
+pub async fn wait_until<'a, K: Object, T>(
     api: &Api<K>,
     name: &str,
-    limit: Duration,
+    limit: impl Into<limit::Limit<'a>>,
     what: &str,
     mut done: impl FnMut(Option<&K>) -> Option<T>,
 ) -> Result<T> {
-    let until = tokio::time::Instant::now() + limit;
+    let limit = limit.into();
+    let mut deadline = limit::Deadline::start(limit);
+    let client = api.clone().into_client();
     loop {
         let object = api.get_opt(name).await.map_err(api_error)?;
         if let Some(value) = done(object.as_ref()) {
             return Ok(value);
         }
-        if tokio::time::Instant::now() > until {
-            bail!("{name}: not {what} within {} s", limit.as_secs());
+        if deadline.has_passed(&client).await {
+            let since = if limit.work.is_some() { " of the last progress" } else { "" };
+            bail!("{name}: not {what} within {} s{since}", limit.time.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -10,6 +10,7 @@ use clap::Subcommand;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
+use super::limit::{Limit, Work};
 use super::{api, api_error, disk, existing, given, list, patch_spec, removal, tags, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format};
@@ -56,8 +57,9 @@ pub enum NodeCommand {
         #[arg(long)]
         no_wait: bool,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
-        timeout: u64,
+        /// By default, the command fails only after 3600 seconds without progress.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+        timeout: Option<u64>,
     },
     /// Remove a permanently lost node. Lists the volumes and snapshots that would be lost, and asks for confirmation.
     ///
@@ -102,14 +104,14 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
             removal::node(cx, &name, confirmation, Duration::from_secs(timeout), cause).await
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
-            evict(cx, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
+            evict(cx, &name, (!no_wait).then(|| Work::Eviction(&name, None).limit(timeout, 3600))).await?;
             cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
     }
 }
 
 /// Requests the eviction of a node. With a `limit`, waits until the node has no replicas.
-async fn evict(cx: &Context, name: &str, limit: Option<Duration>) -> Result<()> {
+async fn evict(cx: &Context, name: &str, limit: Option<Limit<'_>>) -> Result<()> {
     let fields = json!({ "allowScheduling": false, "evictionRequested": true });
     patch_spec::<Node>(&cx.client, name, given(&fields)?).await?;
     disk::wait_status_updated(&cx.client, name, None).await;
@@ -122,7 +124,7 @@ async fn evict(cx: &Context, name: &str, limit: Option<Duration>) -> Result<()> 
 }
 
 /// Evicts a node that is about to be stopped. Fails if the node serves a volume to hosts, before or after the eviction.
-pub async fn vacate(cx: &Context, name: &str, limit: Duration) -> Result<()> {
+pub async fn vacate(cx: &Context, name: &str, timeout: Option<u64>) -> Result<()> {
     let check = async || {
         let volumes = list::<Volume>(&cx.client).await?;
         let is_served = |volume: &&Volume| {
@@ -132,7 +134,7 @@ pub async fn vacate(cx: &Context, name: &str, limit: Duration) -> Result<()> {
         bail!("volume {volume} is attached to node {name}; run `addax volume move {volume} --node NODE` or detach it")
     };
     check().await?;
-    evict(cx, name, Some(limit)).await?;
+    evict(cx, name, Some(Work::Eviction(name, None).limit(timeout, 3600))).await?;
     check().await
 }
 

@@ -1,7 +1,5 @@
 //! `addax orphan ls|delete`.
 
-use std::time::Duration;
-
 use addax_api::Orphan;
 use addax_api::orphan::CONDITION_RETAINED;
 use anyhow::{Result, bail, ensure};
@@ -9,6 +7,7 @@ use clap::Subcommand;
 use kube::{ResourceExt, api::ListParams};
 use serde_json::json;
 
+use super::limit::Work;
 use super::{api, api_error, merge_spec, prompt, reason_and_message, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
@@ -41,13 +40,14 @@ pub async fn run(cx: &Context, command: OrphanCommand) -> Result<()> {
             let question = format!("Orphan {name} ({what}): {}. Delete its data? Type its name: ", kept(&orphan).1);
             ensure!(prompt(&output::printable(&question))? == name, "{name}: not deleted");
         }
-        merge_spec::<Orphan>(&cx.client, &name, json!({"deleteData": true})).await?;
+        let orphan = merge_spec::<Orphan>(&cx.client, &name, json!({"deleteData": true})).await?;
         let mut last = None;
         let answer = |orphan: Option<&Orphan>| {
             last = orphan.map(|orphan| kept(orphan).1);
             orphan.is_none_or(|orphan| !orphan.spec.delete_data).then_some(())
         };
-        let waited = wait_until(&orphans, &name, Duration::from_secs(60), "removed", answer).await;
+        let limit = Work::Disk(&orphan.spec.node_id, None).limit(None, 60);
+        let waited = wait_until(&orphans, &name, limit, "removed", answer).await;
         waited.map_err(|error| with_reason(error, last.as_deref()))?;
         if let Some(why) = last {
             bail!("orphan {name} was not deleted: {why}");

@@ -17,6 +17,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
+use super::limit::{Limit, Work};
 use super::{
     api, api_error, existing, list, merge_spec, names, prompt, reason_and_message, request_id, wait_until, with_reason,
 };
@@ -94,8 +95,9 @@ pub enum SnapshotCommand {
         #[arg(long)]
         no_wait: bool,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
 }
 
@@ -163,7 +165,7 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
                 bail!("{name}: not deleted");
             }
             let bar = cx.progress(format!("{name}: deleting from all replicas"));
-            let limit = (!no_wait).then(|| Duration::from_secs(timeout));
+            let limit = (!no_wait).then(|| Work::Volume(&found.spec.volume).limit(timeout, 60));
             delete_found(client, &found, limit).await?;
             bar.finish_and_clear();
             Ok(())
@@ -233,14 +235,14 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
 
 /// Deletes the snapshot with this object name, and waits unless `limit` is `None`.
 pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
-    delete_found(client, &existing::<Snapshot>(client, snapshot).await?, limit).await
+    delete_found(client, &existing::<Snapshot>(client, snapshot).await?, limit.map(Limit::from)).await
 }
 
 /// Time after which a deletion says what it is waiting for.
 const SILENT_WAIT: Duration = Duration::from_secs(5);
 
 /// Deletes this snapshot, and never a later one with its object name.
-async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration>) -> Result<()> {
+async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Limit<'_>>) -> Result<()> {
     let snapshots = api::<Snapshot>(client);
     let snapshot = target.object_name();
     let volume = target.volume_name();
@@ -254,7 +256,7 @@ async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration
     let preconditions = Some(Preconditions { uid: target.uid(), resource_version: None });
     snapshots.delete(snapshot, &DeleteParams { preconditions, ..DeleteParams::default() }).await.map_err(api_error)?;
     let Some(limit) = limit else { return Ok(()) };
-    let wait = async |limit: Duration| {
+    let wait = async |limit: Limit<'_>| {
         let mut reason = String::new();
         let waited = wait_until(&snapshots, snapshot, limit, "gone", |found| {
             let found = found.filter(|found| found.uid() == target.uid());
@@ -265,13 +267,14 @@ async fn delete_found(client: &Client, target: &Snapshot, limit: Option<Duration
         });
         (waited.await, reason)
     };
-    if limit > SILENT_WAIT {
-        let (Err(_), reason) = wait(SILENT_WAIT).await else { return Ok(()) };
+    if limit.time > SILENT_WAIT {
+        let (Err(_), reason) = wait(SILENT_WAIT.into()).await else { return Ok(()) };
         if !reason.is_empty() {
             eprintln!("snapshot {volume}/{} is not deleted yet: {}", target.given_name(), output::printable(&reason));
         }
     }
-    let (waited, reason) = wait(if limit > SILENT_WAIT { limit - SILENT_WAIT } else { limit }).await;
+    let time = if limit.time > SILENT_WAIT { limit.time - SILENT_WAIT } else { limit.time };
+    let (waited, reason) = wait(Limit { time, ..limit }).await;
     waited.map_err(|error| with_reason(error, Some(&reason)))
 }
 

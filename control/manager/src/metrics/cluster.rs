@@ -148,6 +148,12 @@ fn node_samples(node: &Node, samples: &mut Samples) {
         samples.add("disk_capacity_bytes", &own, status.storage_maximum as f64);
         samples.add("disk_available_bytes", &own, status.storage_available as f64);
         samples.add("disk_scheduled_bytes", &own, status.storage_scheduled as f64);
+        let errors = status.errors.clone().unwrap_or_default();
+        for (kind, count) in errors.by_kind() {
+            samples.add("disk_errors", &[own[0], own[1], ("kind", kind)], count as f64);
+        }
+        samples.add("disk_failing", &own, flag(errors.failing));
+        samples.add("disk_damaged_lvols", &own, status.damaged.len() as f64);
     }
 }
 

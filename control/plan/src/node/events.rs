@@ -2,7 +2,9 @@
 //!
 //! While a node is down the state of its disks is unknown, which does not cause disk events.
 
-use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DiskStatus};
+use addax_api::node::{
+    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY, DiskStatus,
+};
 use addax_api::reason::DiskReason;
 use addax_api::{Condition, ConditionStatus, Node, condition};
 
@@ -40,6 +42,21 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
         let was = low(before.disk_status.get(disk)).map(|found| found.reason);
         if let Some(now) = low(Some(status)).filter(|now| was.as_ref() != Some(&now.reason)) {
             events.push(patch::event(old, Severity::Warning, "DiskLowSpace", format!("disk {disk}: {}", now.message)));
+        }
+        let earlier = before.disk_status.get(disk);
+        let message =
+            |disk: &DiskStatus, type_| condition::get(&disk.conditions, type_).map(|found| found.message.clone());
+        let has_new_errors =
+            earlier.and_then(|disk| message(disk, CONDITION_IO_ERRORS)) != message(status, CONDITION_IO_ERRORS);
+        let has_new_damage = earlier.and_then(|disk| message(disk, CONDITION_METADATA_DAMAGED)).is_none()
+            || status.damaged.keys().any(|id| earlier.is_none_or(|disk| !disk.damaged.contains_key(id)));
+        for (is_new, type_, reason) in [
+            (has_new_errors, CONDITION_IO_ERRORS, "DiskIOErrors"),
+            (has_new_damage, CONDITION_METADATA_DAMAGED, "DiskMetadataDamaged"),
+        ] {
+            if let Some(message) = message(status, type_).filter(|_| is_new) {
+                events.push(patch::event(old, Severity::Warning, reason, format!("disk {disk}: {message}")));
+            }
         }
     }
     events

@@ -20,14 +20,15 @@ mod drain;
 mod events;
 mod kubernetes;
 mod loss;
+mod media;
 pub(crate) mod moves;
 mod pods;
 mod reach;
 
 use addax_api::condition;
 use addax_api::node::{
-    BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_EXPANSION_BLOCKED, CONDITION_LOW_SPACE, CONDITION_READY,
-    CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType,
+    BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_EXPANSION_BLOCKED, CONDITION_IO_ERRORS, CONDITION_LOW_SPACE,
+    CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType,
 };
 use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
 use addax_api::replica::reserved_bytes;
@@ -54,6 +55,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (ready, reason, message) = readiness(observed, name, now);
     kubernetes::mirror(observed, &mut new);
     moves::correct_spec(observed, &mut new);
+    media::forget_deleted(observed, &mut new);
     let is_cordoned = new.is_cordoned();
     let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;
     let status = new.status.get_or_insert_default();
@@ -93,6 +95,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     for (disk, spec) in &new.spec.disks {
         let disk_status = status.disk_status.entry(disk.clone()).or_default();
         disk_plan(observed, name, disk, spec, disk_status, now);
+    }
+    for (disk, status) in &mut status.disk_status {
+        status.progress = agent.and_then(|agent| agent.disks.get(disk)?.progress.clone());
     }
     let in_kubernetes = kubernetes::step(observed, &mut new, now);
     let mut actions = patch::patches(old, &new);
@@ -137,6 +142,7 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         // lvstore.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
         let desired = DesiredDisk { over_provisioning, ..desired(spec, uuid) };
+        let desired = media::with_requests(observed, spec, seen, desired);
         seen.is_none_or(|seen| seen.desired != desired).then(|| AgentCall::PutDisk { disk: disk.clone(), desired })
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
@@ -193,7 +199,7 @@ fn desired(spec: &DiskSpec, uuid: String) -> DesiredDisk {
         uuid,
         device: spec.device.clone(),
         reserved: spec.storage_reserved,
-        over_provisioning: None,
+        ..DesiredDisk::default()
     }
 }
 
@@ -268,6 +274,9 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.desired.create && !spec.create => {
             Some((DiskReason::Starting.as_str(), "the disk is being imported".to_owned()))
         }
+        (Some(seen), _) if media::is_loading(seen) => {
+            Some((DiskReason::Starting.as_str(), "the disk is being loaded".to_owned()))
+        }
         (Some(seen), _) if !seen.reason.is_empty() => {
             if seen.reason == DiskReason::LvstoreFound {
                 status.disk_uuid.clone_from(&uuid);
@@ -291,6 +300,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
         status.smart = seen.smart.clone();
+        media::report(observed, (node, disk), spec, seen, status, now);
         if refused.is_none() {
             measure(status, seen, now);
             low_space(observed, (node, disk), seen, status, now);
@@ -334,7 +344,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         (_, false, false) => SchedulingReason::Disabled.as_str(),
         (_, true, _) => SchedulingReason::Schedulable.as_str(),
     };
-    condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now);
+    let failing = condition::get(conditions, CONDITION_IO_ERRORS).filter(|errors| errors.reason == media::FAILING);
+    match failing.filter(|_| schedulable).cloned() {
+        Some(errors) => condition::set(conditions, CONDITION_SCHEDULABLE, false, media::FAILING, &errors.message, now),
+        None => condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now),
+    };
     let rejection = seen.and(failure).map(|failure| failure.message.clone());
     for (type_, reason, message) in
         [(CONDITION_CHANGE_REJECTED, "AgentRejected", rejection), (CONDITION_RELEASE_BLOCKED, "LastReplica", obstacle)]

@@ -31,7 +31,7 @@ use jiff::Timestamp;
 use super::{Pass, address_of, serving};
 use super::{balance, rebuild_failures, slow};
 use crate::failover::hold_back;
-use crate::health::Cause;
+use crate::health::{self, Cause};
 use crate::injected::Bug;
 use crate::model::action::{Action, CallTarget, Object};
 use crate::model::observed::Tabled;
@@ -122,6 +122,7 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
         || pass.is_discarded(&name)
         || is_evicting(pass.observed, replica)
         || is_exhausted(replica)
+        || health::is_damaged(replica)
         || slow::is_given_up(replica)
         || is_useless(pass, config, replica)
         || missing_space(pass, config, replica) > 0

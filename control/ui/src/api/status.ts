@@ -56,7 +56,16 @@ export function useReport(volume?: string) {
   return state;
 }
 
-const NODE_CAUSES = ["nodeDown", "nodeIsolated", "dataPlaneDown", "diskUnusable", "diskNearlyFull"];
+const NODE_CAUSES = [
+  "nodeDown",
+  "nodeIsolated",
+  "dataPlaneDown",
+  "diskUnusable",
+  "diskFailing",
+  "diskDamaged",
+  "diskErrors",
+  "diskNearlyFull",
+];
 
 /** Returns the node that a finding is about, if it is about a node or a disk. */
 export const nodeOf = ({ cause, object }: Finding) => (NODE_CAUSES.includes(cause) ? object.split("/")[0] : undefined);

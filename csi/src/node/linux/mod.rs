@@ -14,6 +14,8 @@ pub mod plain_host;
 pub mod plain_mount;
 pub(super) mod programs;
 
+pub use programs::is_long_command_running;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};

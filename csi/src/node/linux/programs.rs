@@ -4,7 +4,8 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -13,15 +14,42 @@ use tokio::runtime::Handle;
 
 use crate::node::host::Key;
 
-/// Timeout of a command, long enough to check a large file system. The CSI caller times out much earlier and retries.
+/// Time for which a command may read and write nothing. The CSI caller times out much earlier and retries.
 const DEADLINE: Duration = Duration::from_secs(3600);
+/// Time after which a command counts as long.
+const LONG: Duration = Duration::from_secs(120);
+/// Number of long commands that are running in this process.
+static LONG_COMMANDS: AtomicUsize = AtomicUsize::new(0);
+
+/// Whether a long command, such as the check of a large file system, is running. A step that may contain it must not
+/// time out meanwhile. The command itself times out when it stops making progress.
+pub fn is_long_command_running() -> bool {
+    LONG_COMMANDS.load(Ordering::Relaxed) > 0
+}
+
+/// Waits for `work`. Returns `None` after a period of `limit` in which `progress` has not changed.
+async fn unless_stalled<T, P: PartialEq>(
+    limit: Duration,
+    progress: impl Fn() -> P,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        let before = progress();
+        let result = tokio::time::timeout(limit, &mut work).await.ok();
+        if result.is_some() || progress() == before {
+            return result;
+        }
+    }
+}
 
 pub struct Program<'a> {
     runtime: &'a Handle,
     command: Command,
     /// Key files, which stay open until the command exits.
     keys: Vec<File>,
-    timeout: Duration,
+    /// A limit of the whole duration, which replaces [`DEADLINE`].
+    timeout: Option<Duration>,
 }
 
 impl<'a> Program<'a> {
@@ -29,11 +57,11 @@ impl<'a> Program<'a> {
         let mut command = Command::new(name);
         // In a container, the device mapper would wait forever for a notification from udev.
         command.env("LC_ALL", "C").env("DM_DISABLE_UDEV", "1").stdin(Stdio::null()).kill_on_drop(true);
-        Self { runtime, command, keys: Vec::new(), timeout: DEADLINE }
+        Self { runtime, command, keys: Vec::new(), timeout: None }
     }
 
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
+        Self { timeout: Some(timeout), ..self }
     }
 
     pub fn arg(self, argument: impl AsRef<OsStr>) -> Self {
@@ -68,13 +96,28 @@ impl<'a> Program<'a> {
         self.finish(|_, _| false).map(|(_, stdout)| stdout)
     }
 
+    /// Runs the command. Returns `None` if it times out.
+    async fn output(&mut self) -> io::Result<Option<Output>> {
+        let child = self.command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let counters = format!("/proc/{}/io", child.id().unwrap_or_default());
+        let mut output = std::pin::pin!(child.wait_with_output());
+        let mut result = tokio::time::timeout(self.timeout.unwrap_or(LONG), &mut output).await.ok();
+        if result.is_none() && self.timeout.is_none() {
+            LONG_COMMANDS.fetch_add(1, Ordering::Relaxed);
+            result = unless_stalled(DEADLINE, || std::fs::read(&counters).ok(), output).await;
+            LONG_COMMANDS.fetch_sub(1, Ordering::Relaxed);
+        }
+        result.transpose()
+    }
+
     fn finish(mut self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<(i32, String)> {
         let command = self.command.as_std();
         let words: Vec<_> =
             [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
         let line = words.join(" ");
-        let output = self.runtime.block_on(async { tokio::time::timeout(self.timeout, self.command.output()).await });
-        let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: timed out")))?;
+        let runtime = self.runtime;
+        let output = runtime.block_on(self.output()).transpose();
+        let output = output.ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: timed out")))?;
         let output = output.map_err(|error| {
             let advice =
                 if error.kind() == io::ErrorKind::NotFound { "; install the package that provides it" } else { "" };
@@ -85,5 +128,17 @@ impl<'a> Program<'a> {
         let code = output.status.code().filter(|code| *code == 0 || is_expected(*code, &said));
         let said: String = said.trim().chars().take(1000).collect();
         code.map(|code| (code, stdout)).ok_or_else(|| io::Error::other(format!("{line}: {}: {said}", output.status)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_times_out_only_when_it_makes_no_progress() {
+        let limit = Duration::from_millis(2);
+        assert_eq!(unless_stalled(limit, tokio::time::Instant::now, tokio::time::sleep(10 * limit)).await, Some(()));
+        assert_eq!(unless_stalled(limit, || 0, std::future::pending::<()>()).await, None);
     }
 }

@@ -45,7 +45,7 @@ use crate::{Map, Result};
 
 /// No other ticket has this mode, because nodes cannot share a writable file system directly.
 const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false };
-/// Time limit of a start, which may include a file system check, and of an expansion.
+/// Time limit of a start and of an expansion. A running file system check extends that of a start.
 const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time limit of a health check. It outlasts a freeze for a snapshot and a restart of the data plane.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -104,6 +104,9 @@ impl Server {
     /// Returns the current phase. A server that has missed its deadline is stopped and reported as failed.
     pub fn phase(&self) -> Phase {
         let mut state = lock(&self.state);
+        if matches!(state.phase, Phase::Starting) && crate::node::linux::is_long_command_running() {
+            state.deadline = state.deadline.max(Instant::now() + STALL_TIMEOUT);
+        }
         if state.deadline < Instant::now() && !matches!(state.phase, Phase::Stopped | Phase::Failed(_)) {
             state.stop();
             state.phase =

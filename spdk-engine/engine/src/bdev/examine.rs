@@ -12,7 +12,7 @@
 //! *Invariants.* A claimed bdev is not examined. Examiners inspect a bdev sequentially.
 //!
 //! *Failures.* An examiner that finds no metadata or corrupt metadata logs this and leaves the bdev unchanged. An
-//! examiner that hangs blocks waiters for at most [`WAIT_NS`], and keeps running afterwards.
+//! examiner that hangs blocks waiters until it has made no progress for [`WAIT_NS`], and keeps running afterwards.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -24,12 +24,13 @@ use futures::channel::oneshot;
 use futures::future::LocalBoxFuture;
 use serde_json::{Value, json};
 
+use super::activity::unless_stalled;
 use super::registry::Entry;
 use crate::app::App;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::rpc::{Methods, RpcError, RpcResult, When, params};
 
-/// Maximum time to wait for examinations to finish.
+/// Maximum time to wait for examinations that make no progress.
 pub const WAIT_NS: Nanos = 120 * NANOS_PER_S;
 
 /// Examines one bdev. The future resolves when everything that it found is registered.
@@ -42,6 +43,8 @@ struct Examination {
     named: RefCell<BTreeSet<String>>,
     examiners: RefCell<Vec<(&'static str, Examiner)>>,
     pending: Cell<usize>,
+    /// The bdevs that are being examined.
+    current: RefCell<Vec<Arc<Entry>>>,
     waiting: RefCell<Vec<oneshot::Sender<()>>>,
 }
 
@@ -52,6 +55,7 @@ impl Default for Examination {
             named: RefCell::default(),
             examiners: RefCell::default(),
             pending: Cell::new(0),
+            current: RefCell::default(),
             waiting: RefCell::default(),
         }
     }
@@ -85,7 +89,9 @@ fn examine(app: &App, state: &Rc<Examination>, entry: &Arc<Entry>) {
     let state = Rc::clone(state);
     let entry = Arc::clone(entry);
     app.core().clone().spawn(async move {
+        state.current.borrow_mut().push(Arc::clone(&entry));
         run_examiners(&app, &state, &entry).await;
+        state.current.borrow_mut().retain(|other| !Arc::ptr_eq(other, &entry));
         drop(busy);
     });
 }
@@ -125,7 +131,13 @@ async fn run_examiners(app: &App, state: &Examination, entry: &Arc<Entry>) {
     }
 }
 
-/// Waits until no examination is running, for at most [`WAIT_NS`].
+/// Returns the number of requests that the bdevs under examination have completed.
+#[must_use]
+pub fn requests(app: &App) -> u64 {
+    app.module(Examination::default).current.borrow().iter().map(|entry| entry.activity.requests()).sum()
+}
+
+/// Waits until no examination is running, or until none has made progress for [`WAIT_NS`].
 pub async fn settled(app: &App) {
     let state = app.module(Examination::default);
     if state.pending.get() == 0 {
@@ -133,7 +145,7 @@ pub async fn settled(app: &App) {
     }
     let (sender, receiver) = oneshot::channel();
     state.waiting.borrow_mut().push(sender);
-    if app.core().timeout(WAIT_NS, receiver).await.is_none() {
+    if unless_stalled(app.core(), WAIT_NS, || requests(app), receiver).await.is_none() {
         let pending = state.pending.get();
         tracing::warn!(pending, "timed out waiting for bdev examination; it continues in the background");
     }

@@ -99,6 +99,7 @@ pub struct Entry {
     pub bdev: Arc<dyn Bdev>,
     pub stats: Arc<IoStats>,
     pub qos: Arc<super::qos::Qos>,
+    pub activity: Arc<super::activity::Tracker>,
     /// Aliases, including the UUID unless that is the name. Only [`Registry::rename_alias`] modifies them.
     aliases: Mutex<Vec<String>>,
     /// The module that created the bdev.
@@ -108,7 +109,14 @@ pub struct Entry {
 impl Entry {
     /// Returns an entry that has no name in the registry, with its own statistics and without rate limits.
     pub(super) fn unregistered(bdev: Arc<dyn Bdev>, module: &'static str) -> Arc<Self> {
-        Arc::new(Self { bdev, stats: Arc::default(), qos: Arc::default(), aliases: Mutex::default(), module })
+        Arc::new(Self {
+            bdev,
+            stats: Arc::default(),
+            qos: Arc::default(),
+            activity: Arc::default(),
+            aliases: Mutex::default(),
+            module,
+        })
     }
 
     /// Returns the aliases.
@@ -217,8 +225,14 @@ impl Registry {
         }
         let to_name = aliases.iter().map(|alias| (alias.clone(), info.name.clone()));
         self.by_alias.borrow_mut().extend(to_name);
-        let entry =
-            Arc::new(Entry { bdev, stats: Arc::default(), qos: Arc::default(), aliases: Mutex::new(aliases), module });
+        let entry = Arc::new(Entry {
+            bdev,
+            stats: Arc::default(),
+            qos: Arc::default(),
+            activity: Arc::default(),
+            aliases: Mutex::new(aliases),
+            module,
+        });
         self.next.set(self.next.get() + 1);
         let slot = Slot {
             entry: Arc::clone(&entry),
@@ -372,7 +386,12 @@ impl Registry {
         };
         if let Some(wait) = wait {
             self.notify_openers(&key, BdevEvent::Removing);
-            if core.timeout(UNREGISTER_DEADLINE_NS, wait).await.is_none() {
+            // Only an unload extends the wait, because a user that keeps its descriptor may also keep submitting requests.
+            let unloaded = || {
+                let activity = entry.activity.report();
+                if activity.operation == Some(engine_rpc::lvol::Operation::Unloading) { activity.requests } else { 0 }
+            };
+            if super::activity::unless_stalled(core, UNREGISTER_DEADLINE_NS, unloaded, wait).await.is_none() {
                 tracing::error!(bdev = key, "timed out waiting for descriptors to be closed; removing the bdev anyway");
             }
         }

@@ -1,10 +1,13 @@
-//! The space that writes and trims take after a snapshot on a journaled disk, and volumes on disks of both formats (ADR 66).
+//! The space that writes and trims take after a snapshot on a journaled disk, volumes on disks of different formats (ADR 66),
+//! the upgrade of a disk, and damaged metadata (rule 35).
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
-use e2e::disks::{MIB, allocated, connect, fill};
+use e2e::disks::{MIB, allocated, connect, fill, show, until_status};
 use e2e::engine::Engine;
 use e2e::nvme_tcp::Namespace;
 use serde_json::json;
@@ -133,4 +136,74 @@ fn a_replica_moves_with_its_snapshots_between_disks_of_both_formats() {
     }
     let heads = cluster.images("data", &[old]).unwrap();
     assert!(heads.len() == 1 && heads[0].1 == expected, "the head has other contents");
+}
+
+/// Replaces the disk of `node-1` with one in the journaled format, named `old`.
+fn use_journaled_disk(cluster: &LocalCluster) -> PathBuf {
+    let path = cluster.dir().join("old");
+    File::create(&path).unwrap().set_len(256 << 20).unwrap();
+    let mut engine = Engine::start(&["-s", "256"]).unwrap();
+    engine.rpc("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": BLOCK_BYTES})).unwrap();
+    let format = json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 128 << 10,
+        "num_md_pages_per_cluster_ratio": 25, "addax_journal_pages": 32});
+    engine.rpc("bdev_lvol_create_lvstore", format).unwrap();
+    assert!(engine.terminate().unwrap());
+    run(cluster, "disk remove node-1 disk-1");
+    cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
+    path
+}
+
+#[test]
+fn a_disk_is_upgraded_while_in_use_and_then_survives_a_zeroed_first_sector() {
+    let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
+    assert_eq!(show(&cluster, "node-1", "disk-1")["status"]["format"], "redundant");
+    let path = use_journaled_disk(&cluster);
+    let mut host = Host::create(&cluster, 4);
+    run(&cluster, "snapshot create data");
+    host.scatter(1, 48, 2);
+    let advises = || cluster.cli(&["disk", "show", "node-1", "old"]).unwrap().contains("addax disk upgrade node-1 old");
+    assert!(advises());
+    run(&cluster, "disk upgrade node-1 old");
+    assert!(!advises());
+    host.scatter(2, 48, 3);
+    host.check();
+
+    run(&cluster, "volume detach data --yes");
+    run(&cluster, "down");
+    File::options().write(true).open(&path).unwrap().write_all_at(&[0; 512], 0).unwrap();
+    cluster.up_again().unwrap();
+    host.namespace = connect(&cluster, "data");
+    host.check();
+    until_status(&cluster, "node-1", "old", |status| status["errors"]["repairedPages"].as_u64() >= Some(1));
+}
+
+#[test]
+fn a_replica_with_a_damaged_lvol_is_replaced_on_the_same_disk() {
+    let cluster = LocalCluster::up_with(3, &["--disk-size", "256MiB"]).unwrap();
+    cluster.create("data", 16).unwrap();
+    let mut host = connect(&cluster, "data");
+    assert_eq!(fill(&mut host, 0..4, 1), None);
+    drop(host);
+    run(&cluster, "volume detach data --yes");
+    let replicas = |status: &serde_json::Value| status["scheduledReplicas"].as_object().cloned().unwrap_or_default();
+    let replica = replicas(&show(&cluster, "node-1", "disk-1")["status"]).keys().next().unwrap().clone();
+    run(&cluster, "down");
+    // Both copies of the head's root page contain its name as an attribute.
+    let path = cluster.disk_file("node-1");
+    let attribute = format!("name{replica}\0");
+    let file = File::options().write(true).open(&path).unwrap();
+    for (index, page) in (0..).zip(fs::read(&path).unwrap().chunks(BLOCK_BYTES)) {
+        if page[..256].windows(attribute.len()).any(|bytes| bytes == attribute.as_bytes()) {
+            file.write_all_at(&[0x55; 512], index * BLOCK_BYTES as u64).unwrap();
+        }
+    }
+    cluster.up_again().unwrap();
+    let is_damaged = |status: &serde_json::Value| status["conditions"].to_string().contains("MetadataDamaged");
+    until_status(&cluster, "node-1", "disk-1", is_damaged);
+    assert!(connect(&cluster, "data").read(0, 4 * MIB).unwrap() == vec![1; 4 << 20]);
+    until_status(&cluster, "node-1", "disk-1", |status| !replicas(status).contains_key(&replica));
+    cluster.wait_healthy("data", 3).unwrap();
+    until_status(&cluster, "node-1", "disk-1", |status| {
+        !is_damaged(status) && status["storageUsed"].as_u64() < Some(8 << 20)
+    });
 }

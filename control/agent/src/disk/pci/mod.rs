@@ -101,7 +101,12 @@ impl Drive<'_> {
             return Err(NotReady::lasting(DiskReason::DriverUnavailable, text).into());
         };
         let params = json!(Import { name: self.bdev.clone(), spdk_name: bdev.clone() });
-        self.plane.client.call("addax_spdk_import_bdev", params, RESET_DEADLINE).await.map(drop).map_err(failed)
+        self.plane
+            .client
+            .call_long::<serde_json::Value>("addax_spdk_import_bdev", params, None, RESET_DEADLINE)
+            .await
+            .map(drop)
+            .map_err(failed)
     }
 
     /// Closes the drive and returns it to the kernel.
@@ -122,7 +127,8 @@ impl Drive<'_> {
             (&self.plane.client, "addax_spdk_release_bdev", &self.bdev),
             (spdk, "bdev_nvme_detach_controller", &self.controller),
         ] {
-            match client.call(method, json!(Name { name: name.clone() }), RESET_DEADLINE).await {
+            let params = json!(Name { name: name.clone() });
+            match client.call_long::<serde_json::Value>(method, params, Some(&self.bdev), RESET_DEADLINE).await {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }

@@ -335,3 +335,40 @@ async fn rule_30_facts_that_are_unreadable_or_lost_are_not_reported_as_absent() 
         assert_eq!(node.running().await.facts, facts);
     }
 }
+
+#[tokio::test]
+async fn rule_35_a_replica_with_a_damaged_lvol_fails_and_its_deletion_frees_the_lvol() {
+    let meta = state::meta_lvol_name(R);
+    let snapshot = state::snapshot_lvol_name(R, &Uuid::from_u128(7));
+    for (lvols, is_named) in [
+        (&[R][..], true),
+        (&[&meta], true),
+        (&[&snapshot], true),
+        (&[R, &meta, &snapshot], true),
+        (&[R], false),
+        (&[&meta], false),
+    ] {
+        let (mut node, _) = Node::used().await;
+        node.reboot().await;
+        for (blob_id, lvol) in (0..).zip(lvols) {
+            node.with_store(|store| store.lvols.remove(*lvol)).unwrap();
+            let name = is_named.then(|| (*lvol).to_owned());
+            let damaged = engine_rpc::lvol::DamagedLvol { blob_id, name, reason: "bad CRC".to_owned() };
+            node.plane.state.lock().unwrap().damaged.push(damaged);
+        }
+        let intact = node.lvols();
+        node.restart(&MemoryStore::default(), |_| {}).await;
+        node.disks.state("d").wait_for(|state| matches!(state, DiskState::Ready(_))).await.unwrap();
+        node.until(|found| found.is_none_or(|replica| replica.state() == pb::State::Error)).await;
+        for create in [false, true] {
+            let started = node.replicas.start(request(create)).await;
+            assert!(matches!(started, Err(AgentError::Damaged(_))), "{lvols:?}: {started:?}");
+        }
+        assert_eq!(node.lvols(), intact);
+        node.replicas.delete(R, "d").await.unwrap();
+        assert_eq!((node.lvols().len(), node.plane.state.lock().unwrap().damaged.is_empty()), (0, is_named));
+        let spec = node.hub.disk("d").unwrap().spec.unwrap();
+        node.disks.put(pb::PutDiskRequest { delete_damaged: vec!["0x0".to_owned()], ..spec }).await.unwrap();
+        node.plane.wait_until("no damaged lvol is left", |state| state.damaged.is_empty()).await;
+    }
+}

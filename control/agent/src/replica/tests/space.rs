@@ -113,3 +113,16 @@ fn the_reservation_of_a_replica_covers_its_metadata_area() {
         }
     }
 }
+
+#[tokio::test]
+async fn rule_27_a_snapshot_for_which_the_lvstore_lacks_metadata_pages_is_refused_for_space() {
+    let node = limited(25).await;
+    start(&node, "v-r-1", 9).await.unwrap();
+    node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
+    let refusal = (-32602, "No space left on device".to_owned());
+    node.plane.state.lock().unwrap().failing.insert("bdev_lvol_snapshot".to_owned(), refusal);
+    let request = SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned(), checksums: false };
+    let error = node.replicas.snapshot("v-r-1", request).await.unwrap_err();
+    assert!(matches!(&error, AgentError::NoSpace(text) if text.contains("addax disk upgrade n d")), "{error:?}");
+    assert_eq!(node.hub.replica("v-r-1").unwrap().state(), pb::State::Running);
+}

@@ -1,4 +1,4 @@
-//! `addax disk ls|show|create|import|set-path|release|disable|enable|evict|remove`: commands for the disks of nodes.
+//! `addax disk`: commands for the disks of nodes.
 //!
 //! Each command changes a Node's `spec.disks`, as `kubectl` could, and waits for the node to report the result.
 //!
@@ -6,24 +6,27 @@
 //! the node uses the disk as soon as the problem is fixed; `remove` deletes the entry. A rejection that predates the
 //! command counts only if it is still present after [`RECHECK_INTERVAL`].
 
+mod media;
 mod moves;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_api::node::{
-    CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, PCI_ADDRESS_FORM, RemoteNamespace,
-    is_pci_address,
+    CONDITION_READY, CONDITION_SCHEDULABLE, DiskErrors, DiskSpec, DiskStatus, DiskType, PCI_ADDRESS_FORM,
+    RemoteNamespace, is_pci_address,
 };
 use addax_api::reason::SchedulingReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, condition, name};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::limit::{Limit, Work};
 use super::removal::{Confirmation, Removal};
 use super::{api, existing, list, merge_spec, reason_and_message, wait_until, with_reason};
 use crate::context::Context;
@@ -88,8 +91,9 @@ pub enum DiskCommand {
         #[command(flatten)]
         place: DiskLocation,
         /// Maximum time to wait until the disk is ready, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
     /// Close a disk so that it can be imported on another node or under another name. Its replicas stay on it.
     ///
@@ -99,8 +103,40 @@ pub enum DiskCommand {
         #[command(flatten)]
         disk: DiskName,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
+    },
+    /// Upgrade a disk from the journaled format to the redundant one, which survives damaged metadata pages.
+    ///
+    /// The disk stays in use. All nodes must run version 0.2 or later, and version 0.1 cannot open the disk afterwards.
+    #[command(after_help = "Example: addax disk upgrade node-1 ssd")]
+    Upgrade {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Maximum time to wait, in seconds. By default, the command fails only after 120 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
+    },
+    /// Reset the I/O error counts of a disk. A failing disk then gets new replicas again.
+    #[command(after_help = "Example: addax disk clear-errors node-1 ssd")]
+    ClearErrors {
+        #[command(flatten)]
+        disk: DiskName,
+    },
+    /// Delete the damaged lvols that `addax disk show` lists, and free their space.
+    ///
+    /// A replica whose head is intact can then start without the deleted snapshots or metadata area.
+    #[command(after_help = "Example: addax disk delete-damaged node-1 ssd")]
+    DeleteDamaged {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        /// Maximum time to wait, in seconds. By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
     /// Stop scheduling new replicas on a disk. Existing replicas stay on it.
     #[command(after_help = "Example: addax disk disable node-1 ssd")]
@@ -123,8 +159,9 @@ pub enum DiskCommand {
         #[arg(long)]
         no_wait: bool,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 600)]
-        timeout: u64,
+        /// By default, the command fails only after 600 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
     /// Remove a disk from its node. Fails if it holds replicas, unless --force is passed. Other data on the disk is
     /// preserved.
@@ -139,17 +176,42 @@ pub enum DiskCommand {
         #[command(flatten)]
         confirmation: Confirmation,
         /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 60)]
-        timeout: u64,
+        /// By default, the command fails only after 60 seconds without progress.
+        #[arg(long)]
+        timeout: Option<u64>,
     },
 }
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct DiskName {
     /// Name of the node.
     node: String,
     /// Name of the disk on that node.
     name: String,
+}
+
+impl DiskName {
+    fn work(&self) -> Work<'_> {
+        Work::Disk(&self.node, Some(&self.name))
+    }
+
+    /// Returns a spinner that shows the progress of the disk's long operation, and otherwise `text`.
+    fn spinner(&self, cx: &Context, text: &'static str) -> ProgressBar {
+        let bar = cx.progress(format!("{}/{}: {text}", self.node, self.name));
+        let weak = bar.downgrade();
+        let client = cx.client.clone();
+        let disk = self.clone();
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let progress = find(&client, &disk).await.ok().and_then(|found| found.status.progress);
+                let Some(bar) = weak.upgrade().filter(|bar| !bar.is_finished() && !bar.is_hidden()) else { return };
+                let text = progress.map_or(text.to_owned(), |progress| output::printable(&progress.to_string()));
+                bar.set_message(format!("{}/{}: {text}", disk.node, disk.name));
+            }
+        });
+        bar
+    }
 }
 
 #[derive(Debug, Args)]
@@ -176,8 +238,9 @@ pub struct AddOptions {
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// Maximum time to wait until the disk is ready, in seconds.
-    #[arg(long, default_value_t = 120)]
-    timeout: u64,
+    /// By default, the command fails only after 120 seconds without progress.
+    #[arg(long)]
+    timeout: Option<u64>,
 }
 
 /// Accepts an address in either case, and without its domain, as `lspci` prints it by default.
@@ -237,8 +300,8 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             spec.size = size.unwrap_or(0);
             spec.tags = more.tags;
             let before = add(client, &disk, &spec).await?;
-            let limit = Duration::from_secs(more.timeout);
-            let bar = cx.progress(format!("{}/{}: formatting", disk.node, disk.name));
+            let limit = disk.work().limit(more.timeout, 120);
+            let bar = disk.spinner(cx, "formatting");
             // An outdated fingerprint cannot authorize an erase, so an earlier rejection is safe to use with --confirm.
             let before = before.filter(|_| confirm.is_none());
             let mut ready = wait_ready(client, &disk, before.as_ref(), limit).await;
@@ -256,22 +319,27 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
         }
         DiskCommand::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
-            let bar = cx.progress(format!("{}/{}: importing", disk.node, disk.name));
-            moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
+            let bar = disk.spinner(cx, "importing");
+            moves::import(client, &disk, &spec, disk.work().limit(more.timeout, 120)).await?;
             bar.finish_and_clear();
             print_one(cx, &disk).await
         }
         DiskCommand::SetPath { disk, place, timeout } => {
-            let bar = cx.progress(format!("{}/{}: opening at the new path", disk.node, disk.name));
-            moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
+            let bar = disk.spinner(cx, "opening at the new path");
+            moves::set_path(client, &disk, &place.spec()?, disk.work().limit(timeout, 60)).await?;
             bar.finish_and_clear();
             print_one(cx, &disk).await
         }
         DiskCommand::Release { disk, timeout } => {
-            let bar = cx.progress(format!("{}/{}: releasing", disk.node, disk.name));
-            moves::release(client, &disk, Duration::from_secs(timeout)).await?;
+            let bar = disk.spinner(cx, "releasing");
+            moves::release(client, &disk, disk.work().limit(timeout, 60)).await?;
             bar.finish_and_clear();
             print_one(cx, &disk).await
+        }
+        DiskCommand::Upgrade { disk, timeout } => media::upgrade(cx, &disk, disk.work().limit(timeout, 120)).await,
+        DiskCommand::ClearErrors { disk } => media::clear_errors(cx, &disk).await,
+        DiskCommand::DeleteDamaged { disk, yes, timeout } => {
+            media::delete_damaged(cx, &disk, yes, disk.work().limit(timeout, 60)).await
         }
         DiskCommand::Disable { disk } => change(cx, &disk, json!({ "allowScheduling": false })).await,
         DiskCommand::Enable { disk } => {
@@ -283,17 +351,18 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             wait_status_updated(client, &disk.node, Some(&disk.name)).await;
             if !no_wait {
                 let bar = cx.progress(format!("{}/{}: its replicas are being moved", disk.node, disk.name));
-                wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
+                let limit = Work::Eviction(&disk.node, Some(&disk.name)).limit(timeout, 600);
+                wait_empty(client, &disk.node, Some(&disk.name), limit).await?;
                 bar.finish_and_clear();
             }
             print_one(cx, &disk).await
         }
         DiskCommand::Remove { disk, force, confirmation, timeout } => {
-            let limit = Duration::from_secs(timeout);
+            let limit = Work::Eviction(&disk.node, Some(&disk.name)).limit(timeout, 60);
             if force {
                 delete_replicas(cx, &disk, confirmation, limit).await?;
             }
-            remove(client, &disk, limit).await?;
+            remove(client, &disk, disk.work().limit(timeout, 60)).await?;
             if cx.format == Format::Table && !cx.quiet {
                 println!("removed disk {}/{}", disk.node, disk.name);
             }
@@ -343,8 +412,21 @@ async fn print_all(cx: &Context, node: Option<String>) -> Result<()> {
     cx.print(&HEADER, &disks, row)
 }
 
-const HEADER: [&str; 11] =
-    ["node", "disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "unmanaged", "replicas"];
+const HEADER: [&str; 13] = [
+    "node",
+    "disk",
+    "type",
+    "location",
+    "ready",
+    "schedulable",
+    "size",
+    "free",
+    "scheduled",
+    "unmanaged",
+    "replicas",
+    "format",
+    "errors",
+];
 
 fn row(disk: &Disk) -> Vec<String> {
     let status = &disk.status;
@@ -360,6 +442,8 @@ fn row(disk: &Disk) -> Vec<String> {
         output::bytes(status.storage_scheduled),
         output::bytes(status.storage_unmanaged),
         status.scheduled_replicas.len().to_string(),
+        if status.format.is_empty() { "-".to_owned() } else { status.format.clone() },
+        status.errors.as_ref().map_or(0, DiskErrors::total).to_string(),
     ]
 }
 
@@ -408,6 +492,16 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     }
     if !status.fingerprint.is_empty() {
         println!("fingerprint of the contents: {}", status.fingerprint);
+    }
+    if let Some(DiskErrors { reads, writes, flushes, repaired_pages, .. }) = &status.errors {
+        println!("failed reads: {reads}, failed writes: {writes}, failed flushes: {flushes}");
+        println!("repaired metadata pages: {repaired_pages}");
+    }
+    if let Some(progress) = &status.progress {
+        println!("in progress: {progress}");
+    }
+    for line in media::damaged_lines(status) {
+        println!("{line}");
     }
     output::print_conditions(&status.conditions);
     if status.storage_snapshots > 0 {
@@ -545,7 +639,7 @@ async fn wait_ready(
     client: &Client,
     disk: &DiskName,
     before: Option<&Rejection>,
-    limit: Duration,
+    limit: Limit<'_>,
 ) -> Result<(), Rejection> {
     let nodes = api::<Node>(client);
     let since = tokio::time::Instant::now();
@@ -587,7 +681,7 @@ pub(super) async fn wait_status_updated(client: &Client, node: &str, disk: Optio
 }
 
 /// Waits until the disk, or the whole node if `disk` is `None`, holds no replicas.
-pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Duration) -> Result<()> {
+pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Limit<'_>) -> Result<()> {
     let nodes = api::<Node>(client);
     let mut left = Vec::new();
     let waited = wait_until(&nodes, node, limit, "empty", |node| {
@@ -619,7 +713,7 @@ async fn why_not_moved(client: &Client, replica: &str) -> String {
 }
 
 /// Deletes the replicas of a disk after the user has confirmed what that loses.
-async fn delete_replicas(cx: &Context, disk: &DiskName, given: Confirmation, limit: Duration) -> Result<()> {
+async fn delete_replicas(cx: &Context, disk: &DiskName, given: Confirmation, limit: Limit<'_>) -> Result<()> {
     let client = &cx.client;
     if find(client, disk).await?.status.scheduled_replicas.is_empty() {
         return Ok(());
@@ -634,7 +728,7 @@ async fn delete_replicas(cx: &Context, disk: &DiskName, given: Confirmation, lim
     wait_empty(client, &disk.node, Some(&disk.name), limit).await
 }
 
-async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
+async fn remove(client: &Client, disk: &DiskName, limit: Limit<'_>) -> Result<()> {
     let found = find(client, disk).await?;
     if !found.status.scheduled_replicas.is_empty() {
         let count = found.status.scheduled_replicas.len();

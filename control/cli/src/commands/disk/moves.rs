@@ -3,8 +3,6 @@
 //! *Invariants.* An import releases another entry only if that entry's node reports that the disk is missing from its
 //! location. If the node is down or still uses the disk, only the operator can release it.
 
-use std::time::Duration;
-
 use addax_api::node::{CONDITION_CHANGE_REJECTED, CONDITION_READY, CONDITION_RELEASE_BLOCKED, DiskSpec};
 use addax_api::reason::DiskReason;
 use addax_api::{Node, condition};
@@ -15,6 +13,7 @@ use serde_json::{Value, json};
 use super::{
     Disk, DiskName, RECHECK_INTERVAL, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready,
 };
+use crate::commands::limit::Limit;
 use crate::commands::{api, list, merge_spec, reason_and_message, wait_until};
 
 /// Condition reasons that mean that a disk is missing from its location.
@@ -63,7 +62,7 @@ fn place_patch(spec: &DiskSpec) -> Value {
 }
 
 /// Adds a disk that has an lvstore, and takes it over from the entry that had it before.
-pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, limit: Duration) -> Result<()> {
+pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, limit: Limit<'_>) -> Result<()> {
     let before = all_disks(client).await?;
     let own = before.iter().find(|other| other.is(disk) && other.spec.is_some());
     if own.is_some_and(|own| !own.is_released() && !own.is_at(&disk.node, spec)) {
@@ -100,7 +99,7 @@ pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, li
 }
 
 /// Waits for the replicas that follow an imported disk, and removes the entry that the disk had `before`.
-async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit: Duration) -> Result<()> {
+async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit: Limit<'_>) -> Result<()> {
     let uuid = find(client, disk).await?.status.disk_uuid;
     let replicas = list::<addax_api::Replica>(client).await?;
     let followers: Vec<_> =
@@ -123,7 +122,7 @@ async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit
 }
 
 /// Changes the location of a disk. The spec is restored if the node keeps using the disk at its old location.
-pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec, limit: Duration) -> Result<()> {
+pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec, limit: Limit<'_>) -> Result<()> {
     let found = find_declared(client, disk).await?;
     if found.is_released() {
         bail!("disk {}/{} is released; `addax disk import` adds it again", disk.node, disk.name);
@@ -160,7 +159,7 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
 
 /// Releases a disk, and waits until its node has unloaded the lvstore. A release that an attached volume blocks is
 /// withdrawn.
-pub(super) async fn release(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
+pub(super) async fn release(client: &Client, disk: &DiskName, limit: Limit<'_>) -> Result<()> {
     find_declared(client, disk).await?;
     patch(client, disk, json!({"released": true})).await?;
     let nodes = api::<Node>(client);

@@ -46,7 +46,7 @@ use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum duration of a step on this machine, which may be the check of a large file system.
+/// Maximum duration of a step on this machine. It restarts while a large file system is being checked.
 const STEP_TIMEOUT: Duration = Duration::from_secs(7200);
 
 #[derive(Debug, clap::Args)]
@@ -263,9 +263,14 @@ impl Mount {
         work: impl FnOnce(&MountSpec) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let spec = record.spec.clone();
-        let task = tokio::task::spawn_blocking(move || work(&spec));
+        let mut task = tokio::task::spawn_blocking(move || work(&spec));
         let late = || format!("the device of volume {} does not respond; see the kernel log", self.name);
-        Ok(timeout(STEP_TIMEOUT, task).await.with_context(late)???)
+        loop {
+            match timeout(STEP_TIMEOUT, &mut task).await {
+                Err(_) if addax_csi::node::linux::is_long_command_running() => {}
+                result => return Ok(result.with_context(late)???),
+            }
+        }
     }
 
     /// Returns the volume's device, if it serves I/O.

@@ -175,7 +175,7 @@ impl Plugin {
             };
             within(limit, create).await?;
         }
-        within(limit + API_TIMEOUT, volume::wait_created(&client, name, limit)).await
+        within(limit + API_TIMEOUT, volume::wait_created(&client, name, limit.into())).await
     }
 
     /// Fails with `remedy` if the plugin has the credentials of a client.
@@ -215,7 +215,7 @@ impl Plugin {
             // Without a confirmation, the deletion stays pending if another host attaches the volume at this moment.
             let params = DeleteParams::default().preconditions(deletion::only(&volume));
             ignore_not_found(volumes.delete(name, &params).await)?;
-            deletion::wait_gone(&client, &volume, limit).await
+            deletion::wait_gone(&client, &volume, limit.into()).await
         };
         within(limit + API_TIMEOUT, delete).await
     }

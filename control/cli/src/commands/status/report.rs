@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use addax_api::backing_image::COPY_PREFIX;
-use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DiskStatus};
+use addax_api::node::{
+    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY, DiskStatus,
+};
 use addax_api::reason::{DiskReason, NodeReason};
 use addax_api::recurring_job::{self, JobPhase};
 use addax_api::volume::{self, Robustness};
@@ -80,6 +82,9 @@ pub enum Cause {
     DataPlaneDown,
     ApiServerDown,
     DiskUnusable,
+    DiskFailing,
+    DiskDamaged,
+    DiskErrors,
     DiskNearlyFull,
     Volumes,
     Orphans,
@@ -359,7 +364,13 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         finding.details.extend(finding.volumes.iter().map(sentence));
         findings.push(finding);
     }
-    findings.into_iter().chain(unexplained).chain(of_orphans(observed)).chain(of_versions(observed)).collect()
+    findings
+        .into_iter()
+        .chain(unexplained)
+        .chain(of_media(observed))
+        .chain(of_orphans(observed))
+        .chain(of_versions(observed))
+        .collect()
 }
 
 /// One finding about the node, or else those about its disks.
@@ -408,6 +419,30 @@ fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
     let message = format!("Disk {object} is nearly full: {}", quote(&low.message));
     let next = format!("{show} Free some space, or add a disk with `addax disk create`.");
     Some(Finding::new(Severity::Warning, Cause::DiskNearlyFull, &object, message, next))
+}
+
+/// Returns the findings about the I/O errors and damaged lvols of the disks that are in use.
+fn of_media(observed: &Observed) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for node in observed.nodes.iter().filter(|node| is_ready(node)) {
+        let name = node.name_any();
+        for (disk, status) in disks(node).filter(|(_, status)| status.failure().is_none()) {
+            let errors = match status.errors.as_ref().is_some_and(|errors| errors.failing) {
+                true => (CONDITION_IO_ERRORS, Severity::Warning, Cause::DiskFailing),
+                false => (CONDITION_IO_ERRORS, Severity::Ok, Cause::DiskErrors),
+            };
+            for (type_, severity, cause) in
+                [errors, (CONDITION_METADATA_DAMAGED, Severity::Warning, Cause::DiskDamaged)]
+            {
+                let Some(found) = condition::get(&status.conditions, type_) else { continue };
+                let object = format!("{name}/{disk}");
+                let message = format!("Disk {object}: {}", quote(&found.message));
+                let next = format!("Run `addax disk show {name} {disk}`.");
+                findings.push(Finding::new(severity, cause, &object, message, next));
+            }
+        }
+    }
+    findings
 }
 
 /// Returns the findings about control nodes, except for those that a finding in `places` explains.

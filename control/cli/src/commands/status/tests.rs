@@ -300,3 +300,13 @@ fn an_unavailable_backup_target_stands_for_the_jobs_that_use_it() {
     assert_eq!(causes(&observed), [(Severity::Warning, Cause::BackupTargetUnavailable)]);
     assert!(render(&Report::of(&observed)).contains("Recurring job nightly fails because of it."));
 }
+
+#[test]
+fn isolated_disk_errors_are_a_note_but_a_failing_or_damaged_disk_is_a_warning() {
+    let mut observed = cluster(1);
+    set(&mut disk(&mut observed, 0).conditions, "IOErrors", true, "IsolatedErrors");
+    assert_eq!(causes(&observed), [(Severity::Ok, Cause::DiskErrors)]);
+    disk(&mut observed, 0).errors.get_or_insert_default().failing = true;
+    set(&mut disk(&mut observed, 0).conditions, "MetadataDamaged", true, "DamagedLvols");
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::DiskFailing), (Severity::Warning, Cause::DiskDamaged)]);
+}

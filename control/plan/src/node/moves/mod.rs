@@ -167,6 +167,13 @@ pub(super) fn with_remedy(
         (Some(DiskReason::DiskChanged | DiskReason::DeviceChanged), _) if !found.is_empty() => {
             format!("if that disk has moved here, run `addax disk import {node} NEW-NAME {place}`")
         }
+        (Some(DiskReason::Corrupted), _) if !(seen.uuid.is_empty() && seen.desired.uuid.is_empty()) => {
+            let path = if matches!(spec.type_, DiskType::File | DiskType::Block) { &spec.path } else { "BLOCK-DEVICE" };
+            format!(
+                "to keep its intact replicas, run `addax disk release {node} {disk}`, then `addax-engine blob repair \
+                 {path}` on the node, and then `addax disk import {node} {disk} {place}`"
+            )
+        }
         _ => return seen.message.clone(),
     };
     format!("{}; {remedy}", seen.message)

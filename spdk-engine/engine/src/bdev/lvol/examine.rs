@@ -11,6 +11,7 @@ use serde_json::json;
 use super::owner::{self, Open};
 use super::stores::{Lvols, OpenError};
 use crate::app::App;
+use crate::bdev::activity::unless_stalled;
 use crate::bdev::registry::{Access, Entry};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
@@ -23,7 +24,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
     match probe(&app, &entry).await {
         Ok(true) => {}
         Ok(false) => return,
-        Err(error) => return report_load_failure(&app, &base, &error.into()),
+        Err(error) => return report_load_failure(&app, &entry, &error.into()),
     }
     if app.registry().claimed_by(&base).is_some() {
         // The bdev was formatted as an lvstore or claimed by another module during the probe.
@@ -31,7 +32,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
     }
     let lvols = Lvols::of(&app);
     if let Err(error) = lvols.open(&entry, Open::Load).await {
-        report_load_failure(&app, &base, &error);
+        report_load_failure(&app, &entry, &error);
     }
 }
 
@@ -40,18 +41,20 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
     // Keep the bdev open so that it is not removed during the read.
     let Ok(_open) = app.registry().open(&base, Access::ReadOnly, |_| {}) else { return Ok(false) };
     let on = app.core().data_cores().first().copied().unwrap_or(crate::reactor::CONTROL);
-    let entry = Arc::clone(entry);
-    let call = app.core().call_async(on, move |core| owner::probe(core.clone(), entry));
-    match app.core().timeout(PROBE_NS, call).await {
+    let probed = Arc::clone(entry);
+    let call = app.core().call_async(on, move |core| owner::probe(core.clone(), probed));
+    match unless_stalled(app.core(), PROBE_NS, || entry.activity.requests(), call).await {
         Some(answer) => answer.unwrap_or(Ok(false)),
         None => {
             tracing::error!(base, "timed out probing the bdev for an lvstore; skipping it");
-            Ok(false)
+            Err(Error::Device(lvol_core::DeviceError::Io))
         }
     }
 }
 
-fn report_load_failure(app: &App, base: &str, error: &OpenError) {
+fn report_load_failure(app: &App, entry: &Entry, error: &OpenError) {
+    let base = &entry.bdev.info().name;
+    entry.activity.set_load_error(error.to_string());
     tracing::error!(base, %error, "cannot load the lvstore on this bdev");
     app.events().push("lvstore", base, json!({ "base_bdev": base, "state": "refused", "reason": error.to_string() }));
 }

@@ -1,6 +1,6 @@
-//! RPC methods that create, delete, rename and grow lvstores.
+//! RPC methods that create, delete, rename, grow and upgrade lvstores, and that delete their damaged lvols.
 
-use engine_rpc::lvol::{LvstoreName, Rename};
+use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation, Rename};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -24,6 +24,8 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_delete_lvstore", When::Runtime, |app, p| async move { delete(&app, p).await });
     m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p, false).await });
     m.add("addax_lvol_grow_lvstore_to_limit", When::Runtime, |app, p| async move { grow(&app, p, true).await });
+    m.add("addax_lvol_upgrade_lvstore", When::Runtime, |app, p| async move { upgrade(&app, p).await });
+    m.add("addax_lvol_delete_damaged", When::Runtime, |app, p| async move { delete_damaged(&app, p).await });
 }
 
 #[derive(Deserialize)]
@@ -124,9 +126,36 @@ async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {
     let request: LvstoreName = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
+    let _running = store.begin(Operation::Growing);
     let grown = lvols.on_owner(&store, move |_, owned| async move {
         if to_limit { owned.store.grow_to_limit().await } else { owned.store.grow().await }
     });
     grown.await.map_err(|e| if to_limit { failed_with_errno(&e) } else { failed(&e) })?;
+    Ok(json!(true))
+}
+
+async fn upgrade(app: &App, params: Option<Value>) -> RpcResult {
+    let request: LvstoreName = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
+    let _running = store.begin(Operation::Upgrading);
+    let upgraded = lvols.on_owner(&store, |_, owned| async move {
+        let _change = owned.shared.durability.change();
+        owned.store.upgrade().await
+    });
+    upgraded.await.map_err(|error| RpcError::new(-i64::from(error.errno()), error.to_string()))?;
+    Ok(json!(true))
+}
+
+async fn delete_damaged(app: &App, params: Option<Value>) -> RpcResult {
+    let request: DeleteDamaged = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let store = find_store(&lvols, Some(&request.uuid.to_string()), None)?;
+    let _running = store.begin(Operation::Deleting);
+    let deleted = lvols.on_owner(&store, move |_, owned| async move {
+        let _change = owned.shared.durability.change();
+        owned.store.delete_damaged(lvol_core::BlobId(request.blob_id)).await
+    });
+    deleted.await.map_err(|error| failed_with_errno(&error))?;
     Ok(json!(true))
 }

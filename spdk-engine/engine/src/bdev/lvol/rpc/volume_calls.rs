@@ -287,7 +287,7 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) ->
 }
 
 /// Looks up a volume by bdev name or, if it is degraded, by UUID or alias.
-fn find_any(lvols: &Lvols, name: &str) -> Option<(Rc<LvolStore>, Rc<Volume>)> {
+pub(super) fn find_any(lvols: &Lvols, name: &str) -> Option<(Rc<LvolStore>, Rc<Volume>)> {
     if let Some(found) = lvols.volume_named(name) {
         return Some(found);
     }
@@ -317,6 +317,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
         return Err(refused(libc::EPERM));
     }
     lvols.unregister(&volume).await;
+    let _running = store.begin(engine_rpc::lvol::Operation::Deleting);
     let deleted = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let info = lvol.info();

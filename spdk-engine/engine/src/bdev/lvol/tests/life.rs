@@ -68,6 +68,8 @@ fn a_device_without_a_store_or_with_a_damaged_one_is_left_alone() {
             attach(&e, &path).await;
             assert_eq!(e.ok("bdev_lvol_get_lvstores", Value::Null).await, json!([]));
             assert_eq!(e.ok("bdev_get_bdevs", json!({ "name": "F" })).await[0]["claimed"], json!(false));
+            let activity = e.ok("addax_lvol_get_activity", json!({ "name": "F" })).await;
+            assert_eq!(activity["load_error"].is_string(), content.starts_with(b"SPDKBLOB"), "{activity}");
             e.ok("bdev_uring_delete", json!({ "name": "F" })).await;
             assert_eq!(std::fs::read(&path).unwrap()[..4096], content[..]);
         }
@@ -166,5 +168,25 @@ fn a_store_grows_with_its_device() {
         e.ok("bdev_uring_rescan", json!({ "name": "F" })).await;
         e.ok("addax_lvol_grow_lvstore_to_limit", json!({ "lvs_name": "lvs" })).await;
         assert_eq!(e.lvstore().await["total_data_clusters"].as_u64().unwrap(), before + 32_728 - 256);
+    });
+}
+
+#[test]
+fn the_activity_of_a_disk_is_found_by_each_name_and_excludes_other_disks() {
+    engine(|e| async move {
+        e.store(16).await;
+        e.malloc("M1", 1).await;
+        let requests = async |name: &str| {
+            e.ok("addax_lvol_get_activity", json!({ "name": name })).await["requests"].as_u64().unwrap()
+        };
+        let before = requests("M0").await;
+        let other = requests("M1").await;
+        e.create("v", 1, true).await;
+        let stores = e.ok("bdev_lvol_get_lvstores", Value::Null).await;
+        for name in ["M0", "lvs/v", stores[0]["uuid"].as_str().unwrap()] {
+            assert!(requests(name).await > before, "{name}");
+        }
+        assert_eq!(requests("M1").await, other);
+        e.refused("addax_lvol_upgrade_lvstore", json!({ "lvs_name": "lvs" }), -22, "").await;
     });
 }
