@@ -40,7 +40,7 @@ const OWN_PATHS: &[&str] = &[
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.#}",
     "nodes/@/agent/{disks,engines,image}.{a,b}{,.new}",
-    "nodes/@/agent/{reserved-space,clean-stop,kept-boot-id}",
+    "nodes/@/agent/{reserved-space,clean-stop,kept-boot-id,cache-%}",
     "nodes/@/agent/{boot,images,imports,isolated,replicas}{,/*}",
 ];
 
