@@ -121,6 +121,8 @@ impl Hosts {
         let path = left + 1;
         self.paths.set(path);
         let old = self.path.borrow_mut().take();
+        // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
+        self.leave(core, site, path.saturating_sub(2)).await;
         if serving.hosts_must_detach {
             self.leave(core, site, left).await;
             while self.active.get() > 0 {
@@ -134,8 +136,6 @@ impl Hosts {
             self.caches_lost.set(self.now());
             site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
         }
-        // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
-        self.leave(core, site, path.saturating_sub(2)).await;
         let name = format!("v{path}");
         let machine = self.machine(path);
         let params = json!({ "name": name, "trtype": "TCP", "adrfam": "ipv4",

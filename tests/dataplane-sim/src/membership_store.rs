@@ -1,7 +1,7 @@
 //! The simulated membership store. The record changes only by compare-and-swap. Requests may be delayed or fail in a
 //! partition, and responses may be lost.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
@@ -19,12 +19,14 @@ const DEADLINE_NS: Nanos = 2 * NANOS_PER_S;
 pub struct MembershipStore {
     record: RefCell<Config>,
     rng: RefCell<Rng>,
+    /// Total time by which updates have been held up on purpose.
+    pub held_ns: Cell<Nanos>,
 }
 
 impl MembershipStore {
     #[must_use]
     pub fn new(record: Config, seed: u64) -> Self {
-        Self { record: RefCell::new(record), rng: RefCell::new(Rng::salted(seed)) }
+        Self { record: RefCell::new(record), rng: RefCell::new(Rng::salted(seed)), held_ns: Cell::new(0) }
     }
 
     /// Returns the current record without going through the network.
@@ -77,6 +79,7 @@ impl MembershipStore {
         }
         let late = self.rng.borrow_mut().permille(30);
         if late {
+            self.held_ns.set(self.held_ns.get() + DEADLINE_NS / 2);
             core.sleep(DEADLINE_NS / 2).await;
         }
         let current = self.record();

@@ -417,11 +417,13 @@ impl Run {
         };
         self.site.log_event(|| format!("machine {old} is partitioned"));
         partition(true);
-        let deadline = self.core.now() + delay + OPEN_NS;
+        // The engine cannot make up for a membership store that holds up its updates.
+        let clock = || self.core.now() - self.volume.membership_store.held_ns.get();
+        let deadline = clock() + delay + OPEN_NS;
         self.core.sleep(delay).await;
         self.moves.set(true);
         while self.serving.borrow().as_ref().is_none_or(|serving| serving.machine == old) {
-            if self.core.now() > deadline {
+            if clock() > deadline {
                 return Err(format!("the failover from machine {old} took more than {} s", OPEN_NS / NANOS_PER_S));
             }
             self.core.sleep(10 * NANOS_PER_MS).await;
