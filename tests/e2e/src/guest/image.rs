@@ -34,6 +34,7 @@ const MODULES: &[&str] = &[
     "aesni-intel",
     "btrfs",
     "dm-crypt",
+    "dm-flakey",
     "xts",
     "algif_skcipher",
     "nbd",

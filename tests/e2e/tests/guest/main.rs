@@ -7,6 +7,7 @@ mod guest_access;
 mod guest_backup;
 mod guest_connect;
 mod guest_control_plane;
+mod guest_drives;
 mod guest_engine;
 mod guest_frontends;
 mod guest_image;
