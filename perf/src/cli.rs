@@ -56,10 +56,10 @@ const VOLUME_EXAMPLES: &str = "Examples:
 Exit codes: 0 success; 2 usage error; 3 a run failed.";
 
 const STATE_EXAMPLES: &str = "Examples:
-  All states in the journaled format, with the report under target/bench:
+  All states in the redundant format, with the report under target/bench:
     addax-perf bench-states
-  Writes just after a snapshot, in both formats:
-    addax-perf bench-states --state snapshot --format journaled,spdk --disk file --replicas 3
+  Writes just after a snapshot, in two formats:
+    addax-perf bench-states --state snapshot --format redundant,spdk --disk file --replicas 3
 
 Exit codes: 0 success; 2 usage error; 3 a run failed.";
 

@@ -17,7 +17,7 @@ use super::matrix::Device;
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:bench";
 /// The host that fills devices and generates load.
 pub const HOST_NQN: &str = "nqn.2026-11.io.addax:host:bench";
-/// Bytes of a cluster of upstream SPDK's logical volumes. Addax uses [`Format::Journaled`].
+/// Bytes of a cluster of upstream SPDK's logical volumes. Addax uses [`Format::Redundant`].
 pub const CLUSTER: u32 = 64 << 10;
 /// Bytes of every device but logical volumes.
 pub const DEVICE_BYTES: u64 = 128 << 20;
@@ -47,7 +47,9 @@ const MIRROR_UUID: &str = "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c10";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// Clusters of 128 KiB with subclusters and a journal, which the agent uses for new disks.
+    /// Clusters of 128 KiB with subclusters, a journal and two copies of the metadata, which the agent uses for new disks.
+    Redundant,
+    /// The format of version 0.1, which has one copy of the metadata.
     Journaled,
     /// SPDK's format with clusters of 1 MiB.
     Spdk,
@@ -58,7 +60,7 @@ impl Format {
     #[must_use]
     pub const fn cluster_bytes(self) -> u64 {
         match self {
-            Self::Journaled => 128 << 10,
+            Self::Redundant | Self::Journaled => 128 << 10,
             Self::Spdk => 1 << 20,
         }
     }
@@ -69,6 +71,9 @@ impl Format {
         let mut params = json!({"bdev_name": bdev, "lvs_name": name, "cluster_sz": self.cluster_bytes(), "clear_method": clear_method});
         if self == Self::Journaled {
             params["addax_journal_pages"] = JOURNAL_PAGES.into();
+        } else if self == Self::Redundant {
+            params["addax_journal_pages"] = (2 * JOURNAL_PAGES).into();
+            params["addax_redundant"] = true.into();
         }
         params
     }
@@ -200,7 +205,7 @@ pub fn build(device: Device, lba: u32, abilities: &Capabilities, place: Place<'_
         Device::LvolThick | Device::LvolThin | Device::LvolCow => {
             calls.push(call("bdev_malloc_create", geometry("base0", STORE_BYTES, lba)));
             let store = if abilities.has("addax_lvol_get_space") {
-                Format::Journaled.lvstore("base0", STORE, "none")
+                Format::Redundant.lvstore("base0", STORE, "none")
             } else {
                 json!({"bdev_name": "base0", "lvs_name": STORE, "cluster_sz": CLUSTER, "clear_method": "none"})
             };
@@ -473,7 +478,7 @@ mod tests {
 
     #[test]
     fn only_addax_gets_a_journal() {
-        for (methods, expected) in [(&["addax_lvol_get_space"], json!(256)), (&["bdev_lvol_create"], Value::Null)] {
+        for (methods, expected) in [(&["addax_lvol_get_space"], json!(512)), (&["bdev_lvol_create"], Value::Null)] {
             let calls = build(Device::LvolThick, 4096, &abilities(methods), place());
             let create = calls.iter().find(|call| call.method == "bdev_lvol_create_lvstore");
             assert_eq!(create.map(|call| &call.params["addax_journal_pages"]), Some(&expected));

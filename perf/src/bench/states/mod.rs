@@ -74,7 +74,7 @@ pub struct StateArgs {
     #[arg(long, value_name = "FILE")]
     engine: Option<PathBuf>,
     /// Comma-separated disk formats.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "journaled")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "redundant")]
     format: Vec<Format>,
     /// Comma-separated kinds of disks. Defaults to both.
     #[arg(long, value_enum, value_delimiter = ',')]

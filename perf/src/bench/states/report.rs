@@ -132,6 +132,7 @@ impl Results {
         );
         for cells in self.cells.chunk_by(|a, b| (a.format, a.disk) == (b.format, b.disk)) {
             let format = match cells[0].format {
+                Format::Redundant => "The redundant format",
                 Format::Journaled => "The journaled format",
                 Format::Spdk => "SPDK's format",
             };
