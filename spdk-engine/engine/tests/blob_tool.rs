@@ -1,4 +1,4 @@
-//! Black-box tests of the blob tool: exit codes, both output formats, and that only a conversion modifies the image.
+//! Black-box tests of the blob tool: exit codes, both output formats, and that only a conversion or a repair modifies the image.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use std::rc::Rc;
 
 use blobstore_format::ReadAt;
-use blobstore_format::image::{Image, Mode};
+use blobstore_format::image::{Blob, Image, Mode, Scan};
 use blobstore_golden::case;
 use futures::executor::block_on;
 use lvol_core::{ClearMethod, CreateOptions, Device, FormatOptions, MemoryDevice, NoHooks, Store};
@@ -127,12 +127,12 @@ const CLUSTER: usize = 128 << 10;
 type Lvols = BTreeMap<String, Vec<u8>>;
 
 /// Returns a journaled disk after a crash, and its lvols: a volume with two snapshots, each written and trimmed in part.
-async fn journaled_disk() -> (Vec<u8>, Lvols) {
+async fn journaled_disk(redundant: bool) -> (Vec<u8>, Lvols) {
     let size = 64 * CLUSTER;
     let device = Rc::new(MemoryDevice::new(size as u64).with_write_cache().without_unmap());
     device.fill(0, size as u64, 0xee);
     let spdk = FormatOptions::new("store", Uuid::from_u128(1));
-    let options = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 4, ..spdk };
+    let options = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 8, redundant, ..spdk };
     let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
     let mut content = vec![0; 8 * CLUSTER];
     let options = CreateOptions {
@@ -185,8 +185,12 @@ fn unused_file(directory: &Path, name: &str, bytes: &[u8]) -> PathBuf {
 
 #[test]
 fn a_conversion_keeps_the_content_of_every_lvol() {
+    [false, true].into_iter().for_each(convert_and_compare);
+}
+
+fn convert_and_compare(redundant: bool) {
     let directory = tempfile::tempdir().unwrap();
-    let (disk, expected) = block_on(journaled_disk());
+    let (disk, expected) = block_on(journaled_disk(redundant));
     assert!(lvols(&disk) == expected, "before the conversion");
     let path = unused_file(directory.path(), "disk", &disk);
     assert_ne!(json(&blob(&["dump", "-o", "json"], &path))["journal"]["records"], 0);
@@ -209,7 +213,7 @@ fn a_conversion_keeps_the_content_of_every_lvol() {
 #[test]
 fn a_disk_that_is_in_use_or_damaged_is_not_converted() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut disk, _) = block_on(journaled_disk());
+    let (mut disk, _) = block_on(journaled_disk(false));
     let assert_rejected = |path: &Path, before: &[u8], reason: &str| {
         let output = blob(&["convert"], path);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
@@ -226,4 +230,27 @@ fn a_disk_that_is_in_use_or_damaged_is_not_converted() {
     let root = image.geometry.page_offset(image.find("first").unwrap().id.page().unwrap());
     disk[root as usize + 100] ^= 1;
     assert_rejected(&unused_file(directory.path(), "disk", &disk), &disk, "cannot convert a damaged lvstore");
+}
+
+#[test]
+fn a_repair_names_the_flag_that_it_needs_and_lists_the_damage_before_it_drops_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut disk, mut expected) = block_on(journaled_disk(true));
+    let scan = Scan::read(&disk[..], None).unwrap();
+    let second = Image::open(&disk[..], Mode::AsMarked).unwrap().find("second").unwrap().id;
+    for page in [0, Blob::examine(&scan, second).extent_pages[0]] {
+        scan.directory.offsets(page, &scan.geometry).unwrap().into_iter().for_each(|at| disk[at as usize + 100] ^= 1);
+    }
+    let path = unused_file(directory.path(), "disk", &disk);
+    let refused = blob(&["repair", "--yes"], &path);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("with --uuid"), "{refused:?}");
+    let uuid = Uuid::from_u128(1).to_string();
+    let listed = json(&blob(&["repair", "--uuid", &uuid, "-o", "json"], &path));
+    assert!(listed["damaged"][0]["name"] == "head" && listed["damaged"][1]["name"] == "second", "{listed}");
+    assert!(std::fs::read(&path).unwrap() == disk);
+
+    assert!(blob(&["repair", "--uuid", &uuid, "--yes"], &path).status.success());
+    assert!(blob(&["check"], &path).status.success());
+    expected.retain(|name, _| name == "first");
+    assert!(lvols(&std::fs::read(&path).unwrap()) == expected);
 }

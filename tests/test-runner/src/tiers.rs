@@ -141,8 +141,11 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "cluster::snapshots::",
     "cluster::standby_paths::",
     "faults::crash_table::",
+    "faults::failed_flushes::",
     "faults::fencing::",
     "faults::power::",
+    "faults::snapshot_sectors::",
+    "faults::unreadable_blocks::",
     "guest::guest_libvirt::an_unprivileged_",
     "guest::guest_standby::",
 ];

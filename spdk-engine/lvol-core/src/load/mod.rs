@@ -28,7 +28,7 @@ mod roots;
 mod scan;
 
 use crate::{
-    device::Device,
+    device::{Device, DeviceError},
     error::Error,
     hooks::Hooks,
     journal::Journal,
@@ -48,6 +48,8 @@ use std::{
 
 /// Number of pages without a readable copy from which the device is more likely to be failing as a whole.
 const UNREADABLE_MAX: usize = 16;
+/// Number of further reads of the lost pages before a load gives them up.
+const CONFIRMATIONS: usize = 3;
 
 /// A blob while its store is being loaded.
 pub(crate) struct Loading {
@@ -178,6 +180,7 @@ impl Loader<'_> {
         if unreadable > UNREADABLE_MAX && self.options.salvage.is_none() {
             return Err(Error::Damaged(format!("{unreadable} metadata pages are unreadable")));
         }
+        self.confirm_lost_pages().await?;
         let journal = self.replay_journal().await?;
         let mut repairs = self.plan_repairs();
         repairs.extend(self.replace_super_blob()?);
@@ -186,6 +189,17 @@ impl Loader<'_> {
         self.check_names()?;
         self.compute_masks()?;
         Ok((journal, repairs))
+    }
+
+    /// Fails if a lost page turns out to be intact, as it does behind a bad cable. Zeroing it could not be undone.
+    async fn confirm_lost_pages(&mut self) -> Result<(), Error> {
+        let lost: Vec<u32> = self.lost_pages.keys().copied().collect();
+        for batch in (0..CONFIRMATIONS).flat_map(|_| lost.chunks(1024)) {
+            if self.read_pages(batch).await?.iter().any(|(_, page)| page.is_ok()) {
+                return Err(DeviceError::Io.into());
+            }
+        }
+        Ok(())
     }
 
     /// Whether damage costs only its blob, even if the blob's clusters are unknown.
@@ -202,10 +216,9 @@ impl Loader<'_> {
         let found = read_pages(&*self.device, &self.geometry, &self.directory, pages).await?;
         let parse = |(index, bytes): (u32, Vec<u8>)| {
             let page = MdPage::parse(&bytes);
-            match page {
-                Ok(_) => self.lost_pages.remove(&index),
-                Err(_) => self.lost_pages.insert(index, is_unreadable(&bytes)),
-            };
+            if page.is_err() {
+                self.lost_pages.insert(index, is_unreadable(&bytes));
+            }
             (index, page)
         };
         Ok(found.into_iter().map(parse).collect())

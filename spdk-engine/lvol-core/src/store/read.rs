@@ -25,16 +25,20 @@ pub(crate) const READ_PIECE: u64 = 1 << 20;
 const READ_GAP: u64 = 64 << 10;
 /// Number of reads of a single page after a larger read has failed.
 const ATTEMPTS: usize = 2;
+/// Number of successive reads that show that a device works. They hit its cache, whereas a bad sector can take seconds.
+const CONTROL_READS: usize = 32;
 
 fn page_len(device: &dyn Device) -> usize {
     PAGE_SIZE.next_multiple_of(device.block_size().max(1) as usize)
 }
 
-/// Fails unless the device can read one of its first two pages.
+/// Fails unless the device reads one of its first two pages reliably.
 pub(crate) async fn require_responsive(device: &dyn Device) -> Result<(), DeviceError> {
     let page = page_len(device);
-    if device.read(0, page).await.is_err() {
-        device.read(page.max(device.physical_block_size() as usize) as u64, page).await?;
+    let second = page.max(device.physical_block_size() as usize) as u64;
+    let offset = if device.read(0, page).await.is_ok() { 0 } else { second };
+    for _ in 0..CONTROL_READS {
+        device.read(offset, page).await?;
     }
     Ok(())
 }

@@ -10,13 +10,14 @@
 //! format with the same content.
 
 use super::{IN_FLIGHT, Inner, Segments, Store, existing_pages, read_tolerantly, write_zero_bytes};
-use crate::{error::Error, journal::Journal, sync::all};
+use crate::{blob::Blob, device::DeviceError, error::Error, journal::Journal, sync::all};
 use blobstore_format::{
     Geometry,
+    copies::Condition,
     directory::{Directory, DirectoryPage, offsets_in, runs_of},
     superblock::REDUNDANT_VERSION,
 };
-use std::collections::BTreeSet;
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 impl Store {
     /// Changes a journaled store to the redundant format. I/O is paused while the metadata in use is copied, which is 64 MiB
@@ -54,14 +55,38 @@ impl Inner {
             paused.push(self.quiet(blob).await?);
         }
         self.checkpoint().await?;
-        if let Err(error) = self.copy_segments(&geometry).await {
+        for _ in 0..2 {
+            let damaged = self.copy_segments(&geometry).await;
+            if damaged.as_ref().is_ok_and(BTreeSet::is_empty) {
+                return self.commit_upgrade(journal, geometry).await.inspect_err(|_| self.has_failed.set(true));
+            }
             self.state.borrow_mut().drop_segments();
-            return Err(error);
+            self.rewrite_from_memory(&damaged?).await?;
         }
-        self.commit_upgrade(journal, geometry).await.inspect_err(|_| self.has_failed.set(true))
+        Err(DeviceError::Io.into())
     }
 
-    async fn copy_segments(&self, geometry: &Geometry) -> Result<(), Error> {
+    fn all_blobs(&self) -> Vec<Rc<Blob>> {
+        let state = self.state.borrow();
+        state.blobs.values().chain([&state.super_blob]).cloned().collect()
+    }
+
+    /// Replaces pages that were damaged after the load.
+    async fn rewrite_from_memory(&self, damaged: &BTreeSet<u32>) -> Result<(), Error> {
+        for blob in self.all_blobs() {
+            let table = blob.map.table();
+            let chunks: Vec<usize> =
+                (0..table.chunk_count()).filter(|n| damaged.contains(&blob.extent_page_of(*n))).collect();
+            self.replace_extent_pages(&blob, &table, &chunks).await?;
+            if blob.state.borrow().chain.iter().any(|page| damaged.contains(page)) {
+                self.commit_md(&blob, |_| {}).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the pages of usable blobs that are not intact on the disk.
+    async fn copy_segments(&self, geometry: &Geometry) -> Result<BTreeSet<u32>, Error> {
         let mut runs = Vec::new();
         {
             let state = &mut *self.state.borrow_mut();
@@ -79,17 +104,27 @@ impl Inner {
                 runs.extend(runs_of(segment, geometry).map(|run| (offsets_in(pair, run.start, geometry), run)));
             }
         }
+        let unconfirmed: &RefCell<BTreeSet<u32>> =
+            &RefCell::new(self.all_blobs().iter().flat_map(|blob| blob.pages()).collect());
         let copies = runs.into_iter().map(|([first, second], run)| async move {
             let len = run.len() as u64 * u64::from(geometry.md_page_size);
             if run.start >= geometry.md_len {
                 write_zero_bytes(&*self.device, first, len).await?;
             }
-            let bytes = read_tolerantly(&*self.device, first, len).await?;
+            let mut bytes = read_tolerantly(&*self.device, first, len).await?;
+            for (page, copy) in run.zip(bytes.chunks_exact_mut(geometry.md_page_size as usize)) {
+                if Condition::of(copy) == Condition::Intact {
+                    unconfirmed.borrow_mut().remove(&page);
+                } else {
+                    copy.fill(0);
+                }
+            }
             Ok::<_, Error>(self.device.write(second, &bytes).await?)
         });
         all(IN_FLIGHT, copies).await?;
         self.write_directory_tail().await?;
-        self.flush().await
+        self.flush().await?;
+        Ok(unconfirmed.take())
     }
 
     async fn commit_upgrade(&self, journal: &Journal, geometry: Geometry) -> Result<(), Error> {

@@ -184,6 +184,7 @@ struct State {
     flush_failure: Option<DiskFailure>,
     /// Byte offsets of the unreadable sectors.
     bad_sectors: BTreeSet<u64>,
+    failing_reads_percent: u64,
     gone: bool,
     log: Option<Vec<DiskOp>>,
 }
@@ -276,6 +277,7 @@ impl PowerDisk {
             failures: Vec::new(),
             flush_failure: None,
             bad_sectors: BTreeSet::new(),
+            failing_reads_percent: 0,
             gone: false,
             log: None,
         })))
@@ -327,6 +329,11 @@ impl PowerDisk {
     /// Makes the sector at this byte offset unreadable until it is written.
     pub fn add_bad_sector(&self, offset: u64) {
         self.0.borrow_mut().bad_sectors.insert(offset);
+    }
+
+    /// Makes a share of all reads fail at random, as a bad cable does.
+    pub fn fail_reads(&self, percent: u64) {
+        self.0.borrow_mut().failing_reads_percent = percent;
     }
 
     /// Number of unreadable sectors.
@@ -466,7 +473,8 @@ impl State {
         self.check(&waiting.op)?;
         match &waiting.op {
             DiskOp::Read { offset: from, len } | DiskOp::Copy { from, len, .. }
-                if self.bad_sectors.range(*from..from + len).next().is_some() =>
+                if self.bad_sectors.range(*from..from + len).next().is_some()
+                    || (self.failing_reads_percent > 0 && self.rng.percent(self.failing_reads_percent)) =>
             {
                 return Err(DiskFailure::Io);
             }

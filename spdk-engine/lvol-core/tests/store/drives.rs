@@ -566,3 +566,46 @@ fn a_recent_write_that_recovery_cannot_read_stays_an_error() {
         assert_eq!(lvol.read(3 * CLUSTER, 1024).await.unwrap(), [2; 1024]);
     });
 }
+
+#[test]
+fn an_upgrade_rewrites_the_pages_that_were_damaged_while_the_store_was_open() {
+    let (intact, expected) = populated(Format::Journaled, 60, true);
+    let geometry = scan(&intact).geometry;
+    for (page, is_flipped) in (0..14).flat_map(|page| [(page, true), (page, false)]) {
+        let disk = copy_of(&intact, intact.current().clone());
+        on(&disk, async {
+            let store = load(&disk).await;
+            let at = geometry.page_offset(page);
+            if is_flipped {
+                disk.flip_bit(at)
+            } else {
+                disk.add_bad_sector(at)
+            }
+            store.upgrade().await.unwrap();
+            assert!(contents(&load(&disk).await).await == expected, "page {page}");
+        });
+    }
+}
+
+#[test]
+fn intermittent_read_errors_destroy_nothing() {
+    for kind in [Format::Journaled, Format::Redundant] {
+        let (disk, _) = populated(kind, 60, false);
+        let expected = on(&disk, async {
+            let store = load(&disk).await;
+            // The deletion must copy the rest of this cluster.
+            store.lvol_by_name("a").unwrap().write(CLUSTER + SECTOR, &[6; SECTOR as usize]).await.unwrap();
+            contents(&store).await
+        });
+        for percent in (5..60).rev().flat_map(|percent| [percent; 4]) {
+            disk.fail_reads(percent);
+            let loaded = on(&disk, try_load(&disk, None));
+            if let Some(snapshot) = loaded.ok().and_then(|(store, _)| store.lvol_by_name("s")) {
+                let _ = on(&disk, snapshot.delete());
+            }
+        }
+        disk.fail_reads(0);
+        let found = on(&disk, async { contents(&load(&disk).await).await });
+        assert!(["a", "b"].iter().all(|name| found[*name] == expected[*name]), "{kind:?}");
+    }
+}

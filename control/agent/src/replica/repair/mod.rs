@@ -6,7 +6,7 @@
 //! *Invariants.*
 //! - Both replicas are listed as holders, because another lvol with the snapshot's name may have other data (rule 19).
 //! - A source has not been rolled back (rule 24), and verifies the block as it would for a backup (rule 31).
-//! - A block counts as lost only if every source has answered, or after [`PATIENCE`].
+//! - A block counts as lost only if every source has answered, or after [`HOLDER_TIMEOUT`].
 //!
 //! *Failures.* [`AgentError::Damaged`] names blocks that are lost. Every other error is temporary.
 
@@ -34,7 +34,7 @@ use crate::error::AgentError;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Time for which a copy waits for a holder that does not answer, before it treats a block as lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which such a wait is forgotten, so that the next outage gets its own.
 const WAIT_MEMORY: Duration = Duration::from_secs(3600);
 /// Time for which a failed backup or export searches for further lost blocks to name.
@@ -177,7 +177,7 @@ impl Repairer<'_> {
         if let Some(why) = &attempt.unanswered {
             let mut waits = locked(&replicas.repair_waits);
             waits.retain(|_, since| since.elapsed() < WAIT_MEMORY);
-            if waits.entry((replica.to_owned(), snapshot)).or_insert_with(Instant::now).elapsed() < PATIENCE {
+            if waits.entry((replica.to_owned(), snapshot)).or_insert_with(Instant::now).elapsed() < HOLDER_TIMEOUT {
                 let ranges = describe_ranges(&attempt.missing);
                 let text = format!("replica '{replica}' cannot read {ranges} of snapshot {snapshot}, and {why}");
                 return Err(AgentError::Unavailable(text));

@@ -8,6 +8,8 @@
 //! - A flush succeeds only after every flush that overlapped it has completed, because completions can overtake each
 //!   other. A forced-unit-access write counts as a flush.
 //! - The cache file has a new ID before the failed flush completes, so that the loss outlives this process.
+//! - After the first read error, a failed read of one block is repeated. Every layer reads a block by itself before it
+//!   gives the block up, so intermittent errors, such as those of a bad cable, lose nothing.
 //!
 //! *Failures.* If an agent watches the disk, I/O fails with a path error, so that a mirror waits for the replica to
 //! return with a new boot ID. Otherwise nothing reloads the lvstore, and I/O fails with Internal Error.
@@ -26,11 +28,18 @@ use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
 
 use super::shared::lock;
-use crate::bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin};
+use crate::bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin, awaited};
 use crate::reactor::Core;
 
 /// Maximum length of [`DiskFaults::failed_ranges`].
 const RANGES_MAX: usize = 64;
+/// Size in bytes up to which a read is repeated.
+const REPEATED_BYTES: u64 = 4096;
+/// Maximum number of attempts of such a read.
+const READ_ATTEMPTS: usize = 32;
+/// Time after which a read is not repeated, because the drive has been retrying itself. It is longer once a repetition has
+/// succeeded.
+const REPEAT_FOR_NS: [u64; 2] = [500_000_000, 30_000_000_000];
 
 /// What is known about a disk across loads of its lvstore.
 #[derive(Debug, Default)]
@@ -70,6 +79,10 @@ pub struct Request {
 pub struct Disk {
     info: BdevInfo,
     cache_lost: AtomicBool,
+    /// Whether a flush or a read has failed. This is the only flag that a healthy disk checks at a submission.
+    has_faults: AtomicBool,
+    /// Whether a repeated read has succeeded.
+    is_intermittent: AtomicBool,
     flushes: Mutex<Flushes>,
     history: Arc<Mutex<History>>,
 }
@@ -78,7 +91,14 @@ impl Disk {
     /// Creates the state for a new load.
     #[must_use]
     pub fn new(info: BdevInfo, history: Arc<Mutex<History>>) -> Arc<Self> {
-        Arc::new(Self { info, cache_lost: AtomicBool::new(false), flushes: Mutex::default(), history })
+        Arc::new(Self {
+            info,
+            cache_lost: AtomicBool::new(false),
+            has_faults: AtomicBool::new(false),
+            is_intermittent: AtomicBool::new(false),
+            flushes: Mutex::default(),
+            history,
+        })
     }
 
     /// Whether a flush has failed.
@@ -108,13 +128,41 @@ impl Disk {
     /// Submits an I/O, whose sink must pass the status to [`Self::completed`].
     #[inline]
     pub fn submit(self: &Arc<Self>, core: &Core, base: &Chan, mut io: Io) {
-        if self.has_lost_cache() {
-            return core.complete(io, self.failure());
+        if self.has_faults.load(Ordering::Acquire) {
+            if self.has_lost_cache() {
+                return core.complete(io, self.failure());
+            }
+            if io.op == IoOp::Read && io.blocks <= REPEATED_BYTES.div_ceil(self.info.block_size.into()) {
+                return self.read_repeatedly(core, base.clone(), io);
+            }
         }
         if matches!(io.op, IoOp::Flush | IoOp::Write { fua: true }) {
             self.track_flush(&mut io);
         }
         base.submit(core, io);
+    }
+
+    #[cold]
+    fn read_repeatedly(self: &Arc<Self>, core: &Core, base: Chan, io: Io) {
+        let disk = Arc::clone(self);
+        let reactor = core.clone();
+        let deadline = core.now() + REPEAT_FOR_NS[usize::from(self.is_intermittent.load(Ordering::Relaxed))];
+        core.spawn(async move {
+            let Io { op, lba, blocks, .. } = io;
+            let mut status = Status::SUCCESS;
+            for attempt in 0..READ_ATTEMPTS {
+                let previous = status;
+                status = awaited::run(&reactor, &base, op, (lba, blocks), io.bufs.clone()).await;
+                if attempt > 0 && status.is_success() {
+                    disk.is_intermittent.store(true, Ordering::Relaxed);
+                    disk.count(Request { op, lba, blocks }, previous);
+                }
+                if status.code_type() != StatusCodeType::Media || reactor.now() > deadline || disk.has_lost_cache() {
+                    break;
+                }
+            }
+            reactor.complete(io, status);
+        });
     }
 
     #[inline(never)]
@@ -155,6 +203,7 @@ impl Disk {
         faults.failed_ranges.push(range);
         // A drive has several statuses for an unreadable block, such as those of its protection information.
         let is_unreadable = request.op == IoOp::Read && status.code_type() == StatusCodeType::Media;
+        self.has_faults.fetch_or(is_unreadable, Ordering::Release);
         if is_unreadable { Status::UNRECOVERED_READ_ERROR } else { status }
     }
 
@@ -162,6 +211,7 @@ impl Disk {
     pub fn lose_cache(&self, flush: Option<IoStatus>) {
         // Other cores wait for this lock in `failure`, so they report nothing before the loss is recorded.
         let mut history = lock(&self.history);
+        self.has_faults.store(true, Ordering::Release);
         if injected::is(Bug::FlushFailureOnlyForCaller) || self.cache_lost.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -96,10 +96,10 @@ fn rule_35_bad_sectors_and_a_lack_of_space_are_not_a_cache_loss() {
         let fua = IoOp::Write { fua: true };
         let written = e.on(DATA[0], "a", move |core, chan| async move { put(&core, &chan, fua, 0, &[1; 4096]).await });
         assert_eq!(written.await, Status::WRITE_FAULT);
-        // Unrecovered Read Error, and End-to-end Guard Check Error.
-        for code in [0x81, 0x82] {
+        // End-to-end Guard Check Error, and Unrecovered Read Error. After the first error, a failed read is repeated.
+        for (code, expected) in [(0x82, Some(Status::UNRECOVERED_READ_ERROR)), (0x81, None)] {
             fail_next(&e, "read", 2, code).await;
-            assert_eq!(read_error(&e).await, Some(Status::UNRECOVERED_READ_ERROR));
+            assert_eq!(read_error(&e).await, expected);
         }
         assert_eq!(flush(&e, "b").await, Status::SUCCESS);
         let faults = e.lvstore().await["addax_disk"].take();
