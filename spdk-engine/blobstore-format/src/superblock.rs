@@ -8,7 +8,7 @@ use std::fmt;
 use thiserror::Error;
 
 use crate::bytes::{array, put, u32_at, u64_at};
-use crate::copies::Condition;
+use crate::copies::{Condition, UNREADABLE};
 use crate::directory::{self, DirectoryPage};
 use crate::geometry::{MAX_MD_PAGE, MIN_MD_PAGE};
 use crate::{BlobId, crc};
@@ -25,11 +25,15 @@ pub const JOURNALED_VERSION: u32 = 0x4144_0001;
 pub const REDUNDANT_VERSION: u32 = 0x4144_0002;
 /// Bytes at the start of a device that contain both copies of the super block, whatever the page size is.
 pub const HEAD: usize = MAX_MD_PAGE as usize + SIZE;
+/// Maximum length of [`SuperBlock::retired`].
+pub const RETIRED_MAX: usize = 13;
 /// The oldest version that is read.
 pub const OLDEST_VERSION: u32 = 1;
 const RESERVED: usize = 96;
 /// Offset of the 64 flags of features that the reader of a redundant store must know. No flag is defined.
 const FEATURES: usize = 96;
+/// Offset of the number of retired copies in 32 bits, which their offsets follow.
+const RETIRED: usize = directory::BYTES.end;
 /// Offset of the journal's region, at the end of the bytes that SPDK reserves.
 const JOURNAL: usize = 4084;
 const CRC: usize = 4092;
@@ -51,6 +55,9 @@ pub enum SuperError {
     /// A later release has written the store.
     #[error("the super block requires the unknown features {0:#x}; use the release of Addax that wrote the disk")]
     Features(u64),
+    /// The list of retired copies is too long.
+    #[error("the super block lists {0} retired copies; at most {RETIRED_MAX} are allowed")]
+    Retired(usize),
     /// Damaged.
     #[error("the super block's CRC is {stored:#010x}; its contents have {computed:#010x}")]
     Crc {
@@ -134,6 +141,8 @@ pub struct SuperBlock {
     pub journal: Region,
     /// The first page of the directory. It is stored only with [`REDUNDANT_VERSION`].
     pub directory: DirectoryPage,
+    /// Byte offsets of the copies of a redundant store that could not be written, and may therefore be outdated.
+    pub retired: Vec<u64>,
     reserved: Box<[u8; CRC - RESERVED]>,
 }
 
@@ -158,6 +167,7 @@ impl SuperBlock {
             md_page_size: 0,
             journal: Region::default(),
             directory: DirectoryPage::default(),
+            retired: Vec::new(),
             reserved: Box::new([0; CRC - RESERVED]),
         }
     }
@@ -181,13 +191,19 @@ impl SuperBlock {
         let region = |at| Region { start: u32_at(bytes, at), len: u32_at(bytes, at + 4) };
         let mut reserved: Box<[u8; CRC - RESERVED]> = Box::new(array(bytes, RESERVED));
         let mut journal = Region::default();
+        let mut retired = Vec::new();
         let mut first_page = DirectoryPage::default();
         if version == REDUNDANT_VERSION {
             if let features @ 1.. = u64_at(bytes, FEATURES) {
                 return Err(SuperError::Features(features));
             }
             first_page = DirectoryPage::decode(bytes);
-            reserved[directory::BYTES.start - RESERVED..directory::BYTES.end - RESERVED].fill(0);
+            let count = u32_at(bytes, RETIRED) as usize;
+            if count > RETIRED_MAX {
+                return Err(SuperError::Retired(count));
+            }
+            retired.extend((0..count).map(|n| u64_at(bytes, RETIRED + 4 + 8 * n)));
+            reserved[directory::BYTES.start - RESERVED..RETIRED + 4 + 8 * count - RESERVED].fill(0);
         }
         if has_journal {
             journal = region(JOURNAL);
@@ -210,21 +226,33 @@ impl SuperBlock {
             md_page_size: u32_at(bytes, 92),
             journal,
             directory: first_page,
+            retired,
             reserved,
         })
     }
 
     /// The super block that counts among the first [`HEAD`] bytes of a device. That is the second copy of a redundant
-    /// store only if the first is not intact. An error describes the first copy.
+    /// store only if the first is retired or not intact. An error describes the first copy.
     pub fn find(head: &[u8]) -> Result<Self, SuperError> {
         let second = |size: u32| {
             let found = Self::parse(head.get(size as usize..)?).ok()?;
             (found.version == REDUNDANT_VERSION && found.md_page_size == size).then_some(found)
         };
-        Self::parse(head).or_else(|error| match Condition::of(head) {
+        let unless_retired = |first: Self| {
+            let second = second(first.md_page_size).filter(|second| second.version == first.version);
+            second.filter(|second| second.retired.contains(&0)).unwrap_or(first)
+        };
+        Self::parse(head).map(unless_retired).or_else(|error| match Condition::of(head) {
             Condition::Intact => Err(error),
             _ => (MIN_MD_PAGE.ilog2()..=MAX_MD_PAGE.ilog2()).find_map(|shift| second(1 << shift)).ok_or(error),
         })
+    }
+
+    /// Makes the retired copies among the pages that were read from byte `offset` look unreadable.
+    pub fn hide_retired(&self, offset: u64, pages: &mut [u8]) {
+        for at in self.retired.iter().filter_map(|at| usize::try_from(at.checked_sub(offset)?).ok()) {
+            pages.iter_mut().skip(at).take(self.md_page_size as usize).for_each(|byte| *byte = UNREADABLE);
+        }
     }
 
     /// Whether the store has one of Addax's formats.
@@ -254,6 +282,10 @@ impl SuperBlock {
         put(&mut out, RESERVED, &self.reserved[..]);
         if self.version == REDUNDANT_VERSION {
             self.directory.encode(&mut out);
+            put(&mut out, RETIRED, &(self.retired.len().min(RETIRED_MAX) as u32).to_le_bytes());
+            for (n, offset) in self.retired.iter().take(RETIRED_MAX).enumerate() {
+                put(&mut out, RETIRED + 4 + 8 * n, &offset.to_le_bytes());
+            }
         }
         if self.has_journal() {
             put(&mut out, JOURNAL, &self.journal.start.to_le_bytes());

@@ -138,6 +138,7 @@ impl Scan {
     /// Returns the copy of a page that counts.
     fn read_copies(&mut self, src: &(impl ReadAt + ?Sized), offsets: [u64; 2]) -> Result<Vec<u8>, ImageError> {
         let mut copies = [read_tolerantly(src, offsets[0], PAGE_SIZE)?, read_tolerantly(src, offsets[1], PAGE_SIZE)?];
+        offsets.into_iter().zip(&mut copies).for_each(|(at, copy)| self.super_block.hide_retired(at, copy));
         let chosen = choose([&copies[0], &copies[1]]);
         let is_corrupt = |copy: usize| Condition::of(&copies[copy]) == Condition::Corrupt;
         if is_corrupt(1 - chosen) && !is_corrupt(chosen) {

@@ -27,7 +27,8 @@ pub struct Repair {
     #[arg(long)]
     yes: bool,
     /// End a damaged journal at the damage. Every remaining replica can then lack flushed writes, and can show another
-    /// volume's data in recently trimmed ranges. First delete the replicas on this disk whose volumes have another one.
+    /// volume's data in recently trimmed ranges. All replicas on the disk therefore count as rolled back: they are rebuilt,
+    /// and a volume without another replica needs `addax volume force-open`.
     #[arg(long)]
     truncate_journal: bool,
     /// UUID of the lvstore, which the disk's status shows. It is needed only if the super blob is lost.
@@ -96,6 +97,7 @@ impl Repair {
     fn attempt(&self, salvage: Salvage, applied: bool) -> Result<Result<Outcome, Error>, String> {
         let image = Image::of(open_unused(&self.input.image)?, self.input.offset)?;
         let device = Rc::new(FileDevice::new(image, !applied));
+        let distrusts_replicas = salvage.truncate_journal;
         let options = LoadOptions { force_recovery: true, salvage: Some(salvage) };
         let reported = Cell::new(0);
         let progress = |LoadProgress { done, total, .. }| {
@@ -105,7 +107,12 @@ impl Repair {
             }
         };
         Ok(futures::executor::block_on(async {
-            let (store, report) = Store::load(device, Rc::new(NoHooks), options, no_external(), &progress).await?;
+            let (store, mut report) = Store::load(device, Rc::new(NoHooks), options, no_external(), &progress).await?;
+            // Only the metadata area of a replica has a label. Without its superblocks, no engine reads the replica (rule 24).
+            for area in store.lvols().iter().filter(|lvol| distrusts_replicas && !lvol.label().is_empty()) {
+                area.write_zeroes(0, area.size_bytes()).await?;
+                report.repaired.push(format!("{} is cleared, so its replica counts as rolled back", area.name()));
+            }
             let kept = store.lvols().iter().map(Lvol::name).collect();
             store.unload().await?;
             let damaged =

@@ -276,10 +276,17 @@ impl Inner {
             let layout = Layout::of(&geometry);
             let mut bytes = page.emit(layout);
             bytes.resize(geometry.md_page_size as usize, 0);
-            if layout == Layout::Redundant {
-                bytes.extend_from_within(..);
+            let size = bytes.len() as u64;
+            let first = start + slot * size * u64::from(layout.copies());
+            if layout == Layout::Single {
+                return Ok(self.device.write(first, &bytes).await?);
             }
-            Ok::<_, Error>(self.device.write(start + slot * bytes.len() as u64, &bytes).await?)
+            bytes.extend_from_within(..);
+            let offsets = [first, first + size];
+            if !offsets.iter().any(|at| self.copies.is_retired(*at)) && self.device.write(first, &bytes).await.is_ok() {
+                return Ok(());
+            }
+            Box::pin(self.write_unordered(offsets, &bytes[..size as usize])).await
         });
         let result = all(IN_FLIGHT, writes).await;
         if result.is_ok() {

@@ -7,13 +7,13 @@ use crate::{
     error::Error,
     hooks::Hooks,
     journal::Journal,
-    store::{IN_FLIGHT, Inner, Purpose, Segments, State, existing_pages, write_zero_bytes},
+    store::{IN_FLIGHT, Inner, Purpose, Segments, State, existing_pages},
     sync::all,
     types::*,
 };
 use blobstore_format::{lvs::StoreNames, metadata::Parent};
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     rc::Rc,
 };
 
@@ -40,17 +40,9 @@ impl Loader<'_> {
             // After a crash of the process, the metadata may be only in the device's cache.
             inner.flush().await?;
         }
-        if let Err(error) =
-            all(IN_FLIGHT, rewrites.iter().map(|(offset, bytes)| inner.write_copy(*offset, bytes))).await
-        {
-            tracing::warn!(%error, "failed to rewrite a damaged copy of a metadata page; the other copy remains");
-        }
+        inner.rewrite_copies(&rewrites).await?;
         if resets_journal {
-            let (offset, len) = geometry.region_bytes(geometry.journal);
-            write_zero_bytes(&*inner.device, offset, len).await?;
-        }
-        if resets_journal || !rewrites.is_empty() {
-            inner.flush().await?;
+            inner.zero_journal().await?;
         }
         if !clean && !geometry.is_redundant() {
             // The on-disk masks are stale, whatever triggered the recovery.
@@ -103,7 +95,6 @@ impl Loader<'_> {
                 false => Pages::from_used(masks.pages),
             },
             segments: Segments::new(directory),
-            suspect_copies: BTreeSet::new(),
             excluded: damaged,
             super_blob,
             blobs: BTreeMap::new(),
@@ -126,6 +117,7 @@ impl Loader<'_> {
         state.blobs = all;
         state.refill_spare_clusters();
         let inner = Inner::new(device, hooks, state, journal);
+        inner.copies.loaded(&inner.state.borrow().super_block);
         for (id, chunk) in replayed {
             if let (Some(journal), Some(blob)) = (&inner.journal, inner.blob(id)) {
                 journal.mark_replayed(&blob, chunk);

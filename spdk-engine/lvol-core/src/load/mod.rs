@@ -34,7 +34,7 @@ use crate::{
     journal::Journal,
     lost::Span,
     map::Table,
-    store::{Excluded, Inner, READ_PIECE, check_blocks, read_label, read_pages},
+    store::{Excluded, Inner, READ_PIECE, check_blocks, read_label, read_pages, read_tolerantly},
     types::*,
 };
 use blobstore_format::{
@@ -211,9 +211,16 @@ impl Loader<'_> {
         self.directory.offsets(page, &self.geometry).is_some()
     }
 
+    /// Reads whole pages. Unreadable and retired ones are substituted.
+    pub(crate) async fn read_range(&self, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
+        let mut bytes = read_tolerantly(&*self.device, offset, len).await?;
+        self.super_block.hide_retired(offset, &mut bytes);
+        Ok(bytes)
+    }
+
     /// Reads and parses pages that a blob references.
     pub(crate) async fn read_pages(&mut self, pages: &[u32]) -> Result<Vec<(u32, Result<MdPage, PageError>)>, Error> {
-        let found = read_pages(&*self.device, &self.geometry, &self.directory, pages).await?;
+        let found = read_pages(&*self.device, &self.super_block, &self.geometry, &self.directory, pages).await?;
         let parse = |(index, bytes): (u32, Vec<u8>)| {
             let page = MdPage::parse(&bytes);
             if page.is_err() {

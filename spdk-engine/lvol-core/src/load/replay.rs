@@ -7,7 +7,7 @@ use crate::{
     journal::Journal,
     lost::Span,
     map::CHUNK,
-    store::{IN_FLIGHT, read_if_readable, read_tolerantly},
+    store::{IN_FLIGHT, read_if_readable},
     sync::all,
 };
 use blobstore_format::{
@@ -26,7 +26,7 @@ impl Loader<'_> {
         let (offset, len) = self.geometry.region_bytes(self.geometry.journal);
         let size = self.geometry.md_page_size as usize;
         let layout = Layout::of(&self.geometry);
-        let mut region = read_tolerantly(&*self.device, offset, len).await?;
+        let mut region = self.read_range(offset, len).await?;
         if injected::is(Bug::AtomicJournalPage) {
             let is_torn = |bytes: &&mut [u8]| {
                 Page::parse(bytes, layout).is_some_and(|page| !bytes.starts_with(&page.emit(layout)))

@@ -4,7 +4,7 @@ use super::Loader;
 use crate::{
     error::Error,
     injected::{self, Bug},
-    store::{READ_PIECE, READS, read_tolerantly},
+    store::{READ_PIECE, READS},
     types::*,
 };
 use blobstore_format::{
@@ -29,8 +29,7 @@ impl Loader<'_> {
         }
         // An interrupted upgrade or conversion leaves a second super block, which must not outlive the metadata it describes.
         let size = u64::from(self.geometry.md_page_size);
-        if self.super_block.clean == 0 && SuperBlock::parse(&read_tolerantly(&*self.device, size, size).await?).is_ok()
-        {
+        if self.super_block.clean == 0 && SuperBlock::parse(&self.read_range(size, size).await?).is_ok() {
             self.rewrites.insert(size, Vec::new());
         }
         self.scan_region().await
@@ -63,8 +62,8 @@ impl Loader<'_> {
 
     async fn read_copies(&mut self, offsets: [u64; 2]) -> Result<Vec<u8>, Error> {
         let size = self.geometry.md_page_size.into();
-        let first = read_tolerantly(&*self.device, offsets[0], size).await?;
-        let second = read_tolerantly(&*self.device, offsets[1], size).await?;
+        let first = self.read_range(offsets[0], size).await?;
+        let second = self.read_range(offsets[1], size).await?;
         Ok(self.compare(offsets, [&first, &second]).to_vec())
     }
 
@@ -87,7 +86,6 @@ impl Loader<'_> {
     async fn scan_segments(&mut self) -> Result<Roots, Error> {
         let geometry = self.geometry;
         let size = geometry.md_page_size as usize;
-        let device = self.device.clone();
         let of_segment = |segment| runs_of(segment, &geometry).zip(std::iter::repeat(self.directory.get(segment)));
         let runs: Vec<_> = self.directory.segments().flat_map(of_segment).collect();
         let total = runs.iter().map(|(run, _)| run.len() as u64).sum();
@@ -96,7 +94,7 @@ impl Loader<'_> {
         for batch in runs.chunks(RUNS) {
             let read = |copy: usize| {
                 join_all(batch.iter().map(|(run, pair)| {
-                    read_tolerantly(&*device, offsets_in(*pair, run.start, &geometry)[copy], (run.len() * size) as u64)
+                    self.read_range(offsets_in(*pair, run.start, &geometry)[copy], (run.len() * size) as u64)
                 }))
             };
             let copies = read(0).await.into_iter().zip(read(1).await);
@@ -130,7 +128,7 @@ impl Loader<'_> {
                     at += len;
                 }
             }
-            let reads = join_all(pieces.iter().map(|(at, len)| read_tolerantly(&*device, *at, *len))).await;
+            let reads = join_all(pieces.iter().map(|(at, len)| self.read_range(*at, *len))).await;
             for ((at, _), bytes) in pieces.into_iter().zip(reads) {
                 let first = ((at - start) / size) as u32;
                 for (index, bytes) in (first..).zip(bytes?.chunks_exact(size as usize)) {

@@ -112,6 +112,7 @@ impl Inner {
                 return Err(TOO_MANY);
             }
         }
+        self.copies.require_none_retired()?;
         let mut unused: Vec<u32> = (0..geometry.md_len).filter(|page| !used.get(*page)).collect();
         for (first, count) in runs(&mut unused) {
             let len = u64::from(count) * u64::from(geometry.md_page_size);

@@ -1,8 +1,6 @@
 //! Writes the store's own structures: super block, masks, metadata pages.
-//!
-//! A redundant store replaces a page in two steps: one copy → flush → the other copy. The caller must flush before it relies
-//! on the new version or replaces it again. One copy is therefore intact and durable at every moment.
 
+use super::copies::Replacement;
 use crate::{
     device::Device,
     error::Error,
@@ -10,9 +8,7 @@ use crate::{
     store::{IN_FLIGHT, Inner, read_label},
     sync::all,
 };
-use blobstore_format::{
-    Bits, Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask, superblock::REDUNDANT_VERSION,
-};
+use blobstore_format::{Bits, Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask};
 use std::rc::Rc;
 
 /// Maximum bytes per write of [`write_zero_bytes`].
@@ -27,61 +23,11 @@ pub(crate) async fn write_zero_bytes(device: &dyn Device, offset: u64, len: u64)
     Ok(())
 }
 
-/// The byte offsets of a page's copies, which are equal if it has only one, and its new content.
-pub(super) type Copies = ([u64; 2], Vec<u8>);
-
 impl Inner {
-    /// Writes one copy of a page, padded to the page size.
-    pub(crate) async fn write_copy(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.check_not_failed()?;
-        let mut padded = bytes.to_vec();
-        padded.resize(self.geometry().md_page_size as usize, 0);
-        let written = self.device.write(offset, &padded).await;
-        let suspects = &mut self.state.borrow_mut().suspect_copies;
-        if written.is_ok() {
-            suspects.remove(&offset)
-        } else {
-            suspects.insert(offset)
-        };
-        Ok(written?)
-    }
-
-    /// Replaces pages as the module documentation describes.
-    pub(super) async fn replace_copies(&self, mut pages: Vec<Copies>) -> Result<(), Error> {
-        for (offsets, _) in &mut pages {
-            if self.state.borrow().suspect_copies.contains(&offsets[1]) {
-                offsets.reverse();
-            }
-        }
-        all(IN_FLIGHT, pages.iter().map(|([first, _], bytes)| self.write_copy(*first, bytes))).await?;
-        pages.retain(|([first, second], _)| first != second);
-        if pages.is_empty() {
-            return Ok(());
-        }
-        let written = async {
-            if !injected::is(Bug::BothCopiesAtOnce) {
-                self.flush().await?;
-            }
-            all(IN_FLIGHT, pages.iter().map(|([_, second], bytes)| self.write_copy(*second, bytes))).await
-        };
-        let written = written.await;
-        if written.is_err() {
-            // The caller may restore the previous version without a flush of its own.
-            self.flush().await?;
-        }
-        written
-    }
-
-    fn locate(&self, index: u32, bytes: Vec<u8>) -> Result<Copies, Error> {
+    fn locate(&self, index: u32, bytes: Vec<u8>) -> Result<Replacement, Error> {
         let state = self.state.borrow();
         let offsets = state.segments.directory.offsets(index, &state.geometry);
         Ok((offsets.ok_or_else(|| Error::Damaged(format!("metadata page {index} does not exist")))?, bytes))
-    }
-
-    /// Replaces the super block.
-    pub(crate) async fn write_super(&self, super_block: &SuperBlock) -> Result<(), Error> {
-        let second = if super_block.version == REDUNDANT_VERSION { super_block.md_page_size.into() } else { 0 };
-        self.replace_copies(vec![([0, second], super_block.emit())]).await
     }
 
     /// Replaces one metadata page.
@@ -98,9 +44,8 @@ impl Inner {
     /// Writes pages that nothing references yet, and whose copies therefore need no order.
     pub(crate) async fn write_new_pages(&self, pages: &[(u32, MdPage)]) -> Result<(), Error> {
         let writes = pages.iter().map(|(index, page)| async {
-            let ([first, second], bytes) = self.locate(*index, page.emit())?;
-            self.write_copy(first, &bytes).await?;
-            if first == second { Ok(()) } else { self.write_copy(second, &bytes).await }
+            let (offsets, bytes) = self.locate(*index, page.emit())?;
+            self.write_unordered(offsets, &bytes).await
         });
         all(IN_FLIGHT, writes).await
     }

@@ -25,7 +25,7 @@ use blobstore_format::{
     superblock::BsType,
 };
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     rc::Rc,
 };
 
@@ -72,7 +72,6 @@ impl Store {
             clusters,
             pages: Pages::from_used(Bits::new(pages)),
             segments: Segments::new(directory),
-            suspect_copies: BTreeSet::new(),
             excluded: BTreeMap::new(),
             super_blob: Rc::new(super_blob),
             blobs: BTreeMap::new(),

@@ -7,7 +7,7 @@
 //! operation that has locked two blobs may hold both of their mutexes. A checkpoint takes `md` mutexes, so their holders
 //! must not change entries through the journal.
 
-use super::{Excluded, Segments};
+use super::{Excluded, Segments, copies::Copies};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
@@ -23,7 +23,7 @@ use crate::{
 use blobstore_format::{Geometry, SuperBlock};
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::Arc,
 };
@@ -58,8 +58,6 @@ pub(crate) struct State {
     pub(crate) clusters: Clusters,
     pub(crate) pages: Pages,
     pub(crate) segments: Segments,
-    /// Byte offsets of the copies whose last write failed. Such a copy is replaced before the other one.
-    pub(crate) suspect_copies: BTreeSet<u64>,
     /// The blobs that could not be loaded.
     pub(crate) excluded: BTreeMap<BlobId, Excluded>,
     pub(crate) super_blob: Rc<Blob>,
@@ -97,6 +95,7 @@ pub(crate) struct Inner {
     pub(crate) accesses: Epochs,
     pub(crate) lost: Lost,
     pub(crate) super_lock: LocalMutex,
+    pub(crate) copies: Copies,
     /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
     pub(crate) relink: LocalMutex,
     /// `None` in SPDK's format.
@@ -116,6 +115,7 @@ impl Inner {
             is_upgrading: Cell::new(false),
             operations: Gate::default(),
             accesses: Epochs::default(),
+            copies: Copies::default(),
             super_lock: LocalMutex::default(),
             relink: LocalMutex::default(),
             journal,

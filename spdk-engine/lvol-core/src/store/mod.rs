@@ -5,6 +5,7 @@
 //! [`Error::Unloaded`]. Dropping the last handle is equivalent to a crash: the next load runs recovery.
 
 mod convert;
+mod copies;
 mod disk;
 mod excluded;
 mod format;

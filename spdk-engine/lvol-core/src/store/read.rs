@@ -13,7 +13,7 @@ use blobstore_format::{
     Geometry, PAGE_SIZE, SuperBlock,
     copies::{Condition, UNREADABLE, is_unreadable},
     directory::Directory,
-    superblock::{BsType, HEAD, SuperError},
+    superblock::{BsType, HEAD, REDUNDANT_VERSION, SuperError},
 };
 use futures::StreamExt;
 
@@ -80,14 +80,19 @@ pub(crate) async fn read_label(device: &dyn Device) -> Result<SuperBlock, Error>
         return Err(Error::NotAStore(format!("it has only {} bytes", device.size_bytes())));
     }
     let mut head = read_tolerantly(device, 0, page).await?;
-    if Condition::of(&head) != Condition::Intact {
-        let end = (HEAD as u64).next_multiple_of(page).min(device.size_bytes() / page * page);
+    let wanted = match SuperBlock::parse(&head) {
+        Ok(first) if first.version == REDUNDANT_VERSION => HEAD.min(first.md_page_size as usize + PAGE_SIZE),
+        Ok(_) => 0,
+        Err(_) => HEAD,
+    };
+    if wanted > head.len() {
+        let end = (wanted as u64).next_multiple_of(page).min(device.size_bytes() / page * page);
         head.extend(read_tolerantly(device, page, end - page).await?);
     }
     let super_block = SuperBlock::find(&head).map_err(|error| match error {
         _ if is_unreadable(&head[..PAGE_SIZE]) => DeviceError::Io.into(),
         SuperError::Signature(_) | SuperError::Short(_) => Error::NotAStore(error.to_string()),
-        SuperError::Version(_) | SuperError::Features(_) | SuperError::Crc { .. } => Error::Damaged(error.to_string()),
+        _ => Error::Damaged(error.to_string()),
     })?;
     if super_block.bstype != BsType::LVOLSTORE {
         return Err(Error::NotAStore(format!("it is a blobstore of the type {:?}", super_block.bstype)));
@@ -99,6 +104,7 @@ pub(crate) async fn read_label(device: &dyn Device) -> Result<SuperBlock, Error>
 /// only if the first is not intact.
 pub(crate) async fn read_pages(
     device: &dyn Device,
+    super_block: &SuperBlock,
     geometry: &Geometry,
     directory: &Directory,
     pages: &[u32],
@@ -113,16 +119,17 @@ pub(crate) async fn read_pages(
         let mut found = Vec::new();
         for ([first, second], page) in group {
             let mut copy = bytes[(first - start) as usize..][..PAGE_SIZE].to_vec();
+            super_block.hide_retired(*first, &mut copy);
             if first != second && Condition::of(&copy) != Condition::Intact && !injected::is(Bug::NoSecondCopy) {
                 copy = read_tolerantly(device, *second, size).await?;
+                super_block.hide_retired(*second, &mut copy);
             }
             found.push((*page, copy));
         }
         Ok::<_, Error>(found)
     };
     // All reads end before an error is returned.
-    let groups: Vec<_> =
-        futures::stream::iter(neighbors(&places).map(|group| read(group))).buffered(READS).collect().await;
+    let groups: Vec<_> = futures::stream::iter(neighbors(&places).map(&read)).buffered(READS).collect().await;
     Ok(groups.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
 }
 

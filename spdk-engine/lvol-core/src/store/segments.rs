@@ -8,7 +8,7 @@
 //!
 //! *Failures.* If the directory cannot be written, the pages and clusters of the change stay unavailable until its next write.
 
-use super::{IN_FLIGHT, Inner, State, write_zero_bytes};
+use super::{IN_FLIGHT, Inner, State};
 use crate::{
     alloc::Pages,
     blob::Blob,
@@ -159,9 +159,9 @@ impl Inner {
             return Err(Error::NoSpace("no cluster is free for metadata"));
         }
         let runs = taken.iter().flat_map(|(segment, pair)| runs_of(*segment, &geometry).map(|run| (run, *pair)));
-        let writes = runs.filter(|_| !injected::is(Bug::StaleMetadata)).flat_map(|(run, pair)| {
+        let writes = runs.filter(|_| !injected::is(Bug::StaleMetadata)).map(|(run, pair)| {
             let len = run.len() as u64 * u64::from(geometry.md_page_size);
-            offsets_in(pair, run.start, &geometry).map(|offset| write_zero_bytes(&*self.device, offset, len))
+            self.zero_copies(offsets_in(pair, run.start, &geometry), len)
         });
         let zeroed = all(IN_FLIGHT, writes).await.and(self.flush().await);
         let segments = &mut self.state.borrow_mut().segments;

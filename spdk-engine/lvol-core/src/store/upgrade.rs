@@ -139,6 +139,7 @@ impl Inner {
         let (offset, len) = geometry.region_bytes(geometry.journal);
         write_zero_bytes(&*self.device, offset, len).await?;
         self.flush().await?;
+        self.copies.loaded(&super_block);
         self.restart_journal(journal, &geometry);
         let state = &mut *self.state.borrow_mut();
         state.pages = existing_pages(&state.segments.directory, &geometry, state.pages.used());

@@ -185,6 +185,7 @@ struct State {
     /// Byte offsets of the unreadable sectors.
     bad_sectors: BTreeSet<u64>,
     failing_reads_percent: u64,
+    unwritable_sector: Option<u64>,
     gone: bool,
     log: Option<Vec<DiskOp>>,
 }
@@ -278,6 +279,7 @@ impl PowerDisk {
             flush_failure: None,
             bad_sectors: BTreeSet::new(),
             failing_reads_percent: 0,
+            unwritable_sector: None,
             gone: false,
             log: None,
         })))
@@ -334,6 +336,11 @@ impl PowerDisk {
     /// Makes a share of all reads fail at random, as a bad cable does.
     pub fn fail_reads(&self, percent: u64) {
         self.0.borrow_mut().failing_reads_percent = percent;
+    }
+
+    /// Makes every write to the sector at this byte offset fail.
+    pub fn set_unwritable_sector(&self, offset: u64) {
+        self.0.borrow_mut().unwritable_sector = Some(offset);
     }
 
     /// Number of unreadable sectors.
@@ -498,6 +505,14 @@ impl State {
                 return Ok(Vec::new());
             }
             _ => {}
+        }
+        if waiting
+            .op
+            .changes()
+            .zip(self.unwritable_sector)
+            .is_some_and(|((at, len), sector)| (at..at + len).contains(&sector))
+        {
+            return Err(DiskFailure::Io);
         }
         let failure = (!self.failures.is_empty()).then(|| self.failures.remove(0));
         let mut op = waiting.op.clone();

@@ -609,3 +609,33 @@ fn intermittent_read_errors_destroy_nothing() {
         assert!(["a", "b"].iter().all(|name| found[*name] == expected[*name]), "{kind:?}");
     }
 }
+
+/// In the end, the sector works again and still has its old content.
+#[test]
+fn a_metadata_sector_that_cannot_be_written_costs_nothing() {
+    for (is_clean, is_readable) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (intact, before) = populated(Format::Redundant, 30, is_clean);
+        let found = scan(&intact);
+        let unused = found.geometry.page_offset(29);
+        for sector in found.metadata_ranges().into_iter().flatten().map(|range| range.start).chain([unused]) {
+            let disk = copy_of(&intact, intact.current().clone());
+            disk.set_unwritable_sector(sector);
+            if !is_readable {
+                disk.add_bad_sector(sector);
+            }
+            let expected = on(&disk, async {
+                let store = load(&disk).await;
+                assert!(contents(&store).await == before, "byte {sector}");
+                scatter(&store.lvol_by_name("b").unwrap(), 5).await.unwrap();
+                store.lvol_by_name("s").unwrap().delete().await.unwrap();
+                scatter(&create(&store, "c", 20).await.unwrap(), 6).await.unwrap();
+                let expected = contents(&store).await;
+                assert!(contents(&load(&disk).await).await == expected, "byte {sector}");
+                expected
+            });
+            let disk = copy_of(&disk, disk.current().clone());
+            assert!(on(&disk, async { contents(&load(&disk).await).await }) == expected, "byte {sector}");
+            assert_eq!(check_image(&disk.current()), Ok(()), "byte {sector}");
+        }
+    }
+}
