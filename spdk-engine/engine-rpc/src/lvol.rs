@@ -303,4 +303,6 @@ pub struct Activity {
     pub percent: Option<u32>,
     /// Why the lvstore on the bdev could not be loaded.
     pub load_error: Option<String>,
+    /// Whether `load_error` is an error of the device, so that the metadata may be intact.
+    pub device_failed: bool,
 }

@@ -41,6 +41,7 @@ struct State {
     bad: BTreeSet<u64>,
     /// A flush fails if an unflushed sector is filled with this byte.
     flush_trigger: Option<u8>,
+    fails_writes: bool,
     failed_reads: u64,
     failed_flushes: u64,
 }
@@ -105,6 +106,7 @@ fn serve(mut stream: UnixStream, size: u64, state: &Mutex<State>) -> io::Result<
             DISCONNECT => return Ok(()),
             READ => state.lock().unwrap().read(range),
             FLUSH => state.lock().unwrap().flush().then(Vec::new),
+            _ if state.lock().unwrap().fails_writes => None,
             _ => {
                 state.lock().unwrap().write(range, &payload);
                 Some(Vec::new())
@@ -180,6 +182,11 @@ impl FaultyDrive {
     /// Fails the next flush of a sector that is filled with `byte`. All unflushed writes are then lost.
     pub fn fail_flush_of(&self, byte: u8) {
         self.state.lock().unwrap().flush_trigger = Some(byte);
+    }
+
+    /// Sets whether all writes and discards fail, as on a worn-out SSD.
+    pub fn fail_writes(&self, fails: bool) {
+        self.state.lock().unwrap().fails_writes = fails;
     }
 
     /// Returns the number of sectors that are unreadable now.

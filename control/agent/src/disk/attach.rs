@@ -475,6 +475,16 @@ impl Attach<'_> {
         let activity = client.addax_lvol_get_activity(Some(&base_bdev(self.record))).await.unwrap_or_default();
         Ok(match activity.load_error {
             _ if activity.operation.is_some() => NotReady::transient(DiskReason::Starting, "the disk is being opened"),
+            Some(error) if activity.device_failed => {
+                let node = self.node;
+                let disk = &self.record.desired.name;
+                let text = format!(
+                    "{text}: {error}. The load is retried. Check the kernel log and the cables. If the device keeps \
+                     failing and you need its replicas, run `addax disk release {node} {disk}`, copy the device with \
+                     a tool such as ddrescue, and import the duplicate"
+                );
+                NotReady::lasting(DiskReason::DeviceFailed, text)
+            }
             Some(error) => NotReady::lasting(DiskReason::Corrupted, format!("{text}: {error}")),
             None if self.local().is_some() => {
                 NotReady::lasting(DiskReason::Corrupted, format!("{text}; the data plane's log says why"))

@@ -352,6 +352,15 @@ impl Disks {
         self.table.lock().entry(disk.to_owned()).or_default().state.subscribe()
     }
 
+    /// Returns whether a disk is reported as failed or read-only, or has recorded write errors. The errors count because
+    /// a health check writes at most one page.
+    pub fn may_fail_writes(&self, disk: &str) -> bool {
+        self.context.hub.disk(disk).is_some_and(|disk| {
+            matches!(DiskReason::parse(&disk.reason), Some(DiskReason::DeviceFailed | DiskReason::DeviceReadOnly))
+                || disk.errors.is_some_and(|errors| errors.writes > 0)
+        })
+    }
+
     /// The disks that are ready, by name.
     pub fn ready(&self) -> Vec<(String, Arc<ReadyDisk>)> {
         let ready = |(name, entry): (&String, &Entry)| match &*entry.state.borrow() {

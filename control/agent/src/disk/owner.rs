@@ -215,7 +215,11 @@ impl Owner {
                     REMOTE_PROBE_INTERVAL
                 }
                 DiskState::NotReady(NotReady {
-                    reason: DiskReason::DriverUnavailable | DiskReason::Corrupted | DiskReason::FormatFailed,
+                    reason:
+                        DiskReason::DriverUnavailable
+                        | DiskReason::Corrupted
+                        | DiskReason::DeviceFailed
+                        | DiskReason::FormatFailed,
                     ..
                 }) if self.is_pci() => REBIND_INTERVAL,
                 DiskState::NotReady(_) => RETRY,
@@ -613,7 +617,8 @@ impl Owner {
         if !self.check_device(ready).await {
             return;
         }
-        if thorough {
+        // An upgrade may have been waiting for space.
+        if thorough || self.grown_for != grown_for {
             self.apply_requests(ready, store).await;
         }
         let has_changed = used_bytes(store) != self.usage.used

@@ -2,7 +2,7 @@
 //!
 //! *States.* `Stopped` (not exported), `Starting` (the disk is unavailable or the export failed; retried), `Running`,
 //! and `Error` (damaged; retried only on the next start request). A *deleted* replica is no longer reported, and its
-//! lvols are deleted when its disk returns.
+//! lvols are deleted when its disk returns or accepts writes again.
 //!
 //! *Invariants.*
 //! - Fencing proceeds in this order: validate, end and drain all sessions, persist the engine's epoch and incarnation
@@ -69,6 +69,8 @@ use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
 
 /// Pause before a failed export is tried again.
 const RETRY: Duration = Duration::from_secs(1);
+/// Pause before a deletion is tried again on a disk that fails writes.
+const DELETION_RETRY: Duration = Duration::from_secs(30);
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
@@ -151,6 +153,8 @@ pub(super) struct Owner {
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
     unreadable: Findings,
+    /// When the deletion of the lvols last failed on a disk that fails writes.
+    deletion_deferred: Option<Instant>,
 }
 
 /// A timer that keeps its deadline when another branch of a `select!` wins, so that frequent events cannot starve it.
@@ -198,6 +202,7 @@ impl Owner {
             flattening: None,
             merges: VecDeque::new(),
             unreadable: Findings::default(),
+            deletion_deferred: None,
         }
     }
 
@@ -555,7 +560,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Deletes the lvols and then the record. If the disk is missing, the record is kept and marked as deleted.
+    /// Deletes the lvols and then the record. If the disk is missing or fails writes, the record is kept and marked as
+    /// deleted, so that the volume and the disk can still be removed (rule 37).
     async fn delete(&mut self, permit: Option<Permit>) -> Result<(), AgentError> {
         if self.record.is_none() {
             // Report success only if the disk has been searched or is persistently unavailable. A disk that is
@@ -564,7 +570,7 @@ impl Owner {
                 DiskState::NotReady(away) if !away.lasting => self.require_disk().map(drop),
                 DiskState::NotReady(_) => Ok(()),
                 // A replica has no record if all its lvols are damaged.
-                DiskState::Ready(disk) => disk.delete_damaged(self.owns()).await.inspect(|()| self.measure_disk()),
+                DiskState::Ready(disk) => self.destroy_or_defer(&disk).await.map(drop),
             };
         }
         if self.is_deleted() {
@@ -579,19 +585,16 @@ impl Owner {
         if !self.is_damaged() {
             self.export = Export::Stopped;
         }
-        match self.disk_now() {
-            DiskState::Ready(disk) => self.destroy(&disk).await?,
+        let is_destroyed = match self.disk_now() {
+            DiskState::Ready(disk) => self.destroy_or_defer(&disk).await?,
             DiskState::NotReady(away) if !away.lasting => return self.require_disk().map(drop),
-            DiskState::NotReady(_) => {
-                if let Some(record) = self.record.clone() {
-                    self.save(ReplicaRecord { deleted: true, running: false, ..record }).await?;
-                }
-                return Ok(());
-            }
+            DiskState::NotReady(_) => false,
+        };
+        if !is_destroyed && let Some(record) = self.record.clone() {
+            return self.save(ReplicaRecord { deleted: true, running: false, ..record }).await;
         }
         // The record is removed last, so that a retry after a failure or a crash still knows which lvols to delete.
         self.forget().await;
-        self.disks.look(&self.disk);
         Ok(())
     }
 
@@ -607,14 +610,33 @@ impl Owner {
         permit.check(record, superblock.as_ref())
     }
 
+    /// Deletes the lvols. Returns false if that has to wait because the disk fails writes.
+    async fn destroy_or_defer(&mut self, disk: &ReadyDisk) -> Result<bool, AgentError> {
+        if self.deletion_deferred.is_some_and(|since| since.elapsed() < DELETION_RETRY) {
+            return Ok(false);
+        }
+        match self.destroy(disk).await {
+            Ok(()) => {
+                self.measure_disk();
+                Ok(true)
+            }
+            Err(error) if self.disks.may_fail_writes(&self.disk) => {
+                tracing::warn!(replica = %self.name, %error, "the replica's lvols remain on a disk that fails writes");
+                self.deletion_deferred = Some(Instant::now());
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn destroy(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
+        // Damaged lvols go first, because they may be the children of intact snapshots.
+        disk.delete_damaged(self.owns()).await?;
         let known =
             |lvol: Option<Uuid>, name: &str| lvol.map_or_else(|| disk.lvol_alias(name), |uuid| uuid.to_string());
         let Some(ReplicaRecord { lvol, meta, .. }) = &self.record else { return Ok(()) };
         let data = known(*lvol, &self.name);
         tracing::info!(replica = %self.name, disk = %self.disk, data, "deleting the data");
-        // Damaged lvols go first, because they may be the children of intact snapshots.
-        disk.delete_damaged(self.owns()).await?;
         disk.plane.client.bdev_lvol_delete(&data).await?;
         self.destroy_heads(disk).await?;
         self.destroy_snapshots(disk).await?;
@@ -629,13 +651,14 @@ impl Owner {
     async fn end_if_gone(&mut self) {
         let ended = match self.disk_now() {
             _ if self.record.is_none() => return,
-            _ if self.is_released() => self.unexport().await,
-            DiskState::Ready(disk) if self.is_deleted() => self.destroy(&disk).await,
-            _ if self.is_deleted() => return self.disks.unregister(&self.disk, &self.name),
+            _ if self.is_released() => self.unexport().await.map(|()| true),
+            DiskState::Ready(disk) if self.is_deleted() => self.destroy_or_defer(&disk).await,
+            _ if self.is_deleted() => Ok(false),
             _ => return,
         };
         match ended {
-            Ok(()) => self.forget().await,
+            Ok(true) => self.forget().await,
+            Ok(false) => self.disks.unregister(&self.disk, &self.name),
             Err(error) => tracing::warn!(replica = %self.name, %error, "cannot remove the replica from this node yet"),
         }
     }

@@ -245,13 +245,18 @@ impl<'a> Pass<'a> {
 
     /// Why the replica does not delete the snapshot, as a suffix of a message.
     fn deletion_obstacle(&self, replica: &Replica, status: &SnapshotStatus) -> Option<String> {
-        if let Some(fault) = health::fault(self.observed, replica, self.now).filter(|fault| !fault.is_readable()) {
+        let fault = health::fault(self.observed, replica, self.now);
+        if let Some(fault) = fault.filter(|fault| !fault.is_readable()) {
             return Some(format!(": {}", fault.with_remedy()));
         }
         let listed = replica.status.as_ref()?.snapshots.as_ref()?;
         let mut errors = all_names(status).into_iter().filter_map(|uuid| Some(&listed.get(&uuid)?.deletion_error));
         let error = errors.find(|error| !error.is_empty())?;
-        let remedy = health::fix_on_node(&replica.spec.node_id);
+        let node = &replica.spec.node_id;
+        let remedy = match fault {
+            Some(_) => format!("its disk has failed; run `addax disk evict {node} {}`", replica.spec.disk_id),
+            None => health::fix_on_node(node),
+        };
         Some(format!(": {} reports: {error}; {remedy}", health::named(replica)))
     }
 
@@ -267,7 +272,7 @@ impl<'a> Pass<'a> {
             let holder = status.replicas.get(&name);
             let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.reported, overdue));
             let down = state_of(replica) != InstanceState::Running;
-            let is_deferred = down && is_pending && allocated(replica, &status.uuid).is_some();
+            let is_deferred = is_pending && delays_deletion(self.observed, replica, &status.uuid);
             if ((has || may_have) && !is_deferred) || (down && self.may_have_attempts(replica, &status)) {
                 left.push(replica);
             }
@@ -288,6 +293,12 @@ impl Pass<'_> {
 
 fn state_of(replica: &Replica) -> InstanceState {
     replica.status.as_ref().map_or(InstanceState::Unknown, |status| status.current_state)
+}
+
+/// Whether the replica holds the snapshot with this UUID, and is unavailable or on a failed disk.
+fn delays_deletion(observed: &Observed, replica: &Replica, uuid: &str) -> bool {
+    allocated(replica, uuid).is_some()
+        && (state_of(replica) != InstanceState::Running || health::disk_failure(observed, replica).is_some())
 }
 
 /// The bytes that the replica's snapshot with this UUID exclusively allocates.

@@ -209,6 +209,10 @@ pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     };
     let way_out = match most_recent(&older) {
         Some(replica) => force_open(&replica.name_any()),
+        None if older.is_empty() && pass.in_sync(config).any(health::is_damaged) => format!(
+            "save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE` before you delete \
+             the volume with `addax volume rm {volume}`"
+        ),
         None if older.is_empty() => format!("delete the volume with `addax volume rm {volume}`"),
         None => {
             let names: Vec<_> = older.iter().map(|replica| replica.name_any()).collect();

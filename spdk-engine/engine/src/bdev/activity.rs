@@ -24,6 +24,7 @@ struct State {
     running: Vec<Operation>,
     percent: Option<u32>,
     load_error: Option<String>,
+    device_failed: bool,
 }
 
 /// An operation, which ends when this is dropped.
@@ -61,8 +62,10 @@ impl Tracker {
     }
 
     /// Records why the lvstore on the bdev could not be loaded.
-    pub fn set_load_error(&self, error: String) {
-        self.lock().load_error = Some(error);
+    pub fn set_load_error(&self, error: String, device_failed: bool) {
+        let mut state = self.lock();
+        state.load_error = Some(error);
+        state.device_failed = device_failed;
     }
 
     /// Returns the current state.
@@ -73,6 +76,7 @@ impl Tracker {
             operation: state.running.first().copied(),
             percent: state.percent,
             load_error: state.load_error.clone(),
+            device_failed: state.device_failed,
         }
     }
 }

@@ -3,6 +3,8 @@
 use e2e::cluster::LocalCluster;
 use e2e::disks::{MIB, connect, fill, mebibyte, show, until, until_status};
 use e2e::faulty_drive::FaultyDrive;
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 
 const NODE: &str = "node-1";
 const DISK: &str = FaultyDrive::DISK;
@@ -58,4 +60,37 @@ fn a_disk_whose_first_sector_is_unreadable_stays_ready_and_is_not_formatted() {
     cluster.cli(&["disk", "import", NODE, DISK, "--block", drive.path()]).unwrap();
     assert!(connect(&cluster, "data").read(0, MIB).unwrap() == mebibyte(0x77));
     assert_eq!(drive.bad_sectors(), 0);
+}
+
+#[test]
+fn a_load_that_cannot_write_is_a_device_failure_and_is_retried() {
+    let drive = FaultyDrive::new(256);
+    let cluster = cluster_on(&drive);
+    cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
+    drive.fail_writes(true);
+    let file = std::fs::read(cluster.dir().join("nodes/node-1/agent/data-plane.pid")).unwrap();
+    let data_plane: serde_json::Value = serde_json::from_slice(&file).unwrap();
+    let pid = Pid::from_raw(data_plane["pid"].as_i64().unwrap().try_into().unwrap());
+    LocalCluster::signal(&[pid], Signal::SIGKILL).unwrap();
+    until_status(&cluster, NODE, DISK, |status| status["conditions"].to_string().contains("cannot load"));
+    until(&cluster, NODE, DISK, "DeviceFailed");
+    drive.fail_writes(false);
+    until(&cluster, NODE, DISK, "Ready");
+    assert!(connect(&cluster, "data").read(0, MIB).unwrap() == mebibyte(0x77));
+}
+
+#[test]
+fn rule_37_a_drive_that_fails_writes_blocks_no_deletion() {
+    let drive = FaultyDrive::new(256);
+    let cluster = LocalCluster::up_with(2, &["--disk-size", "256MiB"]).unwrap();
+    drive.replace_disk_of(&cluster, NODE);
+    cluster.cli(&["volume", "create", "data", "--size", "16MiB", "--replicas", "2"]).unwrap();
+    drop(connect(&cluster, "data"));
+    cluster.cli(&["snapshot", "create", "data", "--name", "old"]).unwrap();
+    cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
+    drive.fail_writes(true);
+    until(&cluster, NODE, DISK, "DeviceFailed");
+    cluster.cli(&["snapshot", "delete", "data/old", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "data", "--yes"]).unwrap();
+    cluster.cli(&["disk", "remove", NODE, DISK]).unwrap();
 }

@@ -67,7 +67,11 @@ pub(super) async fn upgrade(cx: &Context, disk: &DiskName, limit: Limit<'_>) -> 
         |status: &DiskStatus| status.format == FORMAT_REDUNDANT || limited(status).0 == FormatReason::UpgradeFailed;
     let status = wait(cx, disk, limit, "upgraded", has_ended).await?;
     bar.finish_and_clear();
-    ensure!(status.format == FORMAT_REDUNDANT, "{refusal} yet, and the node keeps trying: {}", limited(&status).1);
+    ensure!(
+        status.format == FORMAT_REDUNDANT,
+        "{refusal} yet; the node retries about every 30 seconds, and its last attempt failed: {}",
+        limited(&status).1
+    );
     print_one(cx, disk).await
 }
 

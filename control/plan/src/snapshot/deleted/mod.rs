@@ -3,7 +3,7 @@
 //! *Rules.* A deleted snapshot has an entry for two reasons:
 //! - A head was created from it. The entry names its nearest remaining ancestor, which takes its place in the tree.
 //! - An unavailable replica still holds it. The entry is then *pending*, and the replica deletes the snapshot when it
-//!   returns, so the Snapshot object does not have to wait.
+//!   returns, so the Snapshot object does not have to wait. The same applies to a replica on a failed disk.
 //!
 //! *Invariants.*
 //! - Entries refer to snapshots by UUID, so a reused name does not affect them (identity, rule 29).
@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::snapshot::{DELETED_SNAPSHOTS_MAX, DeletedSnapshot};
 use addax_api::volume::VolumeState;
-use addax_api::{InstanceState, Snapshot, SnapshotStatus};
+use addax_api::{Snapshot, SnapshotStatus};
 
-use super::{allocated, is_missing, state_of, status, unwanted};
+use super::{allocated, delays_deletion, is_missing, status, unwanted};
 use crate::description::find_snapshot;
 use crate::model::observed::{Observed, Tabled};
 
@@ -94,10 +94,7 @@ pub(crate) fn entries(observed: &Observed, volume: &str) -> Option<Entries> {
     let parent_uuid = |child: &SnapshotStatus| {
         parent(observed, volume, child).map(|(_, found)| found.uuid.clone()).unwrap_or_default()
     };
-    let holders = |uuid: &str| -> Vec<InstanceState> {
-        let replicas = observed.replicas.of_volume(volume);
-        replicas.filter(|replica| allocated(replica, uuid).is_some()).map(state_of).collect()
-    };
+    let replicas = || observed.replicas.of_volume(volume);
     let mut origins: BTreeSet<&str> = taken(observed, volume).map(|(_, one)| one.head_parent.as_str()).collect();
     origins.insert(&record.snapshots.head_parent);
     let unwanted = unwanted(observed, volume);
@@ -113,7 +110,7 @@ pub(crate) fn entries(observed: &Observed, volume: &str) -> Option<Entries> {
         let has_begun = snapshot.replicas.iter().any(|(name, holder)| {
             observed.replicas.get(name).is_some_and(|replica| is_missing(replica, uuid, holder.reported, false))
         });
-        let is_delayed = holders(uuid).iter().any(|state| *state != InstanceState::Running);
+        let is_delayed = replicas().any(|replica| delays_deletion(observed, replica, uuid));
         let pending = old.is_some_and(|old| old.pending) || (unwanted.contains(uuid) && has_begun && is_delayed);
         if (pending || origins.contains(uuid.as_str())) && entries.len() < DELETED_SNAPSHOTS_MAX {
             let parent = parent_uuid(snapshot);
@@ -123,7 +120,7 @@ pub(crate) fn entries(observed: &Observed, volume: &str) -> Option<Entries> {
         }
     }
     entries.retain(|uuid, entry| {
-        entry.pending &= !holders(uuid).is_empty();
+        entry.pending &= replicas().any(|replica| allocated(replica, uuid).is_some());
         entry.pending || origins.contains(uuid.as_str())
     });
     Some(entries)

@@ -54,7 +54,7 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
 
 fn report_load_failure(app: &App, entry: &Entry, error: &OpenError) {
     let base = &entry.bdev.info().name;
-    entry.activity.set_load_error(error.to_string());
+    entry.activity.set_load_error(error.to_string(), matches!(error, OpenError::Store(Error::Device(_))));
     tracing::error!(base, %error, "cannot load the lvstore on this bdev");
     app.events().push("lvstore", base, json!({ "base_bdev": base, "state": "refused", "reason": error.to_string() }));
 }
