@@ -40,6 +40,8 @@ use crate::{chain, description, health, image, loss, snapshot, source};
 
 /// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
+/// Interval in seconds at which a replica checks whether another one still needs its copy of a deleted snapshot.
+const REPAIR_POLL_SECONDS: i64 = 2;
 /// Maximum time in seconds that a replica's deletion waits for the objects of its snapshots to appear in the cache.
 const CACHE_DELAY_SECONDS: i64 = 60;
 
@@ -255,6 +257,20 @@ impl Pass<'_> {
         })
     }
 
+    /// Whether another replica cannot merge a snapshot because of unreadable blocks, which this one may provide.
+    fn is_repair_source(&self, uuid: &str) -> bool {
+        let awaits_repair = |replica: &Replica| {
+            let Some(status) = &replica.status else { return false };
+            let copy = status.snapshots.as_ref().and_then(|all| all.get(uuid));
+            status.current_state == InstanceState::Running
+                && copy.is_some_and(|copy| !copy.deletion_error.is_empty())
+                && status.unreadable.iter().any(|range| range.outcome == CorruptionOutcome::Undecided)
+                && health::disk_failure(self.observed, replica).is_none()
+        };
+        !awaits_repair(self.replica)
+            && self.observed.replicas.of_volume(&self.replica.spec.volume_name).any(awaits_repair)
+    }
+
     /// Deletes unwanted snapshots. A snapshot whose deletion is in backoff does not block the others.
     fn delete_snapshots(&self, agent: &AgentView) -> Vec<Action> {
         let lvols = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
@@ -268,6 +284,9 @@ impl Pass<'_> {
             let target = CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone());
             match agent.failures.get(&target).filter(|failure| self.now < failure.retry_at) {
                 Some(failure) => later.push(Action::RequeueAt(failure.retry_at)),
+                None if self.is_repair_source(uuid) => {
+                    later.push(Action::RequeueAt(patch::after(self.now, REPAIR_POLL_SECONDS)));
+                }
                 None => {
                     let replica = self.name.to_owned();
                     let uuid = uuid.clone();

@@ -177,6 +177,14 @@ impl Lvol {
         Ok(self.inner.salvage(&self.blob, offset, len).await?.unreadable)
     }
 
+    /// Lets copies mark the unreadable blocks that this snapshot itself stores in a range; see [`Store::defer_losses`].
+    /// It has no effect on a writable volume.
+    pub fn accept_loss(&self, range: Range<u64>) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.lost.accept(blob, range);
+        Ok(())
+    }
+
     /// Durably rewrites the unreadable blocks in a range of a snapshot, for every volume that shares them. `data` must be
     /// the snapshot's original content. Readable blocks are not changed.
     ///

@@ -18,6 +18,8 @@ use crate::server::Services;
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 /// Longest wait for the client to accept a message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between empty messages while a read is slow, as it is on bad sectors. The read has its own deadlines.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Returns the offset and length of each chunk below `size` that one of the ascending extents touches.
 pub(crate) fn chunks(extents: Vec<Range<u64>>, size: u64) -> impl Iterator<Item = (u64, usize)> + Send {
@@ -88,8 +90,13 @@ pub(super) async fn send_snapshot(
     let send = |offset, data, lost| messages.send_timeout(Ok(pb::SnapshotChunk { offset, data, lost }), SEND_TIMEOUT);
     let repairer = services.replicas.repairer(&replica, uuid);
     for (offset, length) in chunks(extents, size) {
-        let (data, lost) =
-            repairer.read(&connection, verifier.as_ref(), offset, vec![0; length]).await.map_err(local_error)?;
+        let mut read = std::pin::pin!(repairer.read(&connection, verifier.as_ref(), offset, vec![0; length]));
+        let (data, lost) = loop {
+            match tokio::time::timeout(KEEP_ALIVE, &mut read).await {
+                Ok(read) => break read.map_err(local_error)?,
+                Err(_) => send(offset, Vec::new(), Vec::new()).await.map_err(|error| failed(error.to_string()))?,
+            }
+        };
         if !lost.is_empty() && !zero_lost_blocks {
             return Err(local_error(repairer.loss_error(lost, size).await));
         }

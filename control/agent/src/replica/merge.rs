@@ -47,7 +47,7 @@ pub(super) async fn delete_step(disk: &ReadyDisk, lvol: &str, first: u64) -> Res
         Err(error) if error.is_unreadable() => {
             return Err(AgentError::Unavailable(format!(
                 "lvol {lvol} has unreadable blocks, which `addax events --warnings` names; the deletion continues \
-                 after their repair; if no replica can read them, run `addax disk upgrade` for its disk"
+                 after their repair; if no replica can read them and the disk has an older format, run `addax disk upgrade`"
             )));
         }
         // An earlier engine lacks the method. For an lvol that is missing or has several children, the deletion decides.

@@ -35,7 +35,7 @@ const SLOW_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline of a health check's flush. It is long because each retry on a hung disk would occupy another of the data
 /// plane's request slots. The health check reports such a disk much earlier.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(24 * 3600);
-/// Deadline of calls that read bad sectors, each of which a drive may retry for many seconds.
+/// Time for which a call that reads bad sectors may make no progress. A drive may retry each for many seconds.
 const BAD_SECTOR_DEADLINE: Duration = Duration::from_secs(300);
 /// This method was added together with journaled lvstores.
 const PREPARE_DELETE: &str = "addax_lvol_prepare_delete";
@@ -276,7 +276,14 @@ impl Client {
         length: u64,
     ) -> Result<Vec<Range<u64>>, RpcError> {
         let params = json!(FindUnreadable { lvol_name: lvol.to_owned(), offset, length });
-        self.call_as("addax_lvol_find_unreadable", params, BAD_SECTOR_DEADLINE).await
+        self.call_long("addax_lvol_find_unreadable", params, Some(lvol), BAD_SECTOR_DEADLINE).await
+    }
+
+    /// Lets copies inside the lvstore mark the unreadable blocks that a snapshot itself stores in a byte range.
+    pub(crate) async fn addax_lvol_accept_loss(&self, lvol: &str, range: &Range<u64>) -> Result<(), RpcError> {
+        let params =
+            FindUnreadable { lvol_name: lvol.to_owned(), offset: range.start, length: range.end - range.start };
+        ignore_not_found(self.call("addax_lvol_accept_loss", json!(params), CALL_DEADLINE).await)
     }
 
     /// Rewrites the unreadable blocks in a byte range of a snapshot.
@@ -285,7 +292,7 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_repair(&self, lvol: &str, offset: u64, data: &[u8]) -> Result<(), RpcError> {
         let params = json!(Repair { lvol_name: lvol.to_owned(), offset, data: BASE64.encode(data) });
-        self.call("addax_lvol_repair", params, BAD_SECTOR_DEADLINE).await.map(drop)
+        self.call_long::<Value>("addax_lvol_repair", params, Some(lvol), BAD_SECTOR_DEADLINE).await.map(drop)
     }
 
     /// Returns the parent and children of an existing lvol.

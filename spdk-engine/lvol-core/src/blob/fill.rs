@@ -31,6 +31,8 @@ pub(crate) enum Fill {
     Detached,
     /// Enough to be [merged](Entry::over) with the parent's entry. An entry without a cluster is left alone.
     Mergeable,
+    /// These subclusters, for a write that cannot wait for the repair of a bad sector. Only for a redundant store.
+    Urgent(u32),
 }
 
 /// The plan for one cluster.
@@ -79,6 +81,8 @@ impl Inner {
                 }
                 if below.inherited() == 0 { below.valid() } else { !below.inherited() }
             }
+            Fill::Urgent(needed) if needed & !old.valid() == 0 => return None,
+            Fill::Urgent(needed) if old.inherited() != 0 => needed,
             _ if old.is_plain() => return None,
             _ => ALL,
         };
@@ -117,7 +121,8 @@ impl Inner {
                 match place {
                     Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => continue,
                     Place::Own(from) | Place::Ancestor(from) => {
-                        self.copy_span(blob, Span::new(from, start + within, len), filling.at).await?;
+                        let can_wait = !matches!(fill, Fill::Urgent(_));
+                        self.copy_span(blob, Span::new(from, start + within, len), filling.at, can_wait).await?;
                     }
                     Place::External => {
                         let from = filling.cluster * self.cluster_size() + within;

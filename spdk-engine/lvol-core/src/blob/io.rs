@@ -12,7 +12,7 @@ use crate::{
     store::IN_FLIGHT,
     sync::all,
 };
-use blobstore_format::entry::{mask_of, runs_of};
+use blobstore_format::entry::{ALL, mask_of, runs_of};
 use futures::StreamExt;
 use std::{borrow::Cow, ops::Range};
 
@@ -179,7 +179,7 @@ impl Inner {
         }
         for piece in pieces(offset, len, self.cluster_size()) {
             while blob.is_busy(piece.cluster) || !blob.map.table().entry(piece.cluster).is_plain() {
-                self.allocate(blob, [piece.cluster], Fill::Shown).await?;
+                self.allocate(blob, [piece.cluster], Fill::Urgent(ALL)).await?;
             }
             let _busy = blob.make_busy(vec![piece.cluster]);
             self.mark_lost(&[self.span_of(blob.map.table().get(piece.cluster), piece)]).await?;
@@ -239,7 +239,13 @@ impl Inner {
                 return self.first_write(journal, blob, piece, missing, &data).await;
             } else {
                 let fill = if is_zeroing && piece.len == self.cluster_size() { Fill::Zeroes } else { Fill::Shown };
-                Box::pin(self.allocate(blob, [cluster], fill)).await?;
+                match Box::pin(self.allocate(blob, [cluster], fill)).await {
+                    // The rest of the cluster stays shared, so that a repair of the snapshot still reaches this volume.
+                    Err(Error::Unreadable(_)) if self.geometry().is_redundant() => {
+                        Box::pin(self.allocate(blob, [cluster], Fill::Urgent(touched))).await?;
+                    }
+                    allocated => allocated?,
+                }
             }
         }
     }

@@ -3,8 +3,8 @@
 //! A *mark* makes blocks of the disk fail reads until they are overwritten. Marks belong to disk clusters, so snapshots,
 //! clones and merges inherit them. Only a redundant store has marks, which it keeps in attributes of the super blob.
 //!
-//! A *suspect* is a range in which a read has failed. Suspects exist only in memory and do not affect I/O. They tell the
-//! store's user where a repair may be needed.
+//! A *suspect* is a range in which a read has failed. Suspects exist only in memory and do not affect reads. They tell the
+//! store's user where a repair may be needed. That user can [make copies wait](Store::defer_losses) for the repair.
 //!
 //! *Invariants.*
 //! * A mark is durable before an entry references the blocks that a copy could not fill.
@@ -54,6 +54,8 @@ pub struct LostBlocks {
     has_marks: AtomicBool,
     marks: RwLock<SpanSet>,
     suspects: Mutex<SpanSet>,
+    /// The suspects that copies may mark.
+    accepted: Mutex<SpanSet>,
 }
 
 impl LostBlocks {
@@ -74,10 +76,14 @@ impl LostBlocks {
         spans(view, range, self.cluster_size).for_each(|span| self.suspect(span));
     }
 
-    /// Returns the ascending byte ranges of a volume that are marked, or in which a read has failed.
-    pub fn suspected(&self, view: &mut MapView) -> Vec<Range<u64>> {
+    /// Returns the ascending byte ranges of a volume that are marked, or in which a read has failed. If there are more
+    /// than `most`, those whose loss has not been accepted take precedence.
+    pub fn suspected(&self, view: &mut MapView, most: usize) -> Vec<Range<u64>> {
         let marked = self.marks().read_by(view, 0..u64::MAX);
-        merged(marked.into_iter().chain(self.suspects().read_by(view, 0..u64::MAX)))
+        let mut suspects = self.suspects().read_by(view, 0..u64::MAX);
+        let accepted = self.accepted();
+        suspects.sort_by_cached_key(|range| accepted.read_by(view, range.clone()).contains(range));
+        merged(suspects.into_iter().chain(merged(marked)).take(most))
     }
 
     fn suspect(&self, span: Span) {
@@ -95,6 +101,10 @@ impl LostBlocks {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn accepted(&self) -> MutexGuard<'_, SpanSet> {
+        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn publish(&self, marks: SpanSet) {
         let has_marks = !marks.all().is_empty();
         *self.marks.write().unwrap_or_else(PoisonError::into_inner) = marks;
@@ -108,6 +118,7 @@ pub(crate) struct Lost {
     /// Held while the marks change.
     changing: LocalMutex,
     replacements: RefCell<Vec<Weak<Replacement>>>,
+    is_deferring: RefCell<Box<dyn Fn() -> bool>>,
 }
 
 impl Lost {
@@ -123,8 +134,30 @@ impl Lost {
             has_marks: AtomicBool::new(!bytes.is_empty()),
             marks: RwLock::new(SpanSet::parse(&bytes, cluster_size)),
             suspects: Mutex::new(SpanSet::parse(&[], cluster_size)),
+            accepted: Mutex::new(SpanSet::parse(&[], cluster_size)),
         };
-        Self { shared: Arc::new(shared), changing: LocalMutex::default(), replacements: RefCell::default() }
+        Self {
+            shared: Arc::new(shared),
+            changing: LocalMutex::default(),
+            replacements: RefCell::default(),
+            is_deferring: RefCell::new(Box::new(|| false)),
+        }
+    }
+
+    /// Lets copies mark the suspects that a read-only blob itself stores in a byte range.
+    pub(crate) fn accept(&self, blob: &Blob, range: Range<u64>) {
+        let table = blob.map.table();
+        let size = self.shared.cluster_size;
+        let range = range.start..range.end.min(blob.num_clusters() * size);
+        let is_own = |span: &Span| blob.data_read_only() && table.get(span.start / size) == span.at;
+        let own: Vec<Span> = self.shared.suspects().within(range).filter(is_own).collect();
+        own.into_iter().for_each(|span| self.shared.accepted().insert(span));
+    }
+
+    /// Whether a copy must leave an unreadable block to the store's user, who knows only the suspects.
+    fn awaits_repair(&self, block: Span) -> bool {
+        let is_suspect = self.shared.suspects().overlaps(block);
+        is_suspect && self.is_deferring.borrow()() && !self.shared.accepted().overlaps(block)
     }
 
     /// Whether any block of a span is marked.
@@ -134,6 +167,12 @@ impl Lost {
 }
 
 impl Store {
+    /// While `is_deferring` holds, a merge, rebase or flattening fails with [`Error::Unreadable`] on a bad sector, until the
+    /// caller [repairs](crate::Lvol::repair) it or [accepts its loss](crate::Lvol::accept_loss).
+    pub fn defer_losses(&self, is_deferring: impl Fn() -> bool + 'static) {
+        *self.inner.lost.is_deferring.borrow_mut() = Box::new(is_deferring);
+    }
+
     /// Returns the store's lost blocks, which a reactor must consult before it accesses the disk directly.
     pub fn lost_blocks(&self) -> Arc<LostBlocks> {
         self.inner.lost.shared.clone()
@@ -173,6 +212,8 @@ impl Inner {
         };
         let suspected = among(&shared.suspects());
         shared.suspects().retain_clusters(|at| !suspected.contains(&at));
+        let accepted = among(&shared.accepted());
+        shared.accepted().retain_clusters(|at| !accepted.contains(&at));
         let marked = among(&shared.marks());
         if marked.is_empty() {
             return Ok(());

@@ -135,8 +135,8 @@ impl Inner {
     }
 
     /// Copies a span that the caller has just looked up into the disk cluster `to`, which is being filled for a blob.
-    /// Unreadable blocks are marked there.
-    pub(crate) async fn copy_span(&self, blob: &Blob, from: Span, to: u32) -> Result<(), Error> {
+    /// Unreadable blocks are marked there. If the copy `can_wait`, it fails on a block that may still be repaired.
+    pub(crate) async fn copy_span(&self, blob: &Blob, from: Span, to: u32, can_wait: bool) -> Result<(), Error> {
         let _access = self.accesses.enter();
         let target = |span: Span| Span { at: to, ..span };
         if !self.lost.is_marked(from) {
@@ -150,6 +150,9 @@ impl Inner {
             let piece = Span { start, end: from.end.min(start + PIECE), ..from };
             let (mut data, mut blocks) = self.salvage_span(piece).await?;
             blocks.retain(|block| !self.replace(blob, *block, &mut data[block.in_buffer(start)]));
+            if let Some(block) = blocks.iter().find(|block| can_wait && self.lost.awaits_repair(**block)) {
+                return Err(Error::Unreadable(block.start));
+            }
             self.device.write(self.disk_offset(target(piece)), &data).await?;
             lost.extend(blocks.into_iter().map(target));
         }
@@ -204,6 +207,7 @@ impl Inner {
                 // A drive without spare sectors may accept the write and still fail the read.
                 self.read_span(span).await?;
                 self.lost.shared.suspects().remove(span);
+                self.lost.shared.accepted().remove(span);
             }
         }
         self.flush().await

@@ -105,7 +105,7 @@ impl SpanSet {
     }
 
     /// Returns the parts of all spans that are within a byte range.
-    fn within(&self, range: Range<u64>) -> impl Iterator<Item = Span> {
+    pub(super) fn within(&self, range: Range<u64>) -> impl Iterator<Item = Span> {
         let first = self.spans.partition_point(|span| span.start < range.start - range.start % self.cluster_size);
         let end = range.end;
         self.spans[first..].iter().take_while(move |span| span.start < end).filter_map(move |span| span.clipped(&range))

@@ -50,11 +50,11 @@ fn a_repair_rewrites_only_the_unreadable_blocks_of_a_snapshot() {
         for format in [Format::Spdk, Format::Journaled, Format::Redundant] {
             let Scene { store, head, snapshot, .. } = scene(format).await;
             assert_eq!(unreadable(&head).await, [BAD]);
-            assert_eq!(blocks(store.lost_blocks().suspected(&mut snapshot.map().view())), [BAD]);
+            assert_eq!(blocks(store.lost_blocks().suspected(&mut snapshot.map().view(), 8)), [BAD]);
             assert!(matches!(head.repair(BAD, &[7; 512]).await, Err(Error::NotPermitted(_))));
             snapshot.repair(BAD, &[7; 1024]).await.unwrap();
             assert_eq!(head.read(BAD, 1024).await.unwrap(), [[7; 512], [1; 512]].concat());
-            assert!(store.lost_blocks().suspected(&mut snapshot.map().view()).is_empty());
+            assert!(store.lost_blocks().suspected(&mut snapshot.map().view(), 8).is_empty());
         }
     });
 }
@@ -146,5 +146,27 @@ fn a_mark_ends_when_its_block_is_written_zeroed_or_trimmed() {
         assert_eq!(head.read(3 * BLOCK, 512).await.unwrap(), [3; 512]);
         head.unmap(0, BYTES).await.unwrap();
         assert!(!store.lost_blocks().has_marks());
+    });
+}
+
+#[test]
+fn deferred_copies_wait_until_a_block_is_repaired_or_its_loss_is_accepted() {
+    run(async {
+        for is_repaired in [true, false] {
+            let Scene { store, head, snapshot, .. } = scene(Format::Redundant).await;
+            store.defer_losses(|| true);
+            for byte in [2, 3] {
+                head.write(BAD + BLOCK, &[byte; 512]).await.unwrap();
+            }
+            assert_eq!(head.flatten(ALL).await, Err(Error::Unreadable(BAD)));
+            head.accept_loss(0..u64::MAX).unwrap();
+            assert_eq!(snapshot.delete().await, Err(Error::Unreadable(BAD)));
+            match is_repaired {
+                true => snapshot.repair(BAD, &[1; 512]).await.unwrap(),
+                false => snapshot.accept_loss(0..u64::MAX).unwrap(),
+            }
+            assert_eq!(head.flatten(ALL).await, Ok(None));
+            assert_eq!(head.read(BAD, 512).await.ok(), is_repaired.then(|| vec![1; 512]));
+        }
     });
 }

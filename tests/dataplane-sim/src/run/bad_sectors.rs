@@ -120,8 +120,17 @@ impl Run {
         self.call(machine, "bdev_lvol_snapshot", json!({ "lvol_name": DATA, "snapshot_name": "parent" })).await
     }
 
+    /// Like an agent that finds no other holder, this accepts the loss of each bad sector that stops the merge.
     async fn delete_snapshot(&self, machine: usize) -> Result<Value, String> {
-        self.call(machine, "bdev_lvol_delete", json!({ "name": "store/parent" })).await
+        let delete = || self.call(machine, "bdev_lvol_delete", json!({ "name": "store/parent" }));
+        for _ in 0..64 {
+            if let Ok(deleted) = delete().await {
+                return Ok(deleted);
+            }
+            let everything = json!({ "lvol_name": "store/parent", "offset": 0, "length": u64::MAX });
+            self.call(machine, "addax_lvol_accept_loss", everything).await?;
+        }
+        delete().await
     }
 
     async fn integrity(&self) -> Result<Value, String> {

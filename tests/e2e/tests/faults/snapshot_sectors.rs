@@ -124,3 +124,22 @@ fn rule_35_a_backing_image_is_repaired_from_another_copy() {
     assert!(host.read(MIB, 1).unwrap() == [0x71; 4096]);
     until("the image is repaired", || drive.bad_sectors() < broken);
 }
+
+#[test]
+fn rule_35_a_linked_clone_is_repaired_from_the_replicas_of_its_source() {
+    let drive = FaultyDrive::new(256);
+    let cluster = LocalCluster::up(2).unwrap();
+    drop(volume(&drive, &cluster, &["--replicas", "2"]));
+    cluster.cli(&["disk", "disable", "node-2", "disk-1"]).unwrap();
+    cluster.cli(&["volume", "create", "copy", "--from-snapshot", "old", "--replicas", "1"]).unwrap();
+    let mut clone = connect(&cluster, "copy");
+
+    drive.break_blocks_of(0x71);
+    let file = cluster.dir().join("export");
+    cluster.cli(&["volume", "export", "copy", "--to", file.to_str().unwrap()]).unwrap();
+    assert!(std::fs::read(file).unwrap()[1 << 20..][..4096] == [0x71; 4096]);
+
+    drive.break_blocks_of(0x72);
+    cluster.cli(&["volume", "flatten", "copy"]).unwrap();
+    assert!(clone.read(2 * MIB, 1).unwrap() == [0x72; 4096]);
+}

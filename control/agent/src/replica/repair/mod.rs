@@ -31,6 +31,7 @@ use super::{PartRequest, Replicas, Verifier, call_owner, copies, invalid, not_fo
 use crate::backup::{CHUNK_BYTES, chunks};
 use crate::engine::Peers;
 use crate::error::AgentError;
+use crate::state::snapshot_of_lvol;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Time for which a copy waits for a holder that does not answer, before it treats a block as lost.
@@ -52,6 +53,8 @@ struct Attempt {
     missing: Vec<Range<u64>>,
     /// Why a holder could not be asked.
     unanswered: Option<AgentError>,
+    /// Whether the replica is not listed as a holder, so that nobody was asked.
+    is_unlisted: bool,
     /// Why a fetched block could not be rewritten.
     unwritten: Option<AgentError>,
 }
@@ -135,7 +138,7 @@ impl Repairer<'_> {
         let volume = replicas.context.hub.replica(replica).ok_or_else(|| not_found(replica))?.volume;
         let Some(sources) = declarations.repair_sources(&volume, replica, &snapshot.to_string()).await? else {
             let why = AgentError::Unavailable("the replica is not listed as a holder of the snapshot".to_owned());
-            return Ok(Attempt { missing: bad, unanswered: Some(why), ..Attempt::default() });
+            return Ok(Attempt { missing: bad, unanswered: Some(why), is_unlisted: true, ..Attempt::default() });
         };
         let peers = Peers::new(replicas.clone(), tls.clone());
         let mut attempt = Attempt { missing: bad, ..Attempt::default() };
@@ -162,18 +165,53 @@ impl Repairer<'_> {
                 attempt.fetched.push((offset, data));
             }
         }
-        if attempt.unanswered.is_none() {
-            locked(&replicas.repair_waits).remove(&(replica.to_owned(), snapshot));
-        }
         attempt.unanswered.take_if(|_| attempt.missing.is_empty());
         self.report(pb::CorruptionOutcome::Repaired, normalize(repaired)).await?;
         Ok(attempt)
     }
 
-    /// Like [`Self::attempt`], but fails unless the missing ranges count as lost.
+    /// Repairs the missing ranges through the other snapshots that may share them, such as the source of a linked clone.
+    /// Those can have other holders.
+    async fn attempt_relatives(self, attempt: &mut Attempt) -> Result<(), AgentError> {
+        let located = self.locate().await?;
+        let names: Vec<String> = self.replicas.lock().keys().cloned().collect();
+        let mut lvols = located.disk.plane.client.lvols_of(&located.disk.store).await?;
+        lvols.retain(|lvol| !lvol.suspected.is_empty());
+        for lvol in lvols {
+            let relative = names.iter().find_map(|name| Some((name.as_str(), snapshot_of_lvol(name, &lvol.name)?)));
+            let Some((replica, snapshot)) = relative.filter(|found| *found != (self.replica, self.snapshot)) else {
+                continue;
+            };
+            for range in &lvol.suspected {
+                if attempt.missing.iter().any(|missing| missing.start < range.end && range.start < missing.end) {
+                    let unanswered = match self.replicas.repairer(replica, snapshot).attempt(range.clone()).await {
+                        Ok(other) => other.unanswered.filter(|_| !other.is_unlisted),
+                        Err(AgentError::NotFound { .. }) => None,
+                        Err(error) => Some(error),
+                    };
+                    attempt.unanswered = attempt.unanswered.take().or(unanswered);
+                }
+            }
+        }
+        // Only a read shows whether a repaired block was shared.
+        for range in std::mem::take(&mut attempt.missing) {
+            attempt.missing.extend(located.find_unreadable(range).await?);
+        }
+        attempt.unanswered.take_if(|_| attempt.missing.is_empty());
+        Ok(())
+    }
+
+    /// Like [`Self::attempt`], but includes the relatives, and fails unless the missing ranges count as lost.
     async fn repair(self, range: Range<u64>) -> Result<Attempt, AgentError> {
         let Self { replicas, replica, snapshot } = self;
-        let attempt = self.attempt(range).await?;
+        let mut attempt = self.attempt(range).await?;
+        let had_bad_blocks = !attempt.missing.is_empty() || !attempt.fetched.is_empty();
+        if !attempt.missing.is_empty() {
+            self.attempt_relatives(&mut attempt).await?;
+        }
+        if had_bad_blocks && attempt.unanswered.is_none() {
+            locked(&replicas.repair_waits).remove(&(replica.to_owned(), snapshot));
+        }
         if let Some(why) = &attempt.unanswered {
             let mut waits = locked(&replicas.repair_waits);
             waits.retain(|_, since| since.elapsed() < WAIT_MEMORY);

@@ -4,6 +4,9 @@
 //! them whenever that list changes. Hosts change the head, so only the mirror can repair it. The task reports the head's
 //! unreadable ranges, and the manager then starts a verification of the volume.
 //!
+//! Merges, rebases and flattening fail on an unreadable block until the task has repaired it or accepted its loss. The task
+//! accepts it once every holder has answered, or after [`HOLDER_TIMEOUT`].
+//!
 //! *Failures.* While ranges remain, the task repeats its pass at growing intervals.
 
 use std::collections::BTreeMap;
@@ -12,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::integrity::DAMAGED_RANGES_MAX;
-use addax_backup_store::ranges::normalize;
+use addax_backup_store::ranges::{normalize, subtract};
 use addax_proto::engine_v1::{Corruption, CorruptionOutcome};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Repairer;
+use super::{HOLDER_TIMEOUT, Repairer};
 use crate::backup::CHUNK_BYTES;
 use crate::disk::Usage;
 use crate::error::AgentError;
@@ -80,10 +83,16 @@ pub(in crate::replica) async fn run(replicas: Replicas, replica: String, mut usa
     };
     let mut suspected = Suspected::new();
     let mut retry = RETRY_MAX;
+    let mut since = Instant::now();
     loop {
         let changed = async { usage.wait_for(|usage| own(usage) != suspected).await.map(|usage| own(&usage)) };
         match timeout(retry, changed).await {
             Ok(Ok(now)) => {
+                // A new snapshot lists the known ranges again, which must not extend the wait.
+                let known = normalize(suspected.values().flatten().cloned().collect());
+                if now.values().any(|ranges| !subtract(ranges, &known).is_empty()) {
+                    since = Instant::now();
+                }
                 suspected = now;
                 retry = RETRY_MIN;
             }
@@ -91,12 +100,19 @@ pub(in crate::replica) async fn run(replicas: Replicas, replica: String, mut usa
             Err(_) => retry = RETRY_MAX.min(retry * 2),
         }
         let began = Instant::now();
+        let mut is_decided = true;
         for (lvol, ranges) in &suspected {
             if let Some(snapshot) = snapshot_of_lvol(&replica, lvol)
                 && let Err(error) = repair_snapshot(replicas.repairer(&replica, snapshot), ranges).await
             {
                 tracing::warn!(replica, %snapshot, %error, "cannot repair the unreadable blocks of a snapshot yet");
+                is_decided = false;
             }
+        }
+        if (is_decided || began >= since + HOLDER_TIMEOUT)
+            && let Err(error) = accept_losses(&replicas, &replica, &suspected).await
+        {
+            tracing::debug!(replica, %error, "cannot accept the loss of unreadable blocks yet");
         }
         if let Err(error) = report_head(&replicas, &replica).await {
             tracing::debug!(replica, %error, "cannot examine the unreadable blocks of the head yet");
@@ -119,6 +135,16 @@ async fn repair_snapshot(repairer: Repairer<'_>, ranges: &[Range<u64>]) -> Resul
     }
     repairer.report(CorruptionOutcome::Lost, normalize(lost)).await?;
     failure.map_or(Ok(()), Err)
+}
+
+async fn accept_losses(replicas: &Replicas, replica: &str, suspected: &Suspected) -> Result<(), AgentError> {
+    let disk = call_owner(&replicas.owner(replica)?, |reply| Command::LocateHead { reply }).await?.disk;
+    for (lvol, ranges) in suspected {
+        for range in ranges {
+            disk.plane.client.addax_lvol_accept_loss(&disk.lvol_alias(lvol), range).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn report_head(replicas: &Replicas, replica: &str) -> Result<(), AgentError> {

@@ -21,6 +21,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use addax_hugepages::Buf;
 use engine_rpc::lvol::{CacheId, DiskFaults};
 use futures::channel::oneshot;
 use lvol_core::injected::{self, Bug};
@@ -28,6 +29,7 @@ use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
 
 use super::shared::lock;
+use super::slow_blocks::SlowBlocks;
 use crate::bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin, awaited};
 use crate::reactor::Core;
 
@@ -83,6 +85,7 @@ pub struct Disk {
     has_faults: AtomicBool,
     /// Whether a repeated read has succeeded.
     is_intermittent: AtomicBool,
+    slow: Mutex<SlowBlocks>,
     flushes: Mutex<Flushes>,
     history: Arc<Mutex<History>>,
 }
@@ -96,6 +99,7 @@ impl Disk {
             cache_lost: AtomicBool::new(false),
             has_faults: AtomicBool::new(false),
             is_intermittent: AtomicBool::new(false),
+            slow: Mutex::default(),
             flushes: Mutex::default(),
             history,
         })
@@ -107,6 +111,11 @@ impl Disk {
         self.cache_lost.load(Ordering::Acquire)
     }
 
+    /// Whether an agent watches the disk.
+    pub fn is_watched(&self) -> bool {
+        lock(&self.history).is_watched
+    }
+
     /// Returns the faults so far, or `None` if there were none.
     pub fn faults(&self) -> Option<DiskFaults> {
         let faults = DiskFaults { cache_lost: self.has_lost_cache(), ..lock(&self.history).faults.clone() };
@@ -116,7 +125,7 @@ impl Disk {
     /// Returns the status of all I/O after a failed flush.
     #[cold]
     pub fn failure(&self) -> IoStatus {
-        if lock(&self.history).is_watched { Status::INTERNAL_PATH_ERROR } else { Status::INTERNAL_ERROR }
+        if self.is_watched() { Status::INTERNAL_PATH_ERROR } else { Status::INTERNAL_ERROR }
     }
 
     /// Returns `status`, unless a flush has failed.
@@ -131,6 +140,9 @@ impl Disk {
         if self.has_faults.load(Ordering::Acquire) {
             if self.has_lost_cache() {
                 return core.complete(io, self.failure());
+            }
+            if io.op == IoOp::Read && lock(&self.slow).has_bad(io.lba..io.lba + io.blocks, core.now()) {
+                return core.complete(io, Status::UNRECOVERED_READ_ERROR);
             }
             if io.op == IoOp::Read && io.blocks <= REPEATED_BYTES.div_ceil(self.info.block_size.into()) {
                 return self.read_repeatedly(core, base.clone(), io);
@@ -149,6 +161,7 @@ impl Disk {
         let deadline = core.now() + REPEAT_FOR_NS[usize::from(self.is_intermittent.load(Ordering::Relaxed))];
         core.spawn(async move {
             let Io { op, lba, blocks, .. } = io;
+            let ticket = lock(&disk.slow).begin(lba..lba + blocks);
             let mut status = Status::SUCCESS;
             for attempt in 0..READ_ATTEMPTS {
                 let previous = status;
@@ -159,6 +172,13 @@ impl Disk {
                 }
                 if status.code_type() != StatusCodeType::Media || reactor.now() > deadline || disk.has_lost_cache() {
                     break;
+                }
+            }
+            if status.code_type() == StatusCodeType::Media && reactor.now() > deadline && !disk.has_lost_cache() {
+                // An outage of the whole drive says nothing about this block.
+                let buffer = smallvec::smallvec![Buf::alloc_unpooled(disk.info.block_size as usize).into_slice()];
+                if awaited::run(&reactor, &base, op, (0, 1), buffer).await.is_success() {
+                    lock(&disk.slow).failed_slowly(lba..lba + blocks, ticket, reactor.now());
                 }
             }
             reactor.complete(io, status);
@@ -175,11 +195,24 @@ impl Disk {
     /// Counts a failure, and returns the status to report for an I/O.
     #[inline]
     pub fn completed(&self, request: Request, status: IoStatus) -> IoStatus {
-        if status.is_success() || self.has_lost_cache() {
-            self.unless_failed(status)
-        } else {
-            self.count(request, status)
+        if status.is_success() && !self.has_faults.load(Ordering::Acquire) {
+            return status;
         }
+        self.completed_with_faults(request, status)
+    }
+
+    #[cold]
+    fn completed_with_faults(&self, request: Request, status: IoStatus) -> IoStatus {
+        if self.has_lost_cache() {
+            return self.failure();
+        }
+        if !status.is_success() {
+            return self.count(request, status);
+        }
+        if request.op != IoOp::Flush {
+            lock(&self.slow).forget(request.lba..request.lba + request.blocks);
+        }
+        status
     }
 
     #[cold]

@@ -36,6 +36,7 @@ mod percore;
 mod requests;
 mod rpc;
 mod shared;
+mod slow_blocks;
 mod split;
 mod stores;
 #[cfg(test)]

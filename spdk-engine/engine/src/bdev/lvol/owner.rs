@@ -151,6 +151,8 @@ async fn open_on(
     let shared =
         Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store.info(), store.lost_blocks()));
     *lock(&shared.externals) = externals.into_inner();
+    let disk = Arc::clone(&device.disk);
+    store.defer_losses(move || disk.is_watched());
     Ok((Owned { shared, store, device, hooks, serving, will_settle: Cell::new(false) }, report))
 }
 

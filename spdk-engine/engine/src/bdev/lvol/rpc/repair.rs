@@ -4,6 +4,9 @@
 //! read. It fails if the disk fails as a whole.
 //!
 //! `addax_lvol_repair` durably rewrites the unreadable blocks in a range of a snapshot. Readable blocks do not change.
+//!
+//! On a disk that an agent watches, a merge, rebase or flattening fails on an unreadable block, so that the agent can repair
+//! it. `addax_lvol_accept_loss` lets them mark the unreadable blocks that a snapshot itself stores in a range.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,6 +23,19 @@ use crate::rpc::{Methods, RpcError, RpcResult, When};
 pub fn register(m: &mut Methods) {
     m.add("addax_lvol_find_unreadable", When::Runtime, |app, p| async move { find(&app, p).await });
     m.add("addax_lvol_repair", When::Runtime, |app, p| async move { repair(&app, p).await });
+    m.add("addax_lvol_accept_loss", When::Runtime, |app, p| async move { accept_loss(&app, p).await });
+}
+
+async fn accept_loss(app: &App, params: Option<Value>) -> RpcResult {
+    let FindUnreadable { lvol_name, offset, length } = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &lvol_name)?;
+    let blob = volume.blob();
+    let accepted = lvols.on_owner(&store, move |_, owned| async move {
+        owned.lvol(blob)?.accept_loss(offset..offset.saturating_add(length))
+    });
+    accepted.await.map_err(|e| failed_with_errno(&e))?;
+    Ok(json!(true))
 }
 
 async fn find(app: &App, params: Option<Value>) -> RpcResult {

@@ -106,9 +106,9 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
                 "name": info.name, "is_thin_provisioned": info.thin, "is_snapshot": info.is_snapshot,
                 "is_clone": info.is_clone, "is_esnap_clone": info.is_esnap_clone, "is_degraded": info.is_degraded,
                 "num_allocated_clusters": info.allocated_clusters, "lvs": { "name": name, "uuid": uuid } });
-            let suspected = store.shared.lost.suspected(&mut volume.view());
+            let suspected = store.shared.lost.suspected(&mut volume.view(), SUSPECTED_MAX);
             if !suspected.is_empty() {
-                object["addax_suspected"] = json!(suspected[..suspected.len().min(SUSPECTED_MAX)]);
+                object["addax_suspected"] = json!(suspected);
             }
             object
         }));
