@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use e2e::guest::fio::Fio;
 use e2e::guest::{Guest, GuestConfig};
 use e2e::programs::program;
+use nix::unistd::{Whence, lseek};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -181,8 +182,10 @@ impl Node {
         let expected = (PATTERN_BYTES / SECTOR_BYTES) as usize;
         let mut found = Vec::new();
         let mut chunk = vec![0; MIB as usize];
-        // An lvstore allocates clusters from the start of its disk.
-        for offset in (0..1024 * MIB).step_by(chunk.len()) {
+        let mut next = 0;
+        while let Ok(data) = lseek(&self.medium, next, Whence::SeekData) {
+            let offset = data.cast_unsigned() / MIB * MIB;
+            next = (offset + MIB).cast_signed();
             self.medium.read_exact_at(&mut chunk, offset).unwrap();
             let sectors = (offset / SECTOR_BYTES..).zip(chunk.chunks(SECTOR_BYTES as usize));
             found.extend(
