@@ -70,16 +70,25 @@ fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
 }
 
 /// Returns the ranges of the current data that an in-sync replica cannot read, and that another one may provide.
+/// The list includes the repairs of snapshots at the same offsets, each of which justifies another attempt.
 fn repairable(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Corruption> {
-    let statuses = pass.in_sync(config).filter(|_| config.in_sync.len() > 1).filter_map(|one| one.status.as_ref());
-    let ranges = statuses.flat_map(|status| &status.unreadable);
-    ranges.filter(|range| range.outcome == CorruptionOutcome::Undecided).take(DAMAGED_RANGES_MAX).cloned().collect()
+    let reports: Vec<_> = pass.in_sync(config).filter_map(|one| Some(&one.status.as_ref()?.unreadable)).collect();
+    let with = |outcome| reports.iter().copied().flatten().filter(move |range| range.outcome == outcome);
+    let has_source = |range: &&Corruption| {
+        let covers = |other: &&Corruption| other.offset <= range.offset && range.range().end <= other.range().end;
+        with(CorruptionOutcome::Undecided).filter(covers).count() < config.in_sync.len()
+    };
+    let unreadable: Vec<_> = with(CorruptionOutcome::Undecided).filter(has_source).collect();
+    let helps = |repair: &&Corruption| {
+        unreadable.iter().any(|one| one.range().start < repair.range().end && repair.range().start < one.range().end)
+    };
+    let repairs = with(CorruptionOutcome::Repaired).filter(helps);
+    unreadable.iter().copied().chain(repairs).take(DAMAGED_RANGES_MAX).cloned().collect()
 }
 
-/// Whether one of the ranges is neither known to be lost nor the subject of an earlier verification.
+/// Whether one of the ranges has not been the subject of a verification.
 fn needs_repair(status: &IntegrityStatus, ranges: &[Corruption]) -> bool {
-    let as_lost = |range: &Corruption| Corruption { outcome: CorruptionOutcome::Lost, ..range.clone() };
-    ranges.iter().any(|range| !status.repair_attempts.contains(range) && !status.corruptions.contains(&as_lost(range)))
+    ranges.iter().any(|range| !status.repair_attempts.contains(range))
 }
 
 /// Whether a verification is due or running to repair what a replica cannot read.

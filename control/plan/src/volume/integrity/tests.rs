@@ -140,7 +140,7 @@ fn an_extended_range_replaces_its_earlier_report() {
 }
 
 #[test]
-fn an_unreadable_range_of_a_head_starts_one_verification() {
+fn an_unreadable_range_of_a_head_starts_one_verification_and_another_after_a_peer_is_repaired() {
     let mut seen = attached();
     tell(&mut seen, AgentIntegrity::default());
     change(&mut seen, |v| v.metadata.creation_timestamp = Some(Time(at(-60))));
@@ -154,4 +154,10 @@ fn an_unreadable_range_of_a_head_starts_one_verification() {
     tell(&mut seen, AgentIntegrity { pass, finished: true, ..AgentIntegrity::default() });
     let (seen, _) = step_at(&seen, 0);
     assert!(!verify(&step_at(&seen, REPAIR_PAUSE.as_secs()).0).is_under_way());
+    let mut seen = seen;
+    let mut peer = seen.replicas.get("a").unwrap().clone();
+    let repair = Corruption { replica: "a".to_owned(), offset: 0, length: 4096, outcome: CorruptionOutcome::Repaired };
+    peer.status.as_mut().unwrap().unreadable.push(repair);
+    seen.replicas.put(Arc::new(peer));
+    assert!(verify(&step_at(&seen, REPAIR_PAUSE.as_secs()).0).is_under_way());
 }
