@@ -15,7 +15,8 @@
 //!   stays reserved. A scan frees the rest, and first zeroes the lost pages, which must never become readable again.
 //! * All blobs that claim the same cluster or page are excluded.
 //! * The masks of a journaled store are used only if they match its blobs.
-//! * A lost page of the directory or the journal, a lost super blob, or many unreadable pages make the store unusable until
+//! * A lost page of the directory or the journal, a lost super blob, many unreadable pages, or an unreadable only
+//!   copy of a page in use make the store unusable until
 //!   it is [salvaged](Salvage). In SPDK's format, so do an lvol without a name and, after a crash, a corrupt extent page,
 //!   an unknown descriptor or a cycle of chain pages.
 
@@ -84,6 +85,8 @@ pub(crate) struct Loader<'a> {
     pub(crate) repaired_pages: u64,
     /// The pages without an intact copy, and whether each was unreadable.
     pub(crate) lost_pages: BTreeMap<u32, bool>,
+    /// The intact pages that a scan has found, and the root pages of the blobs that have records.
+    pub(crate) traces: Vec<u32>,
     /// Whether the journal of a clean store must be zeroed before it is used.
     pub(crate) resets_journal: bool,
     /// The data of unsettled records that cannot be verified, because a part of it is unreadable.
@@ -126,6 +129,7 @@ pub(crate) async fn load(
         rewrites: BTreeMap::new(),
         repaired_pages: 0,
         lost_pages: BTreeMap::new(),
+        traces: Vec::new(),
         resets_journal: false,
         unverified: Vec::new(),
         repaired: Vec::new(),
@@ -182,6 +186,7 @@ impl Loader<'_> {
         }
         self.confirm_lost_pages().await?;
         let journal = self.replay_journal().await?;
+        self.keep_only_copies()?;
         let mut repairs = self.plan_repairs();
         repairs.extend(self.replace_super_blob()?);
         self.check_parents();
@@ -200,6 +205,28 @@ impl Loader<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Fails if the only copy of a page is unreadable and may be in use. A weak sector can often be read later, or by a
+    /// rescue tool, so only the operator may give it up.
+    fn keep_only_copies(&self) -> Result<(), Error> {
+        let mut unreadable =
+            self.lost_pages.iter().filter(|(_, is_unreadable)| **is_unreadable).map(|(page, _)| *page).peekable();
+        if unreadable.peek().is_none() || self.clean || self.geometry.is_redundant() || self.options.salvage.is_some() {
+            return Ok(());
+        }
+        let parents = self
+            .blobs
+            .values()
+            .filter_map(|blob| if let Parent::Snapshot(id) = blob.parent { id.page() } else { None });
+        let mut referenced: BTreeSet<u32> = self.blobs.values().flat_map(check::pages_of).chain(parents).collect();
+        referenced.extend(self.damaged.values().flat_map(|blob| &blob.pages));
+        // These formats zero the pages that they free, so pages and records without a blob suggest a lost root page.
+        let has_orphans = self.traces.iter().any(|page| !referenced.contains(page));
+        match unreadable.find(|page| referenced.contains(page) || has_orphans) {
+            Some(page) => Err(Error::Damaged(format!("the only copy of metadata page {page} is unreadable"))),
+            None => Ok(()),
+        }
     }
 
     /// Whether damage costs only its blob, even if the blob's clusters are unknown.

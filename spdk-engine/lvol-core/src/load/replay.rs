@@ -55,6 +55,7 @@ impl Loader<'_> {
         }
         let lost = self.lost_writes(&contents).await?;
         for ((id, cluster), entry) in contents.replay(|index| lost.contains(&index)) {
+            self.traces.extend(id.page());
             // A blob without a usable root page has been reported, and its clusters are free.
             let Some(blob) = self.blobs.get(&id) else { continue };
             let cluster = u64::from(cluster);

@@ -141,8 +141,10 @@ impl Loader<'_> {
     }
 
     fn scan_page(&mut self, index: u32, bytes: &[u8], roots: &mut Roots) {
-        if Condition::of(bytes) == Condition::Corrupt {
-            self.lost_pages.insert(index, is_unreadable(bytes));
+        match Condition::of(bytes) {
+            Condition::Intact => self.traces.push(index),
+            Condition::Empty => {}
+            Condition::Corrupt => self.lost_pages.extend([(index, is_unreadable(bytes))]),
         }
         let id = BlobId::from_page(index);
         // Only a root page at this index has this ID and sequence number 0.

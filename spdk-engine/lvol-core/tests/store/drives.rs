@@ -254,12 +254,16 @@ fn a_lost_page_costs_only_the_lvols_that_depend_on_it() {
             let (disk, mut expected) = populated(kind, 60, is_clean);
             expected.retain(|name, _| intact.contains(&name.as_str()));
             let found = scan(&disk);
-            found
-                .directory
-                .offsets(pick(&found), &found.geometry)
-                .unwrap()
-                .into_iter()
-                .for_each(|at| disk.add_bad_sector(at));
+            let offsets = found.directory.offsets(pick(&found), &found.geometry).unwrap();
+            if kind == Format::Journaled {
+                // An only copy that is merely unreadable is kept for a later attempt.
+                let weak = with_fault(&disk, Fault::Unreadable, offsets[0]);
+                assert!(matches!(on(&weak, try_load(&weak, None)), Err(Error::Damaged(_))));
+                assert_eq!(weak.counts().changes, 0);
+                disk.flip_bit(offsets[0] + 100);
+            } else {
+                offsets.into_iter().for_each(|at| disk.add_bad_sector(at));
+            }
             on(&disk, async {
                 let store = load(&disk).await;
                 assert!(matches!(create(&store, damaged[0], 1).await, Err(Error::Exists(_))));
