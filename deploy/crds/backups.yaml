@@ -104,6 +104,11 @@ spec:
                 x-kubernetes-validations:
                 - message: volume cannot change
                   rule: self == oldSelf
+              zeroLostBlocks:
+                description: |-
+                  Whether to store zeroes for blocks that no replica can read. By default, such a block fails the backup. A backup with
+                  this option includes the data of its backing image, and is never the base of an incremental backup.
+                type: boolean
             required:
             - volume
             type: object

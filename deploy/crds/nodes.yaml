@@ -56,11 +56,27 @@ spec:
                       default: true
                       description: Whether new replicas can be scheduled on this disk. Defaults to true.
                       type: boolean
+                    clearErrors:
+                      description: >-
+                        Set it to a new value to reset the `errors` in the disk's status, which makes a
+                        failing disk schedulable again.
+                      maxLength: 64
+                      type: string
                     create:
                       description: |-
                         Whether to format the device if it is empty. If false, the existing lvstore is imported. This never formats a
                         device that contains data, or one that replaces a previously known disk.
                       type: boolean
+                    deleteDamaged:
+                      description: >-
+                        IDs of the lvols to delete, from `damaged` in the disk's status. The manager
+                        removes each ID when its lvol is gone.
+                      items:
+                        maxLength: 32
+                        minLength: 1
+                        type: string
+                      maxItems: 64
+                      type: array
                     device:
                       description: >-
                         Expected identity of the device. Set it if the identity has changed since the
@@ -148,6 +164,13 @@ spec:
                       - block
                       - nvme
                       - pci
+                      type: string
+                    upgradeTo:
+                      description: |-
+                        Set it to `redundant` to upgrade a disk in the `journaled` format while it stays in use. The upgrade waits until all
+                        nodes run version 0.2 or later, and cannot be undone.
+                      enum:
+                      - redundant
                       type: string
                   type: object
                   x-kubernetes-validations:
@@ -289,12 +312,67 @@ spec:
                       x-kubernetes-list-map-keys:
                       - type
                       x-kubernetes-list-type: map
+                    damaged:
+                      additionalProperties:
+                        description: An lvol whose metadata is damaged.
+                        properties:
+                          name:
+                            description: Name of the lvol. Absent if the name is unreadable.
+                            type: string
+                          reason:
+                            description: Description of the damage.
+                            type: string
+                        required:
+                        - reason
+                        type: object
+                      description: >-
+                        Up to 64 lvols whose metadata is damaged, by ID. They cannot be read, and
+                        occupy space until they are deleted.
+                      maxProperties: 64
+                      type: object
                     device:
                       description: Identity of the underlying device. Empty if the device has none.
                       type: string
                     diskUUID:
                       description: UUID of the disk's lvstore, which identifies the disk.
                       type: string
+                    errors:
+                      description: >-
+                        Errors of the disk since it was added, or since they were cleared. Absent if
+                        there have never been any.
+                      nullable: true
+                      properties:
+                        cleared:
+                          description: The last value of the disk's `clearErrors` that took effect.
+                          type: string
+                        failing:
+                          description: >-
+                            Whether the errors have so many independent causes that the disk gets no new
+                            replicas.
+                          type: boolean
+                        flushes:
+                          description: Number of failed flushes.
+                          format: int64
+                          type: integer
+                        reads:
+                          description: Number of failed reads.
+                          format: int64
+                          type: integer
+                        repairedPages:
+                          description: Number of metadata pages that were rewritten from their second copy.
+                          format: int64
+                          type: integer
+                        writes:
+                          description: Number of failed writes.
+                          format: int64
+                          type: integer
+                      required:
+                      - failing
+                      - flushes
+                      - reads
+                      - repairedPages
+                      - writes
+                      type: object
                     fileSystem:
                       description: Space of the file system under a disk file; absent for other types of disk.
                       nullable: true
@@ -316,6 +394,9 @@ spec:
                         Fingerprint of the existing data that prevents the device from being formatted. Copy it to the disk's `erase`
                         field to erase the data.
                       type: string
+                    format:
+                      description: "On-disk format of the lvstore: `redundant`, `journaled` or `spdk`."
+                      type: string
                     foundUUID:
                       description: >-
                         UUID of the lvstore that was found at the disk's location. Set only while the
@@ -329,6 +410,29 @@ spec:
                     lvstore:
                       description: Name of the disk's lvstore.
                       type: string
+                    progress:
+                      description: The long operation that is running on the disk, if any.
+                      nullable: true
+                      properties:
+                        operation:
+                          description: "The operation: `formatting`, `loading`, `upgrading`, `growing`, `deleting` or `unloading`."
+                          type: string
+                        percent:
+                          description: >-
+                            Progress of the operation's current stage, in percent. Absent if the length of
+                            the stage is unknown.
+                          format: int32
+                          minimum: 0.0
+                          nullable: true
+                          type: integer
+                        requests:
+                          description: Number of completed device requests. It increases while the operation advances.
+                          format: int64
+                          type: integer
+                      required:
+                      - operation
+                      - requests
+                      type: object
                     scheduledReplicas:
                       additionalProperties:
                         format: int64

@@ -657,6 +657,43 @@ spec:
                   clone or has not been created yet.
                 maxLength: 36
                 type: string
+              unreadable:
+                description: |-
+                  Ranges that the replica has failed to read since its agent started. Ranges of snapshots are `repaired` or `lost`.
+                  Ranges of the current data are `undecided` until they are repaired or overwritten.
+                items:
+                  description: A range in which a replica's data was corrupted.
+                  properties:
+                    length:
+                      description: Length of the range, in bytes.
+                      format: int64
+                      minimum: 0.0
+                      type: integer
+                    offset:
+                      description: Offset of the range in the volume, in bytes.
+                      format: int64
+                      minimum: 0.0
+                      type: integer
+                    outcome:
+                      description: Outcome of the repair.
+                      enum:
+                      - repaired
+                      - lost
+                      - undecided
+                      type: string
+                    replica:
+                      description: Name of the replica.
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                  required:
+                  - length
+                  - offset
+                  - outcome
+                  - replica
+                  type: object
+                maxItems: 32
+                type: array
               volumeUUID:
                 description: |-
                   UUID of the volume whose data the replica holds, according to the replica's label. It is reported while the volume

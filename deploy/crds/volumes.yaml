@@ -1279,6 +1279,43 @@ spec:
                       type: object
                     maxItems: 32
                     type: array
+                  repairAttempts:
+                    description: >-
+                      Ranges that replicas cannot read, and for which a verification has already been
+                      started.
+                    items:
+                      description: A range in which a replica's data was corrupted.
+                      properties:
+                        length:
+                          description: Length of the range, in bytes.
+                          format: int64
+                          minimum: 0.0
+                          type: integer
+                        offset:
+                          description: Offset of the range in the volume, in bytes.
+                          format: int64
+                          minimum: 0.0
+                          type: integer
+                        outcome:
+                          description: Outcome of the repair.
+                          enum:
+                          - repaired
+                          - lost
+                          - undecided
+                          type: string
+                        replica:
+                          description: Name of the replica.
+                          maxLength: 63
+                          minLength: 1
+                          type: string
+                      required:
+                      - length
+                      - offset
+                      - outcome
+                      - replica
+                      type: object
+                    maxItems: 32
+                    type: array
                   verify:
                     description: Status of the current or most recent verification.
                     nullable: true

@@ -324,7 +324,7 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
         reason: disk.reason,
         message: disk.message,
     };
-    AgentChange::Disk(disk.name, Some(seen))
+    AgentChange::Disk(disk.name, Some(Box::new(seen)))
 }
 
 fn bytes(bytes: u64) -> i64 {

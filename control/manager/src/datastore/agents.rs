@@ -120,7 +120,7 @@ pub(crate) enum AgentChange {
     /// The current state of an engine, by volume name; `None` if it was deleted.
     Engine(String, Option<Box<AgentEngine>>),
     /// The current state of a disk; `None` if it was removed.
-    Disk(String, Option<AgentDisk>),
+    Disk(String, Option<Box<AgentDisk>>),
     /// The probes of other nodes.
     Reach(AgentReach),
     /// The current state of a standby path, by volume name; `None` if it was removed.
@@ -161,7 +161,7 @@ impl AgentChange {
             Self::Engine(volume, engine) => {
                 put(&mut view.engines, volume, engine.map(|engine| *engine), keep_engine_time)
             }
-            Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
+            Self::Disk(name, disk) => put(&mut view.disks, name, disk.map(|disk| *disk), |_, _| {}),
             Self::Reach(reach) => view.reach.replace(reach) != view.reach,
             Self::Path(volume, path) => put(&mut view.paths, volume, path, |_, _| {}),
             Self::Info { host_listener, data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
