@@ -121,6 +121,7 @@ impl Inner {
 
     /// Durably writes the super block with this list of retired copies, to which one of its own may be added.
     async fn store_super(&self, mut retired: Vec<u64>) -> Result<(), Error> {
+        self.repeat_failed_flush().await?;
         let own = self.copies.in_order([0, self.geometry().md_page_size.into()]);
         let mut super_block = self.copies.super_block.borrow().clone();
         'both: loop {
@@ -146,6 +147,7 @@ impl Inner {
 
     /// Replaces pages as the module documentation describes.
     pub(super) async fn replace_copies(&self, mut pages: Vec<Replacement>) -> Result<(), Error> {
+        self.repeat_failed_flush().await?;
         pages.iter_mut().for_each(|(offsets, _)| *offsets = self.copies.in_order(*offsets));
         all(IN_FLIGHT, pages.iter().map(|([first, second], bytes)| self.write_or_retire(*first, *second, bytes)))
             .await?;

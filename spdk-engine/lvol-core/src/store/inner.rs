@@ -76,6 +76,7 @@ struct Flushes {
     started: Cell<u64>,
     completed: Cell<u64>,
     running: Cell<bool>,
+    last_has_failed: Cell<bool>,
     waiting: WaitList,
 }
 
@@ -183,6 +184,7 @@ impl Inner {
             let journal = self.journal_flush_begins();
             let result = self.device.flush().await;
             flushes.running.set(false);
+            flushes.last_has_failed.set(result.is_err());
             self.state.borrow_mut().clusters.flush_ends(result.is_ok());
             if result.is_ok() {
                 self.journal_flush_succeeded(journal);
@@ -193,6 +195,12 @@ impl Inner {
             flushes.waiting.wake_all();
             result?;
         }
+    }
+
+    /// Repeats a flush that has failed for lack of space. The copy that it should have made durable can otherwise tear
+    /// together with the one that is written next.
+    pub(super) async fn repeat_failed_flush(&self) -> Result<(), Error> {
+        if self.flushes.last_has_failed.get() && self.geometry().is_redundant() { self.flush().await } else { Ok(()) }
     }
 
     /// Waits until no I/O uses a map lookup made before this call.

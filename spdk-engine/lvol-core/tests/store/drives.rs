@@ -643,3 +643,24 @@ fn a_metadata_sector_that_cannot_be_written_costs_nothing() {
         }
     }
 }
+
+#[test]
+fn a_rollback_after_a_flush_without_space_keeps_one_copy_durable() {
+    let (intact, expected) = populated(Format::Redundant, 60, true);
+    for failing in 0..10 {
+        let disk = copy_of(&intact, intact.current().clone());
+        let lvol = on(&disk, load(&disk)).lvol_by_name("a").unwrap();
+        let mut flushes = 0;
+        let ended = Exec::new(1, &[&disk]).run_with(lvol.set_label(&[1; 3000]), |_, op| {
+            flushes += u32::from(*op == DiskOp::Flush);
+            if *op == DiskOp::Flush && flushes == failing {
+                disk.fail_next_flush(DiskFailure::NoSpace);
+            }
+            for cut in (0..8).map(|seed| copy_of(&disk, disk.cut(seed))) {
+                assert!(on(&cut, async { contents(&load(&cut).await).await }) == expected, "flush {failing}");
+            }
+            ControlFlow::Continue(())
+        });
+        assert!(ended.is_ok());
+    }
+}
