@@ -222,6 +222,8 @@ rules:
   - { apiGroups: [addax.io], resources: [backingimages, backuptargets, engineimages, nodes], verbs: [get] }
   # An incremental backup needs a base snapshot that the replica is known to hold.
   - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
+  # An unreadable block of a backing image is repaired from the other copies of that image.
+  - { apiGroups: [addax.io], resources: [replicas], verbs: [list] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, list, watch] }
 ---
 # Source: addax/templates/cluster-controller.yaml
