@@ -184,7 +184,8 @@ pub struct CopyDifference {
 /// The maximum of [`FindUnreadable::length`].
 pub const FIND_BYTES_MAX: u64 = 1 << 20;
 
-/// Parameters of `addax_lvol_find_unreadable`, in bytes. The result is a list of byte ranges with `start` and `end`.
+/// Parameters of `addax_lvol_find_unreadable` and `addax_lvol_accept_loss`, in bytes. The result of the former is
+/// a list of byte ranges with `start` and `end`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FindUnreadable {

@@ -433,7 +433,7 @@ impl Disks {
                 self.spawn(record)
             }
         };
-        call_owner(&commands, CALL_DEADLINE, |reply| Command::Put { desired, reply }).await?;
+        call_owner(&commands, CALL_DEADLINE, |reply| Command::Put { desired: Box::new(desired), reply }).await?;
         self.context
             .hub
             .disk(&name)

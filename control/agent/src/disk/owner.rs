@@ -99,7 +99,7 @@ impl OwnNames {
 /// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
-    Put { desired: DesiredDisk, reply: oneshot::Sender<Result<(), AgentError>> },
+    Put { desired: Box<DesiredDisk>, reply: oneshot::Sender<Result<(), AgentError>> },
     Remove { release: bool, reply: oneshot::Sender<Result<(), AgentError>> },
 }
 
@@ -228,7 +228,7 @@ impl Owner {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => match command {
                     Some(Command::Put { desired, reply }) => {
-                        let result = self.put(desired).await;
+                        let result = self.put(*desired).await;
                         let _ = reply.send(result);
                         self.settle().await;
                     }

@@ -68,7 +68,7 @@ pub struct Lvstore {
     pub damaged: Vec<DamagedLvol>,
     /// The failures of its base bdev.
     #[serde(default, rename = "addax_disk")]
-    pub faults: DiskFaults,
+    pub faults: Box<DiskFaults>,
 }
 
 impl Lvstore {

@@ -341,7 +341,7 @@ fn stopped_replica(store: &Datastore, node: &str, name: &str) -> Option<AgentCha
     replica.address = None;
     replica.message = String::new();
     replica.changed_at = Timestamp::now();
-    Some(AgentChange::Replica(name.to_owned(), Some(replica)))
+    Some(AgentChange::Replica(name.to_owned(), Some(Box::new(replica))))
 }
 
 fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {

@@ -122,7 +122,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         data_plane_incarnation: replica.data_plane_incarnation,
         changed_at: now,
     };
-    AgentChange::Replica(replica.name, Some(seen))
+    AgentChange::Replica(replica.name, Some(Box::new(seen)))
 }
 
 fn host_listener(pb::HostListener { traddr, trsvcid, discovery_port }: pb::HostListener) -> Option<HostListener> {

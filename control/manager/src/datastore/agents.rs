@@ -116,7 +116,7 @@ pub(crate) struct Refusal<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum AgentChange {
     /// The current state of a replica; `None` if it was deleted.
-    Replica(String, Option<AgentReplica>),
+    Replica(String, Option<Box<AgentReplica>>),
     /// The current state of an engine, by volume name; `None` if it was deleted.
     Engine(String, Option<Box<AgentEngine>>),
     /// The current state of a disk; `None` if it was removed.
@@ -157,7 +157,9 @@ impl AgentChange {
     /// Applies the change to a view, and returns whether the view changed.
     pub(crate) fn apply(self, view: &mut AgentView) -> bool {
         match self {
-            Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
+            Self::Replica(name, replica) => {
+                put(&mut view.replicas, name, replica.map(|replica| *replica), keep_replica_time)
+            }
             Self::Engine(volume, engine) => {
                 put(&mut view.engines, volume, engine.map(|engine| *engine), keep_engine_time)
             }
@@ -444,7 +446,7 @@ mod tests {
     }
 
     fn change(state: InstanceState, second: i64) -> AgentChange {
-        AgentChange::Replica("a".to_owned(), Some(replica(state, second)))
+        AgentChange::Replica("a".to_owned(), Some(Box::new(replica(state, second))))
     }
 
     fn seen(store: &Datastore) -> Option<AgentReplica> {

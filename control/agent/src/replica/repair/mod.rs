@@ -53,7 +53,7 @@ struct Attempt {
     missing: Vec<Range<u64>>,
     /// Why a holder could not be asked.
     unanswered: Option<AgentError>,
-    /// Whether the replica is not listed as a holder, so that nobody was asked.
+    /// Whether the replica is not listed as a holder, so that no other holder was asked.
     is_unlisted: bool,
     /// Why a fetched block could not be rewritten.
     unwritten: Option<AgentError>,
