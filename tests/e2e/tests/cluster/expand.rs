@@ -46,7 +46,7 @@ fn set_spec_size(cluster: &LocalCluster, size: u64) {
 }
 
 /// Writes and reads the last MiB of a volume of that size, which fails if the host sees a smaller one. Retries while
-/// the volume is unavailable.
+/// the volume is unavailable, and while the engine has recorded the size but not published it yet (rule 20).
 fn use_the_end(cluster: &LocalCluster, target: &Target, size: u64) {
     let log = cluster.dir().join(format!("end-{size}.log"));
     let offset = format!("{}M", size - 1);
@@ -58,7 +58,7 @@ fn use_the_end(cluster: &LocalCluster, target: &Target, size: u64) {
         let done = target.verify(&log, &args).unwrap().finish().unwrap();
         match done.code {
             Some(0) => return,
-            Some(3) if Instant::now() < until => std::thread::sleep(Duration::from_millis(100)),
+            Some(2 | 3) if Instant::now() < until => std::thread::sleep(Duration::from_millis(100)),
             _ => panic!("{size} MiB: {done:#?}"),
         }
     }
