@@ -15,6 +15,8 @@
 //! | [`features`] | features and asynchronous events | Base 2.0, 5.27 and 5.2 |
 //! | [`reservation`] | reservation commands and report | Base 2.0, 7.2 to 7.5 |
 //! | [`hash`] | Hash Blocks, a vendor-specific I/O command | this project's own |
+//! | [`holes`] | Map Holes, a vendor-specific I/O command | this project's own |
+//! | [`write_table`] | vendor-specific commands for a replica's writes in flight | this project's own |
 //! | [`nqn`] | NVMe Qualified Names | Base 2.0, 4.5 |
 //!
 //! # Invariants
@@ -31,12 +33,14 @@ mod layout;
 
 pub mod admin;
 pub mod ana;
+pub mod checksums;
 pub mod command;
 pub mod digest;
 pub mod discovery;
 pub mod fabrics;
 pub mod features;
 pub mod hash;
+pub mod holes;
 pub mod identify;
 pub mod link;
 pub mod log;
@@ -47,6 +51,7 @@ pub mod property;
 pub mod reservation;
 pub mod sgl;
 pub mod status;
+pub mod write_table;
 
 pub use command::{Cqe, IoCommand, Sgl, Sqe};
 pub use digest::{DataDigest, crc32c};

@@ -32,7 +32,8 @@
 //! checks later. Time advances in single steps of T plus margin, because nothing depends on how much of T has elapsed.
 //!
 //! Rule 24 has a separate model, whose fault is the restore of an image: [`rollback`]. So do rules 33 and 34, which
-//! also check progress: [`majority`] and [`faulty_side`].
+//! also check progress: [`majority`] and [`faulty_side`]. Rule 36 needs a region of several blocks: [`resync`]. [`missed`] covers the blocks that a rebuild skips (rule 36).
+//! [`write_table`] models the evidence that narrows a resync (rule 36).
 //!
 //! *Not modeled.* Rules 4, 5, 17 and 19 to 23; region generations (every rebuild is a full copy); lost caches; rule 12,
 //! which governs when to eject, whereas here any replica may be ejected at any time; multiple lineages and data loss in
@@ -47,14 +48,17 @@ mod bug;
 mod check;
 pub mod faulty_side;
 pub mod majority;
+pub mod missed;
 mod model;
 mod opening;
+pub mod resync;
 pub mod rollback;
 mod scenarios;
 mod serving;
 mod set;
 pub mod state;
 mod steps;
+pub mod write_table;
 
 pub use bug::Bug;
 pub use check::{Report, check, explore, format_trace};

@@ -1,13 +1,14 @@
-//! Simulated block hashes: a replica reads its blocks and returns a hash of each.
+//! Simulated block hashes: a replica reads its blocks and returns a hash of each. Maps of holes are obtained in the
+//! same way, and every block of zeroes counts as a hole.
 //!
 //! *Checks.* A rebuild does not copy a block to a replica that reported the same hash for it as an in-sync replica did,
 //! unless the block was written since. Host reads and the final comparison of the disks verify that the rebuild copies
 //! *enough*. In some runs, one replica does not support hash requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mirror_core::{CopySlot, HASH_BYTES, Input, IoId, LegError, LegId, Op, Payload};
+use mirror_core::{BlockRange, CopySlot, HASH_BYTES, Input, IoId, LegError, LegId, Op, Payload};
 
 use crate::engine::{COPY_QUEUE_DEPTH, InFlightIo, Job, LegState, Process};
 use crate::faults::MS;
@@ -23,6 +24,8 @@ pub(crate) struct KnownHashes {
     /// Last time at which a block was being written, as far as the engine knows. Hashes requested before then are
     /// stale.
     written: BTreeMap<(u64, LegId), u64>,
+    /// The requests that ask for holes instead of hashes.
+    hole_requests: BTreeSet<IoId>,
 }
 
 impl KnownHashes {
@@ -84,6 +87,26 @@ impl World {
         self.scenario.seed % 4 == 3 && (self.scenario.seed / 4) % REPLICAS as u64 == replica as u64
     }
 
+    /// Returns the number of blocks per bit in a map of holes, or 0 if the run uses no such maps.
+    pub(crate) fn hole_blocks(&self) -> u32 {
+        (self.scenario.seed / 5 % 3) as u32
+    }
+
+    /// Requests a map of holes from a replica.
+    pub(crate) fn hole_io(&mut self, me: EngineRef, (leg, io): (LegId, IoId), range: BlockRange) {
+        let Some(process) = self.process(me) else { return };
+        process.known_hashes.hole_requests.insert(io);
+        self.hash_io(me, (leg, io), (range.lba, range.blocks));
+    }
+
+    fn holes_done(&mut self, me: EngineRef, (leg, io): (LegId, IoId), values: &[u64]) {
+        let mut map = vec![0; values.len().div_ceil(8)];
+        for (bit, chunk) in values.chunks(self.hole_blocks() as usize).enumerate() {
+            map[bit / 8] |= u8::from(chunk.iter().all(|value| *value == 0)) << (bit % 8);
+        }
+        self.feed_core(me, Input::Holes { leg, io, map: map.into() });
+    }
+
     /// Requests hashes from a replica.
     pub(crate) fn hash_io(&mut self, me: EngineRef, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
         let now = self.now;
@@ -93,10 +116,9 @@ impl World {
         let Some(conn) = state.conn else {
             return self.fail(format!("the core asks {leg:?} for hashes, which it was told is lost"));
         };
-        process.io.insert(
-            io,
-            InFlightIo { leg, payload: Payload::Probe, sent: now, hashes: Some(lba), sums: None, changes: (0, 0) },
-        );
+        process
+            .io
+            .insert(io, InFlightIo { leg, payload: Payload::Probe, sent: now, hashes: Some(lba), changes: (0, 0) });
         if self.is_hashless(state.replica) {
             let body = ToEngine::IoReply { conn, leg, io, result: Err(LegError::Other) };
             return self.post(MS / 10, Event::Engine { to: me, body });
@@ -105,7 +127,7 @@ impl World {
         self.send_replica(
             me,
             state.replica,
-            ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data, is_copy: false },
+            ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data, is_copy: false, note: Default::default() },
         );
     }
 
@@ -123,7 +145,9 @@ impl World {
         // A rebuild does not see the hashes that a resync has requested.
         let may_be_resync =
             has_extents && matches!(&process.job, Job::Serving(core) if core.status().inherited_regions > 0);
+        let is_for_holes = process.known_hashes.hole_requests.remove(&io);
         let input = match result {
+            Ok(values) if is_for_holes => return self.holes_done(me, (leg, io), &values),
             Ok(values) => {
                 if !may_be_resync {
                     process.known_hashes.learn(leg, asked, &values, now);
@@ -134,7 +158,8 @@ impl World {
             }
             Err(error) => {
                 // Without hashes, whole windows may be copied.
-                process.known_hashes = KnownHashes::default();
+                let hole_requests = std::mem::take(&mut process.known_hashes.hole_requests);
+                process.known_hashes = KnownHashes { hole_requests, ..KnownHashes::default() };
                 Input::LegDone { leg, io, result: Err(error) }
             }
         };
@@ -167,7 +192,7 @@ impl World {
             process.legs.keys().for_each(|other| process.known_hashes.outdate(*other, (lba, blocks), now));
         }
         process.known_hashes.changed(leg, (lba, blocks), u64::MAX);
-        if let Some(lba) = vain.filter(|lba| !self.was_corrupted(*lba)) {
+        if let Some(lba) = vain {
             self.fail(format!("block {lba} is copied to {leg:?}, which said that it holds it"));
         }
     }

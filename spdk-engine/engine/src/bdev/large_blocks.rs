@@ -48,6 +48,9 @@ impl Bdev for LargeBlocks<Arc<dyn Bdev>> {
         let Self { base_block_size, factor, .. } = *self;
         Ok(Rc::new(LargeBlocks { base: self.base.open(core)?, base_block_size, factor }))
     }
+    fn has_write_table(&self) -> bool {
+        self.base.has_write_table()
+    }
     fn config(&self) -> Option<(&'static str, Value)> {
         None
     }
@@ -61,6 +64,11 @@ impl Channel for LargeBlocks<Rc<dyn Channel>> {
         let factor = u64::from(self.factor);
         io.readdress(io.lba.saturating_mul(factor), io.blocks.saturating_mul(factor), self.base_block_size);
         self.base.submit(core, io);
+    }
+    fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
+        let factor = u64::from(self.factor);
+        let (blocks, is_hole) = self.base.extent(lba * factor, most * factor);
+        if blocks < factor { (most.min(1), false) } else { (blocks / factor, is_hole) }
     }
     fn close(&self, core: &Core) {
         self.base.close(core);

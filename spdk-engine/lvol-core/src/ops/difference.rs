@@ -21,6 +21,8 @@ use std::rc::Rc;
 
 /// Maximum number of clusters examined in one call.
 const MAX_SCANNED_CLUSTERS: u64 = 1 << 16;
+/// Maximum number of empty clusters that one call skips before it examines any.
+const MAX_SKIPPED_CLUSTERS: u64 = 1 << 21;
 /// Bytes per read.
 const PIECE: u64 = 1 << 20;
 
@@ -34,10 +36,14 @@ impl Inner {
             }
         }
         let clusters = blob.num_clusters();
-        let mut next = part.first;
-        let end = clusters.min(part.first.saturating_add(MAX_SCANNED_CLUSTERS));
         let mut view = blob.map.view();
         let mut under = base.map(|base| base.map.view());
+        // Both volumes read as zeroes before the first cluster with data.
+        let mut next = clusters.min(part.first.saturating_add(MAX_SKIPPED_CLUSTERS)).max(part.first);
+        for view in under.iter_mut().chain([&mut view]) {
+            next = view.first_data(part.first..next, self.cluster_size()).unwrap_or(next);
+        }
+        let end = clusters.min(next.saturating_add(MAX_SCANNED_CLUSTERS));
         let mut differing = Vec::new();
         while next < end && (differing.len() as u64) < part.most.max(1) {
             let subclusters = match &mut under {
@@ -77,7 +83,7 @@ impl Inner {
         }
         let _running = self.operations.enter_now();
         all(IN_FLIGHT, wanted.iter().map(|n| self.copy_shown(blob, *n, target))).await?;
-        if !wanted.is_empty() && target.write_cache() {
+        if !wanted.is_empty() {
             target.flush().await?;
         }
         Ok(CopiedPart { next, clusters, copied: wanted.len() as u64 })

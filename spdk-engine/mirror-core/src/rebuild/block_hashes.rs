@@ -181,7 +181,7 @@ impl Mirror {
     }
 
     /// Records that a leg holds data that is not known to be durable and needs a flush.
-    fn count_unflushed(&mut self, leg: LegId) {
+    pub(crate) fn count_unflushed(&mut self, leg: LegId) {
         if let Some(leg) = self.legs.get_mut(leg) {
             leg.changes += 1;
         }

@@ -82,12 +82,6 @@ impl Stamps {
         self.change = earlier.change;
     }
 
-    /// Takes over the generations of `earlier`, which has fewer regions of the same size, and starts a new generation.
-    pub(crate) fn keep(&mut self, earlier: &Self) {
-        self.merge(&earlier.values);
-        self.change = self.change.saturating_add(1);
-    }
-
     /// Returns the current generation.
     fn now(&self) -> Stamp {
         match self.by_number {

@@ -1,6 +1,6 @@
 //! Writes region generations to the legs, and determines which regions a returning replica lacks (rules 9, 10 and 11).
 //!
-//! For each leg with a metadata area, this module tracks which generations are durable and which are in flight.
+//! For each leg, this module tracks which generations are durable and which are in flight.
 //! ```text
 //! Unread ─▶ Reading, in chunks ─▶ Read ──all reachable in-sync replicas are read──▶ settled: differences are written,
 //!   ▲            └ connection lost: restart                                          then later changes
@@ -129,10 +129,6 @@ impl LegStamps {
         self.blocks.get(block as usize).map_or(0, |b| b.durable)
     }
 
-    pub(crate) fn is_settled(&self) -> bool {
-        self.settled
-    }
-
     fn is_read(&self) -> bool {
         self.area == Area::Read
     }
@@ -143,29 +139,26 @@ impl Mirror {
     /// durable (rule 9). Called when the record or the set of written legs changes.
     pub(crate) fn advance_stamps(&mut self) {
         let number = self.gate.config.config_number.0;
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            bitmap.advance_stamps(number);
-            self.meta.carried = false;
-            self.meta.pump = true;
-            self.pages.outdate();
-        }
+        self.bitmap.advance_stamps(number);
+        self.meta.carried = false;
+        self.meta.pump = true;
     }
 
     /// Whether a leg has every generation that acknowledgements wait for.
     pub(crate) fn carries_stamps(&self, meta: &LegMeta) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
+        let bitmap = &self.bitmap;
         (0..bitmap.stamps.blocks()).all(|block| meta.stamps.durable(block) >= bitmap.stamps.floor_of(block))
     }
 
     /// Whether a leg's generations match those in memory.
     pub(crate) fn has_all_stamps(&self, meta: &LegMeta) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
+        let bitmap = &self.bitmap;
         (0..bitmap.stamps.blocks()).all(|block| meta.stamps.durable(block) >= bitmap.stamps.version(block))
     }
 
     /// Whether a rebuild target lacks no region and its durable generations reflect that (rule 9).
     pub(crate) fn has_taken_over(&self, meta: &LegMeta) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
+        let bitmap = &self.bitmap;
         let stamps = &bitmap.stamps;
         let floor = meta.stamps.floor;
         let has = |block: u32| meta.stamps.durable(block) >= stamps.version(block).min(floor).max(1);
@@ -174,21 +167,19 @@ impl Mirror {
 
     /// Queues changed blocks for all legs, and settles legs that have been read completely.
     pub(crate) fn pump_stamps(&mut self, out: &mut Vec<Action>) {
-        if self.bitmap.as_ref().is_some_and(|w| !w.stamps.is_known()) {
+        if !self.bitmap.stamps.is_known() {
             self.find_stamps();
         }
-        let Some(bitmap) = self.bitmap.as_mut() else { return };
+        let bitmap = &mut self.bitmap;
         while let Some(block) = bitmap.stamps.next_changed() {
             for leg in self.legs.iter_mut() {
-                if let Some(meta) = leg.meta.as_deref_mut() {
-                    meta.stamps.todo.insert(block);
-                }
+                leg.meta.stamps.todo.insert(block);
             }
         }
-        if self.bitmap.as_ref().is_some_and(|w| w.stamps.is_known()) {
+        if self.bitmap.stamps.is_known() {
             // A leg can be compared only after the generations of the in-sync replicas have been merged.
             let ready = |m: &LegMeta| m.stamps.is_read() && !m.stamps.settled;
-            for leg in self.legs.mask(|l| !l.is_failed() && l.meta.as_deref().is_some_and(ready)).iter() {
+            for leg in self.legs.mask(|l| !l.is_failed() && ready(&l.meta)).iter() {
                 self.settle_stamps(leg, out);
             }
         }
@@ -198,22 +189,19 @@ impl Mirror {
     /// read, unless all metadata areas have failed.
     fn find_stamps(&mut self) {
         let members = || self.legs.iter().filter(|l| l.role == Role::Member && !l.is_failed());
-        let areas = || members().filter_map(|l| Some((l.is_up(), l.meta.as_deref()?)));
+        let areas = || members().map(|l| (l.is_up(), &*l.meta));
         let readable = |m: &LegMeta| m.broken_until().is_none();
         let waits = areas().any(|(up, m)| up && readable(m) && !m.stamps.is_read());
         let none_read = areas().all(|(_, m)| !m.stamps.is_read()) && areas().any(|(_, m)| readable(m));
         if waits || none_read {
             return;
         }
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            bitmap.stamps.become_known();
-            self.rescan |= bitmap.sums.is_some(); // Writes and checksum pages may be waiting for the generations.
-        }
+        self.bitmap.stamps.become_known();
     }
 
     /// Determines the origin of a leg's generations from its superblock.
     pub(crate) fn classify_generations(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
-        let Some(bitmap) = self.bitmap.as_ref() else { return };
+        let bitmap = &self.bitmap;
         let own = |s: &&Superblock| {
             s.record.lineage == self.gate.config.lineage
                 && s.record.size_blocks == self.num_blocks
@@ -234,7 +222,7 @@ impl Mirror {
     /// Sends the next read or write of generations. Returns `false` while the bitmap of a rebuild target must not be
     /// written yet.
     pub(crate) fn pump_leg_stamps(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
+        let bitmap = &self.bitmap;
         let start = bitmap.geometry.stamps_start();
         let blocks = bitmap.stamps.blocks();
         let member = self.legs.get(id).is_some_and(|l| l.role == Role::Member);
@@ -263,8 +251,8 @@ impl Mirror {
 
     /// Returns the next run of blocks that a leg lacks, and marks it as sent.
     fn next_stamps(&mut self, id: LegId) -> Option<(u32, u32)> {
-        let stamps = &self.bitmap.as_ref()?.stamps;
-        let mine = &mut self.legs.get_mut(id)?.meta.as_deref_mut()?.stamps;
+        let stamps = &self.bitmap.stamps;
+        let mine = &mut self.legs.get_mut(id)?.meta.stamps;
         if mine.pretends {
             while let Some(block) = mine.todo.next(0) {
                 mine.todo.remove(block);
@@ -292,26 +280,23 @@ impl Mirror {
     /// Encodes the desired content of a run of blocks for a leg.
     fn image(&self, id: LegId, first: u32, count: u32) -> Arc<[u8]> {
         let mut bytes = Vec::new();
-        let lacking = self.legs.get(id).and_then(|l| l.meta.as_deref()).map(|m| &m.stamps.lacking);
-        if let Some(bitmap) = &self.bitmap {
-            let value = |r: u32| match lacking.is_some_and(|l| l.contains(r)) {
-                true => Stamp::UNKNOWN,
-                false => bitmap.stamps.get(r),
-            };
-            for block in first..first + count {
-                let from = block * STAMPS_PER_BLOCK;
-                let to = from.saturating_add(STAMPS_PER_BLOCK).min(bitmap.geometry.regions());
-                encode_stamps((from..to).map(value), block, &mut bytes);
-            }
+        let lacking = self.legs.get(id).map(|l| &l.meta.stamps.lacking);
+        let value = |r: u32| match lacking.is_some_and(|l| l.contains(r)) {
+            true => Stamp::UNKNOWN,
+            false => self.bitmap.stamps.get(r),
+        };
+        for block in first..first + count {
+            let from = block * STAMPS_PER_BLOCK;
+            let to = from.saturating_add(STAMPS_PER_BLOCK).min(self.bitmap.geometry.regions());
+            encode_stamps((from..to).map(value), block, &mut bytes);
         }
         bytes.into()
     }
 
     /// Handles the completion of a read of generations.
     pub(crate) fn stamps_read(&mut self, id: LegId, (first, count): (u32, u32), read: Result<Arc<[u8]>, LegError>) {
-        let Some((blocks, regions)) = self.bitmap.as_ref().map(|w| (w.stamps.blocks(), w.geometry.regions())) else {
-            return;
-        };
+        let blocks = self.bitmap.stamps.blocks();
+        let regions = self.bitmap.geometry.regions();
         let Some(meta) = self.meta_of(id) else { return };
         let Ok(data) = read else {
             meta.stamps.area = Area::Unread;
@@ -330,13 +315,10 @@ impl Mirror {
         meta.stamps.area = Area::Read;
         let held = std::mem::take(&mut meta.stamps.held);
         let counts = meta.stamps.origin == Origin::Current;
-        if counts
-            && self.legs.get(id).is_some_and(|l| l.role == Role::Member)
-            && let Some(bitmap) = self.bitmap.as_mut()
-        {
+        if counts && self.legs.get(id).is_some_and(|l| l.role == Role::Member) {
             // Merged only after the whole area is read, and only from in-sync replicas whose superblock the last engine
             // wrote.
-            bitmap.stamps.merge(&held);
+            self.bitmap.stamps.merge(&held);
         }
         if let Some(meta) = self.meta_of(id) {
             meta.stamps.held = held;
@@ -365,8 +347,9 @@ impl Mirror {
         let trusted = !joins || self.trusts_generations(id, out);
         let lacking = if joins { self.regions_to_copy(id, trusted) } else { RegionBits::default() };
         let pretends = joins && self.injects_join_without_generations();
-        let (Some(leg), Some(bitmap)) = (self.legs.get_mut(id), self.bitmap.as_ref()) else { return };
-        let Some(meta) = leg.meta.as_deref_mut() else { return };
+        let Some(leg) = self.legs.get_mut(id) else { return };
+        let bitmap = &self.bitmap;
+        let meta = &mut *leg.meta;
         meta.found.page_series = meta.found.page_series.wrapping_add(u32::from(!trusted));
         let mine = &mut meta.stamps;
         let stamps = &bitmap.stamps;
@@ -395,15 +378,15 @@ impl Mirror {
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
         let known = mine.origin != Origin::Foreign || leg.cloned;
-        self.rescan |= bitmap.sums.is_some(); // Checksum page I/O waits for `page_series`.
         if joins {
-            self.copies.plan(id, lacking, known);
+            self.copies.plan(id, lacking, known, trusted && mine.origin != Origin::Foreign);
         }
     }
 
     /// Returns the regions that must be copied to a rebuild target.
     fn regions_to_copy(&self, id: LegId, trusted: bool) -> RegionBits {
-        let (Some(bitmap), Some(meta)) = (&self.bitmap, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
+        let bitmap = &self.bitmap;
+        let Some(meta) = self.legs.get(id).map(|l| &*l.meta) else {
             return RegionBits::default();
         };
         let regions = bitmap.geometry.regions();
@@ -423,8 +406,9 @@ impl Mirror {
 
     /// Gives a rebuild target the current generations of regions that were copied and flushed.
     pub(crate) fn take_over_stamps(&mut self, id: LegId, regions: &[u32]) {
-        let (Some(leg), Some(bitmap)) = (self.legs.get_mut(id), self.bitmap.as_ref()) else { return };
-        let Some(meta) = leg.meta.as_deref_mut() else { return };
+        let Some(leg) = self.legs.get_mut(id) else { return };
+        let bitmap = &self.bitmap;
+        let meta = &mut *leg.meta;
         let mine = &mut meta.stamps;
         for region in regions {
             let block = region / STAMPS_PER_BLOCK;
@@ -438,9 +422,6 @@ impl Mirror {
         }
         mine.floor = bitmap.stamps.clock();
         self.meta.pump = true;
-        if self.keeps_sums() {
-            regions.iter().for_each(|region| self.pages.lacks(*region));
-        }
     }
 
     /// Injected bug (rule 9): assumes that a rebuild target already has the generations.

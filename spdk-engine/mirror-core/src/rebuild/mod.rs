@@ -1,7 +1,7 @@
-//! Rebuilds, which copy data to a replica while hosts write (rule 10), and full resyncs after an unclean shutdown.
+//! Rebuilds, which copy data to a replica while hosts write (rule 10).
 //!
-//! Each target leg has a *job* with the set of regions that it lacks (see [`crate::rebuild::generations_io`]), or all
-//! regions if it has no metadata area. A *run* copies one region to all jobs that lack it, using a fixed pool of copy
+//! Each target leg has a *job* with the set of regions that it lacks (see [`crate::rebuild::generations_io`]).
+//! A *run* copies one region to all jobs that lack it, using a fixed pool of copy
 //! windows:
 //! ```text
 //! Free ─▶ Locking ─▶ Read ─▶ Reading ─▶ Writing (to each target) ─▶ Free
@@ -16,23 +16,28 @@
 //!
 //! A target receives every host write from the start of its job. A window holds a *Copy* lock, so no host write can
 //! come between its read and its write, and old data cannot overwrite new data. The driver may use a write-zeroes
-//! command for blocks that contain only zeroes. The leg is flushed periodically and at the end of the job. If it has a
-//! metadata area, it then takes over the generations of the copied regions, so that an interrupted rebuild can resume.
-//! After the last flush, a rebuild target may join `S`, and the target of a full resync counts as resynchronized.
+//! command for blocks that contain only zeroes. The leg is flushed periodically and at the end of the job. It
+//! then takes over the generations of the copied regions, so that an interrupted rebuild can resume.
+//! After the last flush, a rebuild target may join `S`.
 //!
+//! A run skips holes and the blocks that its targets have not missed (see [`skipping`]).
 //! [`crate::rebuild::throttle`] controls the rate at which windows start.
 //!
 //! *Invariants.* A slot's buffer serves one window at a time and is not reused until its I/O has completed. Windows are
 //! read only from replicas in `S`. A job outlives neither its leg nor the mirror.
 //!
-//! *Failures.* The windows of a lost target wait until it reconnects or is dropped. If a target with a metadata area
+//! *Failures.* The windows of a lost target wait until it reconnects or is dropped. If a target
 //! reconnects, its rebuild restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source.
 //! Unreadable blocks do not stop the rebuild (see [`crate::integrity::unreadable`]). If all sources fail otherwise, or if
 //! a write fails, the rebuild ends and the target is dropped. The volume stays available.
 
 mod block_hashes;
+mod block_set;
 pub(crate) mod generations;
 pub(crate) mod generations_io;
+pub(crate) mod holes;
+pub(crate) mod missed;
+mod skipping;
 pub(crate) mod throttle;
 
 use std::sync::Arc;
@@ -47,12 +52,16 @@ use crate::mirror::params::Options;
 use crate::mirror::status::Healed;
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
 use crate::rebuild::block_hashes::HashComparison;
+use crate::rebuild::missed::Scope;
 
 /// Progress is reported in steps of 1/64.
 const PROGRESS_STEPS: u64 = 64;
 /// Number of copied regions after which a target is flushed and takes over their generations. It bounds the work that
 /// is repeated after an interruption.
-const TAKE_OVER_REGIONS: usize = 128;
+const TAKE_OVER_REGIONS: u64 = 128;
+/// Number of copied or skipped regions at which a job waits for a flush. It bounds the time for which skipping occupies
+/// the reactor.
+const UNFLUSHED_REGIONS_MAX: usize = 8192;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -83,12 +92,10 @@ pub(crate) struct Window {
     pub(crate) part: (u32, u32),
     pub(crate) lock: Option<LockKey>,
     pub(crate) tried: LegMask,
-    /// The subset of `tried` that returned corrupt data.
-    pub(crate) corrupt: LegMask,
-    /// No source has correct data, so the window is copied unverified. The checksums continue to flag the corruption.
-    pub(crate) unverified: bool,
     /// The subset of `tried` that has an unreadable block.
     unreadable: LegMask,
+    /// The unit was unreadable on every source, and is read again (see [`crate::integrity::outdated`]).
+    accepts: bool,
     /// The current unit, if the part is narrowed.
     narrowed: Option<Unit>,
 }
@@ -126,8 +133,7 @@ pub(crate) const FREE: Window = Window {
     part: (0, 0),
     lock: None,
     tried: LegMask::EMPTY,
-    corrupt: LegMask::EMPTY,
-    unverified: false,
+    accepts: false,
     unreadable: LegMask::EMPTY,
     narrowed: None,
 };
@@ -141,6 +147,8 @@ struct Run {
     targets: LegMask,
     /// Number of windows in progress.
     windows: u32,
+    /// Number of blocks that needed no window.
+    skipped: u64,
 }
 
 impl Run {
@@ -154,6 +162,11 @@ struct Job {
     leg: LegId,
     /// Regions whose run has not started, or `None` while they are being determined.
     todo: Option<RegionBits>,
+    /// Number of regions in `todo`, which is too large to search after every input.
+    left: u32,
+    scope: Scope,
+    /// Number of blocks in `unflushed` that were copied or compared.
+    examined: u64,
     /// The leg holds an earlier state, so only blocks that differ are copied.
     by_hash: bool,
     /// Number of blocks whose hashes matched.
@@ -239,10 +252,6 @@ impl Copies {
         self.window_blocks
     }
 
-    fn units(&self) -> u32 {
-        u32::try_from(self.num_blocks.div_ceil(self.unit)).unwrap_or(u32::MAX)
-    }
-
     fn range_of(&self, unit: u32) -> (u64, u64) {
         let start = u64::from(unit) * self.unit;
         (start, (start + self.unit).min(self.num_blocks))
@@ -252,14 +261,13 @@ impl Copies {
         units.map(|unit| self.range_of(unit)).map(|(start, end)| end - start).sum()
     }
 
-    /// Starts or restarts a job. If `everything` is set, the job copies all regions. Otherwise, it waits for
-    /// [`Self::plan`] to name the regions.
-    pub(crate) fn begin(&mut self, leg: LegId, everything: bool) {
+    /// Starts or restarts a job, which waits for [`Self::plan`] to name the regions.
+    pub(crate) fn begin(&mut self, leg: LegId) {
         self.jobs.retain(|j| j.leg != leg);
-        let todo = everything.then(|| RegionBits::full(self.units()));
+        let todo = None;
         let unflushed = Vec::new();
         let flushing = Vec::new();
-        let total = if everything { self.num_blocks } else { 0 };
+        let total = 0;
         let cursor = 0;
         let active = 0;
         let copied = 0;
@@ -270,6 +278,9 @@ impl Copies {
         self.jobs.push(Job {
             leg,
             todo,
+            left: 0,
+            scope: Scope::Undecided,
+            examined: 0,
             by_hash,
             equal,
             cursor,
@@ -283,14 +294,17 @@ impl Copies {
         });
     }
 
-    /// Sets the regions that a job must copy. `known` is true if the leg holds an earlier state of them.
-    pub(crate) fn plan(&mut self, leg: LegId, regions: RegionBits, known: bool) {
+    /// Sets the regions that a job must copy. `known` is true if the leg holds an earlier state of them, and
+    /// `trusted` if its generations describe that state.
+    pub(crate) fn plan(&mut self, leg: LegId, regions: RegionBits, known: bool, trusted: bool) {
         let total = self.blocks_of(regions.iter());
         let skipped = self.num_blocks - total;
         let by_hash = known && self.hash_blocks > 0;
         if let Some(job) = self.job_mut(leg).filter(|j| j.todo.is_none()) {
             job.total = total;
             job.by_hash = by_hash;
+            job.scope = if trusted { Scope::Undecided } else { Scope::All };
+            job.left = regions.count();
             job.todo = Some(regions);
             self.healed.skipped += skipped;
         }
@@ -320,7 +334,6 @@ impl Copies {
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         self.windows.iter_mut().for_each(|w| {
             w.tried.remove(leg);
-            w.corrupt.remove(leg);
             w.unreadable.remove(leg);
         });
     }
@@ -341,11 +354,12 @@ impl Copies {
 
     /// Completes a run after its last window.
     fn end_run(&mut self, run: usize) {
-        let Run { unit, targets, .. } = std::mem::take(&mut self.runs[run]);
+        let Run { unit, targets, skipped, .. } = std::mem::take(&mut self.runs[run]);
         let blocks = self.blocks_of(std::iter::once(unit));
         for job in self.jobs.iter_mut().filter(|j| targets.contains(j.leg)) {
             job.active -= 1;
             job.copied += blocks;
+            job.examined += blocks - skipped;
             job.unflushed.push(unit);
         }
     }
@@ -364,7 +378,7 @@ impl Mirror {
             ensure(run.windows as usize == count, "a run counts its windows")?;
         }
         for job in jobs {
-            let is_target = |leg: &Leg| leg.unequal || matches!(leg.role, Role::Copying | Role::Flushing);
+            let is_target = |leg: &Leg| matches!(leg.role, Role::Copying | Role::Flushing);
             ensure(self.legs.get(job.leg).is_some_and(is_target), "a job copies only to a replica that lacks data")?;
             let count = runs.iter().filter(|run| run.targets.contains(job.leg)).count();
             ensure(job.active as usize == count, "a job counts its runs")?;
@@ -414,13 +428,16 @@ impl Mirror {
         }
     }
 
-    /// Advances the full resync, starts windows and flushes copied data.
+    /// Starts windows and flushes copied data.
     pub(crate) fn pump_copies(&mut self, out: &mut Vec<Action>) {
-        self.pump_full_resync(out);
         let copying = !self.copies.has_no_jobs();
         self.pace.set_copying(self.now, copying || self.scrub.has_pass());
+        self.pump_missed();
+        if self.copies.jobs.is_empty() && self.inherited_left() == 0 && !self.scrub.has_pass() {
+            self.holes.clear();
+        }
         for slot in 0..self.copies.windows.len() {
-            if self.copies.windows[slot].stage == Stage::Free && !self.start_window(slot) {
+            if self.copies.windows[slot].stage == Stage::Free && !self.start_window(slot, out) {
                 break;
             }
         }
@@ -429,12 +446,12 @@ impl Mirror {
         }
     }
 
-    /// Returns the legs to copy to now. During a close, only a resync continues, because a clean close requires it.
+    /// Returns the legs to copy to now.
     fn copied_to(&self) -> LegMask {
         let running = self.life == Lifecycle::Running;
         // A rebuild would distort the trial of a slow leg.
         let rebuilds = running && self.slowness.on_trial.is_empty();
-        self.legs.mask(|l| l.is_sendable() && (rebuilds || l.unequal))
+        self.legs.mask(|l| l.is_sendable() && rebuilds)
     }
 
     /// Returns a run with remaining work for these legs, or starts a new one.
@@ -444,8 +461,12 @@ impl Mirror {
             return Some(run);
         }
         let jobs = copies.jobs.len();
+        let is_ready = |job: &Job| {
+            let has_room = job.unflushed.len() < UNFLUSHED_REGIONS_MAX;
+            wanted.contains(job.leg) && job.left > 0 && has_room && !matches!(job.scope, Scope::Undecided)
+        };
         let next = |job: &Job| {
-            let todo = job.todo.as_ref().filter(|_| wanted.contains(job.leg))?;
+            let todo = job.todo.as_ref().filter(|_| is_ready(job))?;
             todo.next(job.cursor).or_else(|| todo.next(0))
         };
         let at = |step: usize| (copies.turn + step) % jobs;
@@ -453,15 +474,16 @@ impl Mirror {
         copies.turn = (index + 1) % jobs;
         copies.jobs[index].cursor = unit + 1;
         let mut targets = LegMask::EMPTY;
-        for job in copies.jobs.iter_mut().filter(|j| wanted.contains(j.leg)) {
+        for job in copies.jobs.iter_mut().filter(|job| is_ready(job)) {
             if let Some(todo) = job.todo.as_mut().filter(|t| t.contains(unit)) {
                 todo.remove(unit);
+                job.left -= 1;
                 job.active += 1;
                 targets.insert(job.leg);
             }
         }
         let (next, end) = copies.range_of(unit);
-        let fresh = Run { unit, next, end, targets, windows: 0 };
+        let fresh = Run { unit, next, end, targets, windows: 0, skipped: 0 };
         let free = copies.runs.iter().position(Run::is_free);
         let run = free.unwrap_or(copies.runs.len());
         match copies.runs.get_mut(run) {
@@ -472,24 +494,21 @@ impl Mirror {
     }
 
     /// Starts the next window in a free slot. Returns `false` if there is no work or the throttle delays it.
-    fn start_window(&mut self, slot: usize) -> bool {
+    fn start_window(&mut self, slot: usize, out: &mut Vec<Action>) -> bool {
         if self.copies.jobs.is_empty() {
             return false;
         }
-        let wanted = self.copied_to();
-        let Some(run) = self.choose_run(wanted) else { return false };
-        // Do not throttle while a full resync blocks host I/O or while the volume is closing.
-        let paced = self.barrier.is_none() && self.life == Lifecycle::Running;
-        if let (true, Err(at)) = (paced, self.pace.may_begin(self.now)) {
+        let Some(run) = self.next_run_to_copy(out) else { return false };
+        if let Err(at) = self.pace.may_begin(self.now) {
             self.pace.waits = Some(at);
             return false;
         }
-        let window_blocks = self.window_blocks();
+        let Run { next: lba, end, targets, .. } = self.copies.runs[run];
+        let end = self.copies.end_of_lacking(targets, lba..end.min(lba + self.window_blocks()));
+        // A window that included a hole would allocate it on the targets.
+        let blocks = self.holes.end_of_data(self.legs.mask(Leg::is_source).or(targets), lba..end) - lba;
         let live = &mut self.copies.runs[run];
-        let blocks = window_blocks.min(live.end - live.next);
         self.pace.began(self.now, blocks * u64::from(self.block_size));
-        let lba = live.next;
-        let targets = live.targets;
         live.next += blocks;
         live.windows += 1;
         let owner = LockOwner::Copy(u32::try_from(slot).unwrap_or(u32::MAX));
@@ -522,7 +541,9 @@ impl Mirror {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
         // The job may have ended since the grant, and the slot may already wait for another range.
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
-            let by_hash = !self.copies.by_hash(window.targets).is_empty();
+            // A single missed block almost certainly differs, so hashes would only add two reads.
+            let differs = window.blocks <= self.copies.hash_blocks && self.copies.copies_only_missed(window.targets);
+            let by_hash = !differs && !self.copies.by_hash(window.targets).is_empty();
             self.copies.windows[slot as usize].stage = if by_hash { Stage::Hashing } else { Stage::Read };
             self.step_copy(slot, out);
         }
@@ -532,12 +553,6 @@ impl Mirror {
     fn range_to_copy(&self, window: &Window) -> BlockRange {
         let part = BlockRange { lba: window.lba + u64::from(window.part.0), blocks: window.part.1 };
         window.narrowed.map_or(part, |unit| self.unit_at(part, unit.offset))
-    }
-
-    /// Returns the range that a window is reading, if it must be verified.
-    pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<BlockRange> {
-        let window = self.copies.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.unverified)?;
-        Some(self.range_to_copy(window))
     }
 
     /// Sends the window's next I/O, to legs that can take it.
@@ -560,14 +575,14 @@ impl Mirror {
                     window.narrowed.and(connected.without(not).iter().next())
                 });
                 let Some(source) = source else {
-                    return if self.narrow_or_mark(slot, out) || self.fall_back_to_unverified(slot) {
+                    return if self.narrow_or_mark(slot, out) {
                         self.step_copy(slot, out)
                     } else {
                         self.no_source(window)
                     };
                 };
                 self.copies.windows[slot as usize].stage = Stage::Reading;
-                self.send(source, owner, Op::Read, range, payload, out);
+                self.send(source, owner, self.unit_read(range, window.accepts), range, payload, out);
             }
             Stage::Writing => {
                 let (op, payload) = self.copy_write(payload, window.is_lost());
@@ -582,20 +597,19 @@ impl Mirror {
         }
     }
 
-    /// Returns the legs that may supply a unit, whether or not they are connected. The targets of a full resync are among
-    /// them, because they too have every acknowledged write.
+    /// Returns the legs that may supply a unit, whether or not they are connected.
     fn unit_sources(&self) -> LegMask {
         if injected!(self.options, Rule35RepairFromAnyReplica) {
             return self.expected;
         }
-        let has_writes = |l: &Leg| !l.unequal || (self.barrier.is_some() && !l.changed);
-        self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && has_writes(l))
+        self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal)
     }
 
     /// Narrows a part that has unreadable blocks, or starts marking a lost unit. Returns `false` if neither applies.
     fn narrow_or_mark(&mut self, slot: u32, out: &mut Vec<Action>) -> bool {
         let sources = self.unit_sources();
         let range = self.range_to_copy(&self.copies.windows[slot as usize]);
+        let may_be_outdated = self.may_be_outdated(range);
         let window = &mut self.copies.windows[slot as usize];
         if window.unreadable.and(sources).is_empty() {
             return false;
@@ -607,6 +621,11 @@ impl Mirror {
         if !sources.without(window.unreadable).is_empty() || injected!(self.options, Rule35LostStopsRebuild) {
             return false;
         }
+        if may_be_outdated && !window.accepts {
+            window.read_next(window.narrowed, window.need);
+            window.accepts = true;
+            return true;
+        }
         unit.is_lost = true;
         window.stage = Stage::Writing;
         window.need = window.need.without(sources);
@@ -614,29 +633,9 @@ impl Mirror {
         true
     }
 
-    /// Switches to an unverified copy if no source has correct data but some return corrupt data, so that corruption
-    /// does not prevent a rebuild. Returns `true` if the window must be read again.
-    fn fall_back_to_unverified(&mut self, slot: u32) -> bool {
-        let sources = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
-        let Some(window) = self.copies.windows.get_mut(slot as usize) else { return false };
-        if window.unverified || window.corrupt.and(sources).is_empty() || !sources.without(window.tried).is_empty() {
-            return false;
-        }
-        window.unverified = true;
-        window.tried = window.tried.without(window.corrupt);
-        true
-    }
-
     /// Handles a window that no connected source can read. It waits for lost sources, and otherwise ends the jobs.
     fn no_source(&mut self, window: Window) {
         if window.narrowed.is_some() && !self.unit_sources().without(window.tried).is_empty() {
-            return;
-        }
-        if window.need.iter().any(|id| self.legs.get(id).is_some_and(|l| l.unequal)) {
-            // In a resync, the target also has every acknowledged write, so eject the source and choose another.
-            for leg in window.tried.iter() {
-                self.eject_or_drop(leg, DropReason::NoSource);
-            }
             return;
         }
         let sources = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
@@ -655,6 +654,9 @@ impl Mirror {
         out: &mut Vec<Action>,
     ) {
         let Some(range) = self.copies.windows.get(slot.0 as usize).map(|w| self.range_to_copy(w)) else { return };
+        if let Window { stage: Stage::Reading, accepts: true, .. } = self.copies.windows[slot.0 as usize] {
+            self.report_acceptance(leg, range, result, out);
+        }
         let window = &mut self.copies.windows[slot.0 as usize];
         let written = window.sent.contains(leg);
         window.sent.remove(leg);
@@ -666,13 +668,11 @@ impl Mirror {
             (Stage::Reading, Err(error)) => {
                 window.stage = Stage::Read;
                 window.tried.insert(leg);
-                match error {
-                    LegError::Corrupt => window.corrupt.insert(leg),
-                    LegError::Unreadable => window.unreadable.insert(leg),
-                    _ => {}
+                if error == LegError::Unreadable {
+                    window.unreadable.insert(leg);
                 }
                 if window.narrowed.is_none() {
-                    if matches!(error, LegError::Corrupt | LegError::Unreadable) {
+                    if error == LegError::Unreadable {
                         self.scrub.want(lba, blocks);
                     }
                     out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
@@ -719,23 +719,26 @@ impl Mirror {
 
     fn window_copied(&mut self, slot: CopySlot, out: &mut Vec<Action>) {
         let run = self.copies.windows[slot.0 as usize].run;
-        let targets = self.copies.runs[run].targets;
-        let step = |p: CopyProgress| u128::from(p.copied) * u128::from(PROGRESS_STEPS) / u128::from(p.total.max(1));
-        for leg in targets.iter() {
-            let before = self.copies.progress(leg);
-            let windows = self.copies.runs[run].windows;
-            let done = self.copies.runs[run].next == self.copies.runs[run].end && windows == 1;
-            let after = CopyProgress { copied: before.copied + if done { self.run_blocks(run) } else { 0 }, ..before };
-            if step(after) != step(before) {
-                out.push(Action::Progress { leg, copied: after.copied, total: after.total });
-            }
+        let Run { next, end, windows, .. } = self.copies.runs[run];
+        if next == end && windows == 1 {
+            self.report_run(run, out);
         }
         // Released after the progress report, because releasing the last window resets the run.
         self.release_window(slot.0 as usize);
     }
 
-    fn run_blocks(&self, run: usize) -> u64 {
-        self.copies.blocks_of(std::iter::once(self.copies.runs[run].unit))
+    /// Reports the progress of the targets of a run that is about to end.
+    fn report_run(&self, run: usize, out: &mut Vec<Action>) {
+        let Run { unit, targets, .. } = self.copies.runs[run];
+        let (start, end) = self.copies.range_of(unit);
+        for leg in targets.iter() {
+            let CopyProgress { copied: before, total, .. } = self.copies.progress(leg);
+            let step = |blocks: u64| u128::from(blocks) * u128::from(PROGRESS_STEPS) / u128::from(total.max(1));
+            let copied = before + (end - start);
+            if step(copied) != step(before) {
+                out.push(Action::Progress { leg, copied, total });
+            }
+        }
     }
 
     /// Ends the jobs of failed legs and re-evaluates all waiting windows. A failed leg that cannot leave yet must not
@@ -754,9 +757,9 @@ impl Mirror {
     /// Flushes a job's leg when the job is complete or has copied enough regions to record its progress.
     fn flush_copied(&mut self, index: usize, out: &mut Vec<Action>) {
         let Some(job) = self.copies.jobs.get_mut(index).filter(|j| !j.flush_sent) else { return };
-        let last = job.active == 0 && job.todo.as_ref().is_some_and(RegionBits::is_empty);
+        let last = job.active == 0 && job.todo.is_some() && job.left == 0;
         let Some(leg) = self.legs.get_mut(job.leg).filter(|l| l.is_sendable()) else { return };
-        if !last && (leg.meta.is_none() || job.unflushed.len() < TAKE_OVER_REGIONS) {
+        if !last && job.examined < TAKE_OVER_REGIONS * self.copies.unit && job.unflushed.len() < UNFLUSHED_REGIONS_MAX {
             return;
         }
         if last && leg.role == Role::Copying {
@@ -764,6 +767,7 @@ impl Mirror {
         }
         job.flush_sent = true;
         job.last = last;
+        job.examined = 0;
         // The flush covers only the regions copied so far. Later ones wait for the next flush.
         std::mem::swap(&mut job.unflushed, &mut job.flushing);
         let target = job.leg;
@@ -789,15 +793,14 @@ impl Mirror {
                     return;
                 }
                 self.copies.jobs.retain(|j| j.leg != id);
-                if let Some(leg) = self.legs.get_mut(id) {
-                    leg.unequal = false;
-                    if leg.role == Role::Flushing {
-                        leg.role = Role::Admitted;
-                        // The join must record a new checkpoint, so that a rollback to a disk image from before the end
-                        // of the rebuild is detected (rule 24).
-                        if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
-                            self.require_checkpoint();
-                        }
+                if let Some(leg) = self.legs.get_mut(id)
+                    && leg.role == Role::Flushing
+                {
+                    leg.role = Role::Admitted;
+                    // The join must record a new checkpoint, so that a rollback to a disk image from before the end
+                    // of the rebuild is detected (rule 24).
+                    if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
+                        self.require_checkpoint();
                     }
                 }
             }
@@ -808,41 +811,6 @@ impl Mirror {
             Err(error) => {
                 self.eject_or_drop(id, DropReason::CopyFailed(error));
             }
-        }
-    }
-
-    /// Advances the full resync of strict mode. It chooses a new source if the current one is ejected, and unblocks
-    /// hosts when all replicas are identical.
-    fn pump_full_resync(&mut self, out: &mut Vec<Action>) {
-        let Some(barrier) = self.barrier else { return };
-        let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();
-        if !self.legs.iter().any(|l| staying(l) && !l.unequal) {
-            // The source is being ejected. Any other replica can replace it, because all have every acknowledged write
-            // and no host I/O has been served. (A replica that may lack writes has a metadata area and is
-            // resynchronized by region.) The copy restarts, because its data came from the old source.
-            let unequal = self.legs.mask(|l| l.unequal);
-            unequal.iter().for_each(|id| self.end_copy(id));
-            // Wait for in-flight writes to the remaining replicas, which could otherwise overwrite data that is read or
-            // written next.
-            let stays = self.legs.mask(staying);
-            if self.copies.windows.iter().any(|w| w.stage == Stage::Draining && !stays.and(w.sent).is_empty()) {
-                return;
-            }
-            let ready = |l: &&Leg| staying(l) && l.is_up();
-            let Some(source) = self.legs.iter().find(ready).map(|l| l.id) else { return };
-            for id in unequal.iter() {
-                if id != source {
-                    self.copies.begin(id, true);
-                }
-            }
-            if let Some(leg) = self.legs.get_mut(source) {
-                leg.unequal = false;
-            }
-        }
-        if !self.legs.iter().any(|l| l.role == Role::Member && l.unequal) {
-            self.barrier = None;
-            self.release_lock(barrier);
-            out.push(Action::Event(Event::Resynced));
         }
     }
 }

@@ -122,6 +122,8 @@ pub(crate) struct Throttle {
     gap: Gap,
     /// Start time of the last window.
     last: Nanos,
+    /// Size of the last window. A small window is followed by a proportionally shorter gap.
+    last_bytes: u64,
     limit_gap: Nanos,
     windows: u64,
     /// Whether there is data to copy.
@@ -220,7 +222,7 @@ impl Throttle {
             self.measuring_since = None;
             return Ok(());
         }
-        let by_gap = self.last.saturating_add(self.gap.0);
+        let by_gap = self.last.saturating_add(self.gap.after(self.last_bytes.min(BUSY_WINDOW_BYTES)));
         if now < by_gap {
             return Err(by_gap);
         }
@@ -246,6 +248,7 @@ impl Throttle {
         self.last = if self.limit > 0 && self.limit_gap > 0 { now.max(ahead) } else { now };
         let gap = u128::from(bytes) * 1_000_000_000 / u128::from(self.limit.max(1));
         self.limit_gap = if self.limit == 0 { 0 } else { Nanos::try_from(gap).unwrap_or(Nanos::MAX) };
+        self.last_bytes = bytes;
         self.windows += 1;
     }
 }
@@ -385,6 +388,15 @@ mod tests {
         assert!((199 << 20..=201 << 20).contains(&bytes), "{bytes}");
         pace.set_limit(0);
         assert_eq!(pace.may_begin(now), Ok(()));
+    }
+
+    #[test]
+    fn a_small_window_is_followed_by_a_short_gap() {
+        let mut pace = Throttle::new(true);
+        pace.gap = Gap(GAP_MAX);
+        pace.set_copying(MS, true);
+        pace.began(MS, BUSY_WINDOW_BYTES / 16);
+        assert_eq!(pace.may_begin(MS), Err(MS + GAP_MAX / 16));
     }
 
     #[test]

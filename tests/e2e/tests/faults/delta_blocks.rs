@@ -338,6 +338,8 @@ fn rebuilds_that_are_interrupted_in_any_order_end_equal() {
     let mut volume = bench.volume();
     scatter(&mut random, &mut volume, changed());
     drop(volume);
+    // The next engine must compare whole regions, which takes long enough for an interruption.
+    bench.fail_over();
     bench.bring_b();
     let mut orders: Vec<u32> = (0..6).map(|i| i % 3).collect();
     random.shuffle(&mut orders);
@@ -383,5 +385,38 @@ fn rebuilds_that_are_interrupted_in_any_order_end_equal() {
     bench.add_b();
     bench.until_whole();
     bench.until_idle();
+    bench.compare();
+}
+
+#[test]
+fn rule_36_a_new_replica_costs_what_is_allocated() {
+    let mut random = Random::seeded();
+    let mut bench = Bench::new(&[]);
+    // The target's old data lies in a hole of the source, and must be erased.
+    stretch(&mut random, &mut Namespace::connect(bench.port, TARGET, 1).unwrap(), 0, 1);
+    bench.open(&["a"]);
+    stretch(&mut random, &mut bench.volume(), size() / BLOCK - 1, 1);
+    bench.add_b();
+    bench.until_whole();
+    assert_eq!(bench.healed("copied_blocks") * BLOCK, 2 * REGION_BYTES);
+    bench.compare();
+}
+
+#[test]
+fn rule_36_a_replica_that_was_unreachable_costs_the_blocks_that_it_missed() {
+    let mut random = Random::seeded();
+    let mut bench = Bench::new(&[]);
+    bench.open(&["a", "b"]);
+    scatter(&mut random, &mut bench.volume(), 50);
+    bench.b.engine.rpc("nvmf_delete_subsystem", json!({"nqn": TARGET})).unwrap();
+    bench.until_alone();
+    bench.a.engine.rpc("bdev_nvme_detach_controller", json!({"name": "B"})).unwrap();
+    let missed = scatter(&mut random, &mut bench.volume(), 50).len() as u64;
+    bench.serve_b();
+    bench.attach_b();
+    bench.add_b();
+    bench.until_whole();
+    let read = bench.healed("copied_blocks") + bench.healed("equal_blocks");
+    assert!((missed..=2 * missed).contains(&read), "{read} blocks were read for {missed} missed blocks");
     bench.compare();
 }

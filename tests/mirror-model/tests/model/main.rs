@@ -4,5 +4,8 @@
 mod availability;
 mod holds;
 mod injected;
+mod missed;
 mod product;
+mod resync;
 mod rollback;
+mod write_table;

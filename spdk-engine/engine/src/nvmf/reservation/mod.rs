@@ -50,7 +50,10 @@ const WAIT_NS: Nanos = 10 * NANOS_PER_S;
 pub fn conflicts(state: &Reservations, host: Uuid, opcode: u8) -> bool {
     match opcode {
         io::RESERVATION_REGISTER | io::RESERVATION_REPORT | io::RESERVATION_ACQUIRE | io::RESERVATION_RELEASE => false,
-        _ => !state.allows(host, !matches!(opcode, io::READ | io::COMPARE | io::VERIFY | nvme_wire::hash::OPCODE)),
+        _ => !state.allows(
+            host,
+            !matches!(opcode, io::READ | io::COMPARE | io::VERIFY | nvme_wire::hash::OPCODE | nvme_wire::holes::OPCODE),
+        ),
     }
 }
 

@@ -229,7 +229,10 @@ impl Fuzzer {
             13 => sqe(IoCommand::Copy { sdlba: range.slba, ranges, format: 0, fua: false }, 128),
             14 | 15 => {
                 let opcodes = [io::RESERVATION_REGISTER, io::RESERVATION_ACQUIRE, io::RESERVATION_RELEASE];
-                let opcode = self.pick(&[&opcodes[..], &[io::RESERVATION_REPORT, nvme_wire::hash::OPCODE]].concat());
+                let opcode = self.pick(
+                    &[&opcodes[..], &[io::RESERVATION_REPORT, nvme_wire::hash::OPCODE, nvme_wire::holes::OPCODE]]
+                        .concat(),
+                );
                 let cdw10 = (self.rng.u32(..3) | self.rng.u32(..7) << 8).into();
                 (Sqe { cdw10, cdw11: 1.into(), ..Sqe::new(opcode, 0, nsid, Sgl::NONE) }, 64)
             }

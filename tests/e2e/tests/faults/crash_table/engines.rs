@@ -197,11 +197,11 @@ fn else_rule_10_a_rebuild_target_that_was_added_unheard_has_everything() {
     let load = scene.load(&MIXED);
     scene.kill_node("node-3");
     scene.wait("without node-3's copy", |found| in_sync(found) == 1);
-    scene.cluster.start_node("node-3").unwrap();
     let door = scene.cluster.door("node-1").unwrap();
-    scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
-    scene.stop_manager("node-1");
-    door.catch(Catch::Answer);
+    scene.during_rebuild("node-3", || {
+        scene.stop_manager("node-1");
+        door.catch(Catch::Answer);
+    });
     door.wait_caught(WAIT_TIMEOUT).unwrap();
     // The agent must not learn the outcome from a retry either.
     door.shut();

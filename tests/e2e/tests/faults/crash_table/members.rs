@@ -33,9 +33,7 @@ fn row_09_a_rebuild_target_dies_in_the_middle() {
     scene.wait_writes(2000);
     scene.kill_node("node-2");
     scene.wait("without node-2's copy", |found| in_sync(found) == 2);
-    scene.cluster.start_node("node-2").unwrap();
-    scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
-    scene.kill_node("node-2");
+    scene.during_rebuild("node-2", || scene.kill_node("node-2"));
     // The engine soon removes the dead target from the record. Delay that update until the record has been read.
     let door = scene.cluster.door("node-1").unwrap();
     door.shut();

@@ -48,10 +48,10 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     scene.kill_node("node-2");
     scene.wait("without node-2's copy", |found| in_sync(found) == 2);
     let door = scene.cluster.door("node-1").unwrap();
-    scene.cluster.start_node("node-2").unwrap();
-    scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
-    scene.stop_manager("node-1");
-    door.catch(Catch::Request);
+    scene.during_rebuild("node-2", || {
+        scene.stop_manager("node-1");
+        door.catch(Catch::Request);
+    });
     door.wait_caught(WAIT_TIMEOUT).unwrap();
     let unsettled = scene.record();
     assert_eq!(in_sync(&unsettled), 2, "{unsettled:#}");

@@ -238,6 +238,20 @@ impl Scene {
         }
     }
 
+    /// Restarts a node under a running load, and calls `step` while the rebuild of its replica is throttled.
+    pub fn during_rebuild(&self, node: &str, step: impl FnOnce()) {
+        let limit = |bytes: u64| {
+            self.cluster.rpc("node-1", "addax_set_rebuild_limit", json!({"bytes_per_second": bytes})).unwrap();
+        };
+        // The rebuild copies only what the replica has missed.
+        self.wait_writes(500);
+        limit(256 << 10);
+        self.cluster.start_node(node).unwrap();
+        self.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
+        step();
+        limit(0);
+    }
+
     /// Waits until a process has logged `words` about this volume.
     pub fn wait_log(&self, program: &str, words: &str) {
         let log = self.cluster.dir().join("log").join(format!("{program}.log"));

@@ -1,4 +1,4 @@
-//! Block hashes of a mirror's legs, which a rebuild uses to find the blocks that differ.
+//! Block hashes of a mirror's legs, which rebuilds, resyncs and scrubs use to find the blocks that differ.
 //!
 //! Hash requests use the leg's data channel. A remote replica computes the hashes itself (`nvme_wire::hash`). A local
 //! one is read and hashed here (`crate::bdev::hash`).
@@ -13,13 +13,15 @@ use std::rc::Rc;
 use addax_hugepages::{Buf, BufSlice};
 use mirror_core::{BlockRange, HASH_BYTES, LegError, LegIo};
 use nvme_wire::hash::{HASH_SIZE, HASH_UNIT, KEY_SIZE, hashes};
+use nvme_wire::holes::{MAP_BYTES, MAP_UNITS};
 use uuid::Uuid;
 
-use super::{Device, LegRun, Part};
+use super::{Device, LegRun, Part, Then};
 use crate::bdev::IoOp;
 use crate::reactor::Core;
 
 const _: () = assert!(HASH_BYTES == HASH_SIZE, "replicas and the mirror state machine must use the same hash size");
+const _: () = assert!(mirror_core::HOLE_MAP_UNITS == MAP_UNITS, "one command must return a whole map of holes");
 
 /// Returns the number of blocks covered by one hash.
 pub(in crate::bdev::mirror) fn hash_blocks(block_size: u32) -> u32 {
@@ -33,7 +35,26 @@ pub(super) fn fresh_key() -> BufSlice {
 }
 
 impl Device {
+    /// Requests the holes of a range, which need no hashing.
+    pub(super) fn hole_io(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange) {
+        let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
+        let out = Buf::copy_of(&[0; MAP_BYTES]).into_slice();
+        let bufs = smallvec::smallvec![out.clone()];
+        self.send(core, &chan, LegRun::new(core, target, Part::Holes(out)), IoOp::MapHoles, range, bufs);
+    }
+
     pub(super) fn hash_io(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange) {
+        if self.machine.borrow().is_scrubbing() {
+            self.update_share(core);
+            self.report_scrub_progress(core, range.lba);
+        }
+        if self.machine.borrow().restores_checksums(target.leg, target.io) {
+            return self.compute_checksums(core, target, range, Then::Hash);
+        }
+        self.send_hash(core, target, range);
+    }
+
+    pub(super) fn send_hash(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange) {
         let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
         let bytes = u64::from(range.blocks) * u64::from(self.block_size);
         let out = Buf::alloc_unpooled(hashes(bytes) as usize * HASH_SIZE).into_slice();
