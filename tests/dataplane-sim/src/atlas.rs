@@ -13,7 +13,7 @@ use crate::pattern::Owner;
 use crate::run::REPLICAS;
 use crate::site::Site;
 
-/// Number of blocks at the start of a replica's metadata area that hold its superblocks, bitmap and first checksums.
+/// Number of blocks at the start of a replica's metadata area that include its superblocks, bitmap and generations.
 const METADATA_AREA_BLOCKS: u64 = 8;
 
 fn damage(site: &Site, machine: usize, lba: u64, damage: Damage, duplicate: Option<u64>) {
@@ -45,18 +45,18 @@ pub fn damage_lvstore(site: &Site, machine: usize, rng: &mut Rng) {
     }
 }
 
-/// Makes blocks of the volume unreadable on all three replicas, which must be in sync.
-pub fn damage_volume(site: &Site, rng: &mut Rng) {
+/// Damages blocks of the volume on all three replicas, which must be in sync.
+pub fn damage_volume(site: &Site, kind: Damage, rng: &mut Rng) {
     let percent = [3, 30][rng.index(2)];
     for machine in REPLICAS {
-        damage_blocks(site, machine, |block| block % 3 == machine as u64 % 3 && rng.percent(percent));
+        damage_blocks(site, machine, kind, |block| block % 3 == machine as u64 % 3 && rng.percent(percent));
     }
 }
 
-/// Makes the selected blocks of the volume unreadable on one replica.
-pub fn damage_blocks(site: &Site, machine: usize, mut selects: impl FnMut(u64) -> bool) {
+/// Damages the selected blocks of the volume on one replica.
+pub fn damage_blocks(site: &Site, machine: usize, kind: Damage, mut selects: impl FnMut(u64) -> bool) {
     for lba in site.disk_image(machine).find(|bytes| Owner::Volume.block_in(bytes).is_some_and(&mut selects)) {
-        damage(site, machine, lba, Damage::Unreadable, None);
+        damage(site, machine, lba, kind, None);
     }
 }
 

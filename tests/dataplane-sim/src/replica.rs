@@ -63,6 +63,8 @@ fn host_nqn(epoch: u64, instance: &str) -> String {
 pub struct Replica {
     pub machine: usize,
     mib: u64,
+    /// Whether the lvstore has checksums for the replica's data.
+    pub has_checksums: bool,
     /// Incarnation ID of the process that currently exports the replica.
     exported: Cell<u64>,
     /// Durable state: the epoch and engine instance that last fenced the replica.
@@ -90,6 +92,7 @@ impl Replica {
         Self {
             machine,
             mib,
+            has_checksums: false,
             exported: Cell::new(0),
             promoted,
             formatted: Cell::new(false),
@@ -102,6 +105,12 @@ impl Replica {
             one_at_a_time,
             broken,
         }
+    }
+
+    /// Sets whether the replica is created with checksums.
+    #[must_use]
+    pub fn with_checksums(self, has_checksums: bool) -> Self {
+        Self { has_checksums, ..self }
     }
 
     /// Returns whether the disk has been formatted.
@@ -228,6 +237,13 @@ impl Replica {
             let lvol = json!({ "lvol_name": lvol, "size_in_mib": mib, "thin_provision": true, "lvs_name": "store" });
             self.call(core, site, "bdev_lvol_create", lvol).await?;
         }
+        if self.has_checksums {
+            // No mirror restores the checksums of these lvols after a power loss.
+            for lvol in ["store/meta", NEIGHBOR] {
+                self.call(core, site, "addax_lvol_set_checksums", json!({ "name": lvol, "enabled": false })).await?;
+            }
+            self.call(core, site, "addax_lvol_enable_checksums", json!({ "lvs_name": "store" })).await?;
+        }
         Ok(())
     }
 
@@ -266,7 +282,7 @@ impl Replica {
             PromoteError::Unreachable
         })?;
         site.log_event(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
-        Ok(ReplicaFacts { meta: true, volatile: true, instance: self.instance(site), idle_ns })
+        Ok(ReplicaFacts { volatile: true, instance: self.instance(site), idle_ns })
     }
 
     /// Replaces the allowed host, and returns the replica's idle time.
@@ -288,7 +304,8 @@ impl Replica {
         json!({ "name": controller(self.machine, epoch), "trtype": "TCP", "adrfam": "ipv4",
             "traddr": address(self.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string(),
             "subnqn": nqn(self.machine), "hostnqn": host_nqn(epoch, instance), "ctrlr_loss_timeout_sec": -1,
-            "reconnect_delay_sec": 1, "fast_io_fail_timeout_sec": 0, "addax_no_replay": true })
+            "reconnect_delay_sec": 1, "fast_io_fail_timeout_sec": 0, "addax_no_replay": true,
+            "ddgst": self.has_checksums })
     }
 
     /// Reads all of the replica's data through its local data-plane process.

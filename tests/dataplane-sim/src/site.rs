@@ -11,8 +11,10 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use addax_engine::app::{App, Options, Phase};
+use addax_engine::bdev::lvol::retained::{self, Source, Words};
 use addax_engine::bdev::{self, Bufs, IoOp, awaited, examine};
 use addax_engine::bdev::{mirror, nvme};
 use addax_engine::nvmf;
@@ -88,6 +90,8 @@ struct Machine {
     /// The directory of the process's cache file.
     directory: RefCell<Option<TempDir>>,
     cache_losses: Cell<u64>,
+    /// The memory that survives a kill.
+    retained: RefCell<Option<Words>>,
     /// Dropped when the process ends.
     alive: Cell<Option<oneshot::Sender<()>>>,
 }
@@ -211,6 +215,10 @@ fn reactor(network: &Network, buffers: u32) -> Reactor {
     reactor
 }
 
+fn copy_of(words: &Words) -> Words {
+    Arc::new((**words).as_ref().iter().map(|word| AtomicU64::new(word.load(Ordering::Relaxed))).collect::<Vec<_>>())
+}
+
 fn methods() -> Methods {
     let mut methods = Methods::default();
     rpc::bdev::register(&mut methods);
@@ -238,6 +246,7 @@ impl Fleet {
             process: RefCell::default(),
             directory: RefCell::default(),
             cache_losses: Cell::new(0),
+            retained: RefCell::default(),
             alive: Cell::default(),
         };
         let agents = reactor(&network, 1);
@@ -280,6 +289,8 @@ impl Fleet {
                 };
                 let app = App::new(reactor.core().clone(), Rc::new(site.network.net(number)), options);
                 app.set_phase(Phase::Runtime);
+                Source::Simulated(Arc::clone(machine.retained.borrow_mut().get_or_insert_with(retained::empty)))
+                    .install(&app);
                 let methods = Rc::new(methods());
                 examine::start(&app, methods.examiners.clone());
                 let (alive, ended) = oneshot::channel();
@@ -297,6 +308,9 @@ impl Fleet {
                 // Tasks of the process still run when their requests are cancelled, but must have no effect.
                 site.count_cache_losses(number);
                 machine.directory.take();
+                // The memory is sometimes lost without the power, as when a container gets a new tmpfs.
+                let kept = machine.retained.take().filter(|_| !power && !site.runs.get().is_multiple_of(5));
+                machine.retained.replace(kept.as_ref().map(copy_of));
                 machine.disk_image.disconnect();
                 if let Some(reactor) = self.reactors[number].take() {
                     reactor.dismantle();

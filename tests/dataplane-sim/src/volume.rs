@@ -88,7 +88,7 @@ impl Volume {
             site,
             membership_store,
             replicas,
-            options: json!({ "checksums": true }),
+            options: json!({}),
             openings: Cell::new(0),
             runs: RefCell::default(),
             expects_corruption: Cell::new(false),
@@ -246,20 +246,18 @@ impl Volume {
             let there = machine_of(leg.replica.as_str()).unwrap_or_default();
             let device = controller(there, serving.epoch);
             json!({ "replica": leg.replica.as_str(), "bdev_name": format!("{device}n1"),
-                "meta_bdev_name": leg.meta.then(|| format!("{device}n2")), "local": leg.local,
+                "meta_bdev_name": format!("{device}n2"), "local": leg.local,
                 "boot_id": leg.instance, "changed": leg.changed })
         };
         let legs: Vec<Value> = params.legs.iter().map(leg).collect();
-        let source = params.resync_from.and_then(|id| params.legs.iter().find(|leg| leg.leg == id));
-        let meta = params.meta.as_ref();
+        let meta = &params.meta;
         let request = json!({ "name": MIRROR, "uuid": Uuid::from_u128(0xA), "volume": "v",
             "block_size": params.block_size, "size_bytes": params.num_blocks * u64::from(params.block_size),
             "config": MirrorConfig::of(&params.config, params.block_size), "legs": legs,
-            "resync_from": source.map(|leg| leg.replica.as_str()),
-            "dirty_regions": meta.map(|meta| BASE64.encode(meta.inherited.to_bytes())),
-            "served_epoch": meta.and_then(|meta| meta.served).map(|epoch| epoch.0),
-            "reverted": meta.is_some_and(|meta| meta.reverted),
-            "outdated": meta.is_some_and(|meta| meta.outdated), "flushed": params.flushed,
+            "dirty_regions": BASE64.encode(meta.inherited.to_bytes()),
+            "served_epoch": meta.served.map(|epoch| epoch.0),
+            "reverted": meta.reverted,
+            "outdated": meta.outdated, "flushed": params.flushed,
             "hosts_must_detach": params.hosts_must_detach, "options": self.options });
         self.call(serving.machine, "addax_mirror_create", request).await?;
         // Each engine uses a different range of controller IDs from its predecessors.
@@ -290,7 +288,8 @@ impl Volume {
             self.false_alarm.replace(Some(format!("{} reports a rollback: {}", serving.instance, mirror["rollbacks"])));
         }
         let corruptions = &mirror["integrity"]["corruptions"];
-        if !self.expects_corruption.get() && corruptions.get(0).is_some() {
+        let is_corrupt = corruptions.as_array()?.iter().any(|range| range["outcome"] != "accepted");
+        if !self.expects_corruption.get() && is_corrupt {
             self.false_alarm.replace(Some(format!("{} reports corruption: {corruptions}", serving.instance)));
         }
         let ours = mirror["config"]["engine_incarnation"] == json!(serving.instance);

@@ -48,14 +48,12 @@ pub enum Device {
     Malloc,
     /// RAID 1 of three in-memory devices.
     Raid1,
-    /// Mirrored volume of three in-memory replicas.
-    Mirror,
     /// Mirrored volume with write-intent bitmaps.
     MirrorBits,
-    /// Mirrored volume with write-intent bitmaps and checksums that are verified on reads.
-    MirrorSums,
     /// Volume as the agent builds it, with one local replica: a mirror over an exported lvol in a file.
     Volume1,
+    /// Like `Volume1`, but the lvstore computes and verifies checksums.
+    Checksums,
     /// Volume as the agent builds it, with one local replica and two replicas on other nodes.
     Volume3,
 }
@@ -158,14 +156,20 @@ impl Step {
                 }
                 self.rpc(0, "bdev_raid_create", json!({ "name": "d", "raid_level": "raid1", "base_bdevs": MEMBERS }))
             }
-            Device::Mirror | Device::MirrorBits | Device::MirrorSums => {
-                let legs = MEMBERS.iter().map(|name| self.malloc_leg(name, device != Device::Mirror));
+            Device::MirrorBits => {
+                let legs = MEMBERS.iter().map(|name| self.malloc_leg(name));
                 let legs = legs.collect::<Result<Vec<_>, _>>()?;
-                self.mirror(&legs, device == Device::MirrorSums)
+                self.mirror(&legs)
+            }
+            Device::Checksums => {
+                let leg = self.replica_leg(0)?;
+                self.rpc(0, "addax_lvol_set_checksums", json!({ "name": "store/meta", "enabled": false }))?;
+                self.rpc(0, "addax_lvol_enable_checksums", json!({ "lvs_name": "store" }))?;
+                self.mirror(&[leg])
             }
             Device::Volume1 | Device::Volume3 => {
                 let legs = (0..self.nodes.len()).map(|node| self.replica_leg(node)).collect::<Result<Vec<_>, _>>()?;
-                self.mirror(&legs, false)
+                self.mirror(&legs)
             }
         }
     }
@@ -212,23 +216,18 @@ impl Step {
         Ok(json!({ "replica": name, "bdev_name": data, "meta_bdev_name": meta, "local": node == 0 }))
     }
 
-    fn malloc_leg(&mut self, name: &str, has_meta: bool) -> Result<Value, Failed> {
+    fn malloc_leg(&mut self, name: &str) -> Result<Value, Failed> {
         self.malloc(name)?;
-        let meta = has_meta.then(|| format!("{name}-meta"));
-        if let Some(meta) = &meta {
-            self.malloc(meta)?;
-        }
+        let meta = format!("{name}-meta");
+        self.malloc(&meta)?;
         Ok(json!({ "replica": name, "bdev_name": name, "meta_bdev_name": meta, "local": true }))
     }
 
-    fn mirror(&mut self, legs: &[Value], checksums: bool) -> Result<Value, Failed> {
+    fn mirror(&mut self, legs: &[Value]) -> Result<Value, Failed> {
         let size = DEVICE_MIB << 20;
         let config = json!({ "lineage": "step", "epoch": 1, "engine_incarnation": "step", "config_number": 1,
             "in_sync": MEMBERS[..legs.len()], "rebuilding": [], "min_in_sync": 1, "size": size, "clean": true });
-        // One bit for each of 32 regions, none of them dirty.
-        let inherited = legs[0]["meta_bdev_name"].is_string().then_some("AAAAAA==");
-        let params = json!({ "dirty_regions": inherited, "options": { "checksums": checksums },
-            "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
+        let params = json!({ "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
             "block_size": BLOCK_BYTES, "size_bytes": size, "config": config, "legs": legs });
         self.rpc(0, "addax_mirror_create", params)
     }

@@ -3,7 +3,7 @@
 //! This module encodes and decodes the small device that accompanies each replica's data, in blocks of 4 KiB:
 //! ```text
 //! block 0   1   2 .....................  then ..............  then ...
-//!      [superblock slots][write-intent bitmap][region generations][checksums]
+//!      [superblock slots][write-intent bitmap][region generations][checksums of version 0.1.0]
 //! ```
 //! Numbers are little-endian, and all checksums are CRC-32C. The two superblock slots are written alternately, and the
 //! valid one with the higher sequence number is current ([`Superblock`]). The bitmap and the generations are stored in
@@ -32,7 +32,8 @@ mod superblock;
 pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bit, decode_bits, encode_bits};
 pub use stamps::{STAMPS_PER_BLOCK, Stamp, decode_stamps, encode_stamps};
 pub use sums::{
-    PageId, SUM_UNIT, SumsArea, decode_page, encode_page, page_in_series, page_series, page_stamp, page_tag, sum_blocks,
+    PageId, SUM_UNIT, SumsArea, checksum, decode_page, encode_page, page_in_series, page_series, page_stamp, page_tag,
+    sum_blocks,
 };
 pub use superblock::{CHECKPOINTS_MAX, INSTANCE_BYTES_MAX, ReplicaState, Superblock, newest_superblock};
 

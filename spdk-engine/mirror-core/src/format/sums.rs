@@ -1,5 +1,7 @@
 //! On-disk format of the checksum area, which has one page of checksums per region.
 //!
+//! Only version 0.1.0 writes this area. Agents read it once, to move its checksums into the lvstore (ADR 80).
+//!
 //! | bytes | field |
 //! |---|---|
 //! | 0..4 | CRC of the rest of the page |
@@ -34,6 +36,15 @@ const SUM_BYTES: usize = 4;
 #[must_use]
 pub fn sum_blocks(block_size: u32) -> u32 {
     (SUM_UNIT / block_size.max(1)).max(1)
+}
+
+/// Returns the checksum that a page stores for `bytes`: their CRC-32C, remapped to avoid the reserved values 0 and 1.
+#[must_use]
+pub fn checksum(bytes: &[u8]) -> u32 {
+    match crc_fast::crc32_iscsi(bytes) {
+        crc @ (0 | 1) => crc + 2,
+        crc => crc,
+    }
 }
 
 /// Layout of the checksum area.

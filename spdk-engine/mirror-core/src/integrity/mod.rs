@@ -1,6 +1,5 @@
-//! Block checksums, their storage on replicas, scrubbing, and unreadable blocks.
+//! Scrubs, unreadable blocks, and checksums that a power loss has left outdated.
 
-pub(crate) mod checksum_io;
-pub(crate) mod checksums;
+mod outdated;
 pub(crate) mod scrub;
 pub(crate) mod unreadable;

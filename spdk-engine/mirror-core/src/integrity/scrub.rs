@@ -3,30 +3,28 @@
 //! The scrub processes one window at a time. Ranges in which a read found corrupt or unreadable blocks come first,
 //! followed by the whole volume while a *pass* is in progress:
 //! ```text
-//! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ evaluated ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
-//!        (range lock: Copy)  │  every replica reads and                 └ from a good replica to the bad ones
-//!                            │  returns checksums
-//!                            └ checksum pages (see `checksum_io`)
+//! Free ─▶ Locking ─▶ Hashing ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Flushing ─▶ Computing ─▶ Free
+//!      (range lock: Copy)             └ from a good replica to the bad ones
 //! ```
-//! [`evaluate_block`] evaluates each checksum block. A known checksum identifies the correct replicas. If the checksum
-//! is unknown and all replicas agree, they are assumed to be correct, and their checksum is stored (*learned*). If they
-//! differ, there is no vote: the mismatch is reported and left unchanged.
+//! Every replica hashes the window with a secret key, and verifies its checksums while it reads. [`evaluate_unit`] then
+//! compares the hashes of each unit. Replicas that cannot read a unit get it from the others. If readable replicas
+//! differ, there is no vote: the mismatch is reported and left unchanged. In a window without such a mismatch, a pass
+//! lets the replicas compute their unknown checksums. A pass skips ranges that are holes on all replicas.
 //!
 //! *Invariants.* A scrub runs only while all replicas are connected and in sync, and no rebuild is in progress. Host
-//! writes to a window wait while it is locked. Data is verified before it is used for a repair.
+//! writes to a window wait while it is locked. A scrub never replaces a known checksum.
 //! [`crate::rebuild::throttle`] controls the rate of a pass.
 //!
 //! *Failures.* If a leg is lost, the window is abandoned and restarts when the leg has reconnected or been ejected.
-//! A replica with an unreadable block is asked again for each checksum block (see [`super::unreadable`]). A replica
+//! A replica with an unreadable block is asked again for each unit (see [`super::unreadable`]). A replica
 //! that fails the write is ejected, unless it is out of space.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
+use crate::HASH_BYTES;
 use crate::events::{
-    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload,
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, LegError, LegId, Nanos, Op, Payload,
 };
-use crate::integrity::checksums::UNKNOWN;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
@@ -43,19 +41,22 @@ enum Stage {
     #[default]
     Free,
     Locking,
-    Loading,
-    Asking,
+    Hashing,
     Reading,
     Writing,
+    Flushing,
+    Computing,
     /// The window was abandoned, but I/O is still in flight.
     Draining,
 }
 
-/// Action for the blocks of one checksum.
+/// The keyed hash of a unit.
+type Hash = [u8; HASH_BYTES];
+
+/// Action for one unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Fine,
-    Learn(u32),
     Repair { from: LegId, to: LegMask },
     Report { legs: LegMask, outcome: CorruptionOutcome },
 }
@@ -76,8 +77,14 @@ struct Window {
     blocks: u32,
     lock: Option<LockKey>,
     sent: LegMask,
-    /// The checksums that each replica has returned so far. Blocks that it could not read are `None` or missing.
-    responses: Vec<(LegId, Vec<Option<u32>>)>,
+    /// The hashes that each replica has returned so far. Units that it could not read are `None` or missing.
+    responses: Vec<(LegId, Vec<Option<Hash>>)>,
+    /// Replicas that rejected the hash request, so that their data is neither compared nor repaired.
+    unchecked: LegMask,
+    /// The replicas compute their unknown checksums after the repairs.
+    computes: bool,
+    /// Replicas that a repair was sent to.
+    written: LegMask,
     /// Parts to repair, processed from the end.
     parts: Vec<Part>,
     tries: u32,
@@ -88,7 +95,7 @@ struct Window {
 /// Scrub results, in blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Found {
-    /// Blocks checked on all in-sync replicas.
+    /// Blocks checked on all in-sync replicas, including holes.
     pub checked: u64,
     /// Blocks rewritten on a replica.
     pub repaired: u64,
@@ -117,15 +124,13 @@ pub struct ScrubStatus {
 #[derive(Debug, Default)]
 pub(crate) struct Scrub {
     wanted: VecDeque<(u64, u32)>,
-    /// First block, length and a digest of the expected checksums of each lost range. An overwrite changes the digest.
-    unrecoverable: VecDeque<(u64, u32, u32)>,
+    /// The lost ranges that have been reported.
+    unrecoverable: VecDeque<BlockRange>,
     window: Window,
     status: ScrubStatus,
     bytes_per_s: u64,
     /// Earliest start of the pass's next window under the rate limit.
     not_before: Nanos,
-    /// Checksums delivered by the current input.
-    arrived: Option<Arc<[u32]>>,
 }
 
 impl Scrub {
@@ -141,9 +146,8 @@ impl Scrub {
         }
     }
 
-    /// Remembers a lost range with its expected checksums. Returns whether the loss must be reported and counted.
-    fn record_loss(&mut self, lba: u64, blocks: u32, expected: impl Iterator<Item = u32>) -> bool {
-        let loss = (lba, blocks, expected.fold(0, |digest: u32, sum| digest.wrapping_mul(31).wrapping_add(sum)));
+    /// Remembers a lost range. Returns whether the loss must be reported and counted.
+    fn record_loss(&mut self, loss: BlockRange) -> bool {
         if self.unrecoverable.contains(&loss) {
             return self.window.of_pass;
         }
@@ -178,12 +182,6 @@ impl Scrub {
         self.status
     }
 
-    /// Returns the range that is being read for a repair.
-    pub(crate) fn read_part(&self) -> Option<BlockRange> {
-        let part = self.window.parts.last().filter(|_| self.window.stage == Stage::Reading)?;
-        Some(BlockRange { lba: part.lba, blocks: part.blocks })
-    }
-
     fn count(&mut self, add: impl Fn(&mut Found)) {
         add(&mut self.status.all);
         if self.window.of_pass {
@@ -192,34 +190,28 @@ impl Scrub {
     }
 }
 
-/// Evaluates one checksum block. `right` is the expected checksum, or `UNKNOWN`. `held` has the checksum that each
-/// replica returned, or `None` if the replica could not read the block.
-fn evaluate_block(right: u32, held: &[(LegId, Option<u32>)]) -> Finding {
-    let all = held.iter().fold(LegMask::EMPTY, |all, (leg, _)| all.or(LegMask::of(*leg)));
-    let mut readable = held.iter().filter_map(|(_, sum)| *sum);
-    let first = readable.next();
-    let truth = if right == UNKNOWN { first.filter(|sum| readable.all(|other| other == *sum)) } else { Some(right) };
-    let Some(truth) = truth else {
-        let outcome = if first.is_some() { CorruptionOutcome::Undecided } else { CorruptionOutcome::Lost };
-        return Finding::Report { legs: all, outcome };
-    };
-    let good =
-        held.iter().filter(|(_, sum)| *sum == Some(truth)).fold(LegMask::EMPTY, |m, (l, _)| m.or(LegMask::of(*l)));
-    let bad = all.without(good);
-    match good.iter().next() {
+/// Evaluates one unit. `held` has the hash that each replica returned, or `None` if it could not read the unit.
+fn evaluate_unit(held: impl Iterator<Item = (LegId, Option<Hash>)>) -> Finding {
+    let mut all = LegMask::EMPTY;
+    let mut bad = LegMask::EMPTY;
+    let mut first = None;
+    let mut differs = false;
+    for (leg, hash) in held {
+        all.insert(leg);
+        match hash {
+            Some(hash) => differs |= *first.get_or_insert(hash) != hash,
+            None => bad.insert(leg),
+        }
+    }
+    match all.without(bad).iter().next() {
+        _ if differs => Finding::Report { legs: all, outcome: CorruptionOutcome::Undecided },
+        _ if bad.is_empty() => Finding::Fine,
+        Some(from) => Finding::Repair { from, to: bad },
         None => Finding::Report { legs: all, outcome: CorruptionOutcome::Lost },
-        Some(from) if !bad.is_empty() => Finding::Repair { from, to: bad },
-        Some(_) if right == UNKNOWN => Finding::Learn(truth),
-        Some(_) => Finding::Fine,
     }
 }
 
 impl Mirror {
-    /// Returns the number of blocks per checksum, or `None` if the driver provides no checksums.
-    pub(crate) fn sum_blocks(&self) -> Option<u32> {
-        self.options.sums.map(|sums| sums.blocks.max(1)).filter(|unit| *unit <= self.copies.window())
-    }
-
     /// Returns the copy buffer for repairs, which is the last one.
     pub(crate) fn scrub_slot(&self) -> CopySlot {
         CopySlot(self.copies.depth() + 1 + self.regions.depth())
@@ -227,7 +219,8 @@ impl Mirror {
 
     pub(crate) fn begin_scrub(&mut self, from: u64, bytes_per_s: u64) {
         let status = &mut self.scrub.status;
-        let next = from.min(self.num_blocks);
+        let unit = u64::from(self.copies.hash_blocks.max(1));
+        let next = from.min(self.num_blocks) / unit * unit;
         status.running = true;
         status.next = next;
         status.pass = Found::default();
@@ -242,28 +235,20 @@ impl Mirror {
         let member = |l: &Leg| l.is_source() && l.role == Role::Member;
         self.life == Lifecycle::Running
             && self.copies.has_no_jobs()
-            && self.barrier.is_none()
             && self.expansion.is_none()
             && self.inherited_left() == 0
             && self.legs.iter().filter(|l| l.role != Role::Dropped).all(member)
     }
 
-    /// Starts the next window, or advances the current one.
+    /// Starts the next window.
     pub(crate) fn pump_scrub(&mut self, out: &mut Vec<Action>) {
-        if self.scrub.is_idle() {
+        if self.scrub.is_idle() || !self.scrub.is_quiesced() {
             return;
         }
-        if self.scrub.is_quiesced() {
-            self.next_window(out);
-        } else {
-            self.step_scrub(out);
-        }
-    }
-
-    fn next_window(&mut self, out: &mut Vec<Action>) {
-        let Some(unit) = self.sum_blocks().map(u64::from) else {
+        if !(1..=self.copies.window()).contains(&self.copies.hash_blocks) {
             return self.scrub.end();
-        };
+        }
+        let unit = u64::from(self.copies.hash_blocks);
         if !self.may_scrub() {
             return;
         }
@@ -297,14 +282,12 @@ impl Mirror {
 
     /// Returns the size in blocks of the pass's next window, if it may start now.
     fn next_of_pass(&mut self, unit: u64, most: u64, out: &mut Vec<Action>) -> Option<u64> {
+        self.skip_holes_of_pass(unit, out)?;
         if self.scrub.status.next >= self.num_blocks {
             self.scrub.status.running = false;
             self.scrub.status.passes += 1;
             out.push(Action::Event(Event::Scrubbed));
             return None;
-        }
-        if !self.pages.is_complete() {
-            return None; // The pass resumes once the pages with learned checksums have been saved.
         }
         if self.now < self.scrub.not_before {
             self.pace.waits = Some(self.scrub.not_before);
@@ -325,89 +308,79 @@ impl Mirror {
         Some(blocks)
     }
 
+    /// Advances the pass to the next block that any replica stores. Returns `None` while the replicas are being queried.
+    fn skip_holes_of_pass(&mut self, unit: u64, out: &mut Vec<Action>) -> Option<()> {
+        while self.scrub.status.next < self.num_blocks {
+            let next = self.scrub.status.next;
+            let hole = self.hole_at(self.legs.mask(Leg::is_source), next, out)?;
+            let blocks = hole.min(self.num_blocks - next) / unit * unit;
+            if blocks == 0 {
+                break;
+            }
+            let status = &mut self.scrub.status;
+            status.next += blocks;
+            status.pass.checked += blocks;
+            status.all.checked += blocks;
+        }
+        Some(())
+    }
+
     /// Starts a window whose range lock has been granted.
     pub(crate) fn start_scrub(&mut self, out: &mut Vec<Action>) {
-        let window = &mut self.scrub.window;
-        if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
-            window.stage = Stage::Loading;
-            self.step_scrub(out);
+        let Window { stage, lba, blocks, lock, .. } = self.scrub.window;
+        if stage != Stage::Locking || !lock.is_some_and(|key| self.locks.is_granted(key)) {
+            return;
+        }
+        // Checked again, because the replicas may have changed while the window waited for its lock.
+        if !self.may_scrub() {
+            return self.retry_window();
+        }
+        self.scrub.window.stage = Stage::Hashing;
+        for leg in self.legs.mask(Leg::is_source).iter() {
+            self.request_scrub_hashes(leg, BlockRange { lba, blocks }, out);
         }
     }
 
-    fn step_scrub(&mut self, out: &mut Vec<Action>) {
-        let Window { stage, lba, blocks, .. } = self.scrub.window;
-        match stage {
-            Stage::Loading if self.want_pages(lba, blocks) => {
-                // Checked again, because the replicas may have changed while the window waited for its lock and pages.
-                if !self.may_scrub() {
-                    return self.retry_window();
-                }
-                self.scrub.window.stage = Stage::Asking;
-                for leg in self.legs.mask(Leg::is_source).iter() {
-                    self.request_checksums(leg, BlockRange { lba, blocks }, out);
-                }
-            }
-            Stage::Asking if self.scrub.window.sent.is_empty() => {
-                if !self.want_pages(lba, blocks) {
-                    return self.retry_window(); // The pages were evicted in the meantime.
-                }
-                self.evaluate_window(out);
-                self.next_part_of_scrub(out);
-            }
-            _ => {}
-        }
-    }
-
-    fn request_checksums(&mut self, leg: LegId, BlockRange { lba, blocks }: BlockRange, out: &mut Vec<Action>) {
+    fn request_scrub_hashes(&mut self, leg: LegId, BlockRange { lba, blocks }: BlockRange, out: &mut Vec<Action>) {
         self.scrub.window.sent.insert(leg);
-        let ids = self.record_sent(LegMask::of(leg), Owner::ScrubChecksums, Op::Read, None);
-        out.push(Action::SumIo { leg, io: ids.on(leg), lba, blocks });
+        let ids = self.record_sent(LegMask::of(leg), Owner::Scrub, Op::Read, None);
+        out.push(Action::HashIo { leg, io: ids.on(leg), lba, blocks });
     }
 
-    /// Evaluates a window after all replicas have returned their checksums.
+    /// Evaluates a window after all replicas have returned their hashes.
     fn evaluate_window(&mut self, out: &mut Vec<Action>) {
-        let Window { lba, blocks, .. } = self.scrub.window;
+        let Window { lba, blocks, unchecked, of_pass, .. } = self.scrub.window;
         let responses = std::mem::take(&mut self.scrub.window.responses);
-        let unit = self.sum_blocks().unwrap_or(1);
-        let count = (blocks / unit) as usize;
-        let right = self.sums().map_or_else(|| vec![UNKNOWN; count], |table| table.list(lba, blocks));
-        let mut runs: Vec<(Finding, u64, u32)> = Vec::new();
-        let mut learned = false;
-        for (i, right) in right.iter().enumerate() {
-            let of = |sums: &[Option<u32>]| sums.get(i).copied().flatten();
-            let held: Vec<(LegId, Option<u32>)> = responses.iter().map(|(leg, sums)| (*leg, of(sums))).collect();
-            let verdict = evaluate_block(*right, &held);
-            let at = lba + i as u64 * u64::from(unit);
-            match (verdict, runs.last_mut()) {
-                (Finding::Fine, _) => {}
-                (Finding::Learn(sum), _) => {
-                    if let Some(table) = self.sums_mut() {
-                        learned = true;
-                        table.learn(lba, i, sum);
-                    }
-                }
-                (verdict, Some((same, from, len))) if *same == verdict && *from + u64::from(*len) == at => *len += unit,
-                _ => runs.push((verdict, at, unit)),
+        let mut runs: Vec<(Finding, BlockRange)> = Vec::new();
+        for (index, offset) in (0..blocks).step_by(self.copies.hash_blocks as usize).enumerate() {
+            let held = responses.iter().map(|(leg, hashes)| (*leg, hashes.get(index).copied().flatten()));
+            let finding = evaluate_unit(held);
+            let unit = self.unit_at(BlockRange { lba, blocks }, offset);
+            match runs.last_mut() {
+                Some((same, run)) if *same == finding => run.blocks += unit.blocks,
+                _ => runs.push((finding, unit)),
             }
         }
         self.scrub.count(|found| found.checked += u64::from(blocks));
-        if let Some(regions) = self.bitmap.as_ref().filter(|_| learned).map(|w| w.geometry.regions_of(lba, blocks)) {
-            (regions.0..=regions.1).for_each(|region| self.pages.lacks(region));
+        self.scrub.window.computes = of_pass;
+        if !unchecked.is_empty() {
+            self.report_corruption(unchecked, (lba, blocks), CorruptionOutcome::Undecided, out);
         }
         // Reversed, because parts are taken from the end of the list.
-        let start = lba;
-        for (verdict, lba, blocks) in runs.into_iter().rev() {
-            match verdict {
+        for (finding, run @ BlockRange { lba, blocks }) in runs.into_iter().rev() {
+            match finding {
                 Finding::Repair { .. } if injected!(self.options, Rule35NoRepair) => {}
                 Finding::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
                 Finding::Report { legs, outcome } => {
-                    let first = usize::try_from((lba - start) / u64::from(unit)).unwrap_or(usize::MAX);
-                    let expected = right.iter().copied().skip(first).take((blocks / unit) as usize);
-                    if outcome != CorruptionOutcome::Lost || self.scrub.record_loss(lba, blocks, expected) {
+                    if outcome != CorruptionOutcome::Lost || self.scrub.record_loss(run) {
                         self.report_corruption(legs, (lba, blocks), outcome, out);
                     }
                 }
-                Finding::Fine | Finding::Learn(_) => {}
+                Finding::Fine => {}
+            }
+            if !matches!(finding, Finding::Report { .. }) {
+                // These blocks are readable again, so another loss must be reported.
+                self.scrub.unrecoverable.retain(|lost| lost.end() <= lba || run.end() <= lost.lba);
             }
         }
     }
@@ -424,13 +397,16 @@ impl Mirror {
             CorruptionOutcome::Repaired => found.repaired += count,
             CorruptionOutcome::Lost => found.lost += count,
             CorruptionOutcome::Undecided => found.undecided += count,
+            CorruptionOutcome::Accepted => {}
         });
+        // A checksum would certify data that may be corrupt.
+        self.scrub.window.computes &= outcome != CorruptionOutcome::Undecided;
         self.report_blocks(legs, BlockRange { lba, blocks }, outcome, out);
     }
 
     /// Reads the next part to repair, or ends the window.
     fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
-        let Some(part) = self.scrub.window.parts.last().copied() else { return self.end_window() };
+        let Some(part) = self.scrub.window.parts.last().copied() else { return self.flush_repairs(out) };
         // A source that has reconnected since it was asked may lack writes until the resync has ended (rule 24).
         if !self.legs.get(part.from).is_some_and(Leg::is_source) || self.inherited_left() > 0 {
             return self.retry_window();
@@ -439,6 +415,36 @@ impl Mirror {
         self.scrub.window.sent = LegMask::of(part.from);
         let payload = Payload::Copy(self.scrub_slot());
         self.send(part.from, Owner::Scrub, Op::Read, BlockRange { lba: part.lba, blocks: part.blocks }, payload, out);
+    }
+
+    /// Makes the checksums of the repaired blocks durable. Force unit access does not, and no resync would restore them.
+    fn flush_repairs(&mut self, out: &mut Vec<Action>) {
+        let legs = self.scrub.window.written.and(self.legs.mask(Leg::is_source));
+        if legs.is_empty() {
+            return self.compute_checksums(out);
+        }
+        self.scrub.window.stage = Stage::Flushing;
+        self.scrub.window.sent = legs;
+        for leg in legs.iter() {
+            self.send(leg, Owner::Scrub, Op::Flush, BlockRange::EMPTY, Payload::None, out);
+        }
+    }
+
+    /// Lets the replicas compute the unknown checksums of the window, or ends it.
+    fn compute_checksums(&mut self, out: &mut Vec<Action>) {
+        let Window { lba, blocks, computes, .. } = self.scrub.window;
+        if !computes {
+            return self.end_window();
+        }
+        if !self.may_scrub() {
+            return self.retry_window();
+        }
+        let legs = self.legs.mask(Leg::is_source);
+        self.scrub.window.stage = Stage::Computing;
+        self.scrub.window.sent = legs;
+        for leg in legs.iter() {
+            self.send(leg, Owner::Scrub, Op::ComputeChecksums, BlockRange { lba, blocks }, Payload::None, out);
+        }
     }
 
     fn end_window(&mut self) {
@@ -474,13 +480,6 @@ impl Mirror {
         self.release_scrub_window();
     }
 
-    /// Handles the checksums returned by a leg.
-    pub(crate) fn apply_sums(&mut self, leg: LegId, io: IoId, sums: Arc<[u32]>, out: &mut Vec<Action>) {
-        self.scrub.arrived = Some(sums);
-        self.apply_leg_done(self.now, leg, io, Ok(()), out);
-        self.scrub.arrived = None;
-    }
-
     /// Records a completion. Returns `false` if its window was abandoned.
     fn record_scrub_completion(&mut self, leg: LegId) -> bool {
         let window = &mut self.scrub.window;
@@ -491,49 +490,61 @@ impl Mirror {
         !matches!(window.stage, Stage::Draining | Stage::Free)
     }
 
-    pub(crate) fn scrub_checksums_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        let arrived = self.scrub.arrived.take();
+    pub(crate) fn scrub_io_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         if !self.record_scrub_completion(leg) {
             return;
         }
-        if result == Err(LegError::Gone) {
-            return self.retry_window();
-        }
-        let unit = self.sum_blocks().unwrap_or(1);
-        let window = &mut self.scrub.window;
-        let mut sums = arrived.iter().flat_map(|sums| sums.iter().copied());
-        let units_done = match window.responses.iter_mut().find(|(id, _)| *id == leg) {
-            Some((_, narrowed)) => {
-                narrowed.push(sums.next());
-                u32::try_from(narrowed.len()).ok()
+        match self.scrub.window.stage {
+            _ if result == Err(LegError::Gone) => self.retry_window(),
+            // A rebuild changes the key, and a reconnected replica may differ until it is resynchronized.
+            Stage::Hashing if !self.may_scrub() => self.retry_window(),
+            Stage::Hashing => self.scrub_hashed(leg, result, out),
+            Stage::Reading | Stage::Writing => self.part_done(leg, result, out),
+            Stage::Flushing => {
+                if let Some(error) = result.err().filter(|error| *error != LegError::NoSpace) {
+                    self.eject_or_drop(leg, DropReason::WriteFailed(error));
+                }
+                if self.scrub.window.sent.is_empty() {
+                    self.compute_checksums(out);
+                }
             }
-            None => {
-                window.responses.push((leg, sums.map(Some).collect()));
-                (result == Err(LegError::Unreadable) && window.blocks > unit).then_some(0)
-            }
-        };
-        let Some(done) = units_done.filter(|done| *done < window.blocks / unit) else { return self.step_scrub(out) };
-        let next = BlockRange { lba: window.lba + u64::from(done * unit), blocks: unit };
-        if self.legs.get(leg).is_some_and(Leg::is_source) {
-            self.request_checksums(leg, next, out);
-        } else {
-            self.retry_window();
+            // After a failure, the checksums stay unknown until the next pass.
+            Stage::Computing if self.scrub.window.sent.is_empty() => self.end_window(),
+            Stage::Computing | Stage::Free | Stage::Locking | Stage::Draining => {}
         }
     }
 
-    pub(crate) fn scrub_io_done(
-        &mut self,
-        leg: LegId,
-        reads: bool,
-        result: Result<(), LegError>,
-        out: &mut Vec<Action>,
-    ) {
-        if !self.record_scrub_completion(leg) {
-            return;
+    fn scrub_hashed(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        let arrived = self.copies.arrived.take();
+        let unit = self.copies.hash_blocks;
+        let window = &mut self.scrub.window;
+        let range = BlockRange { lba: window.lba, blocks: window.blocks };
+        let mut hashes = arrived.iter().flat_map(|data| data.chunks(HASH_BYTES)).map(|hash| Hash::try_from(hash).ok());
+        let units_done = match window.responses.iter_mut().find(|(id, _)| *id == leg) {
+            Some((_, narrowed)) => {
+                narrowed.push(hashes.next().flatten());
+                u32::try_from(narrowed.len()).ok()
+            }
+            None if result == Err(LegError::Other) => {
+                window.unchecked.insert(leg);
+                None
+            }
+            None => {
+                window.responses.push((leg, hashes.collect()));
+                (result == Err(LegError::Unreadable) && range.blocks > unit).then_some(0)
+            }
+        };
+        if let Some(done) = units_done.filter(|done| done * unit < range.blocks) {
+            self.request_scrub_hashes(leg, self.unit_at(range, done * unit), out);
+        } else if window.sent.is_empty() {
+            self.evaluate_window(out);
+            self.next_part_of_scrub(out);
         }
+    }
+
+    fn part_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         let Some(part) = self.scrub.window.parts.last().copied() else { return };
-        match (reads, result) {
-            (_, Err(LegError::Gone)) => return self.retry_window(),
+        match (self.scrub.window.stage == Stage::Reading, result) {
             (true, Err(_)) => {
                 self.scrub.window.tries += 1;
                 return self.retry_window();
@@ -566,6 +577,7 @@ impl Mirror {
         }
         self.scrub.window.stage = Stage::Writing;
         self.scrub.window.sent = targets;
+        self.scrub.window.written = self.scrub.window.written.or(targets);
         let payload = Payload::Copy(self.scrub_slot());
         for leg in targets.iter() {
             // Written with FUA, because the region's bit may be clear or about to be cleared, in which case no resync
@@ -581,27 +593,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksum_identifies_the_good_replica_and_there_is_no_vote() {
+    fn readable_replicas_repair_the_others_and_there_is_no_vote() {
         let [a, b, c] = [0, 1, 2].map(LegId);
         let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
-        let emit_on_change = |legs: &[LegId], outcome| Finding::Report { legs: mask(legs), outcome };
-        let held = |sums: [Option<u32>; 3]| [(a, sums[0]), (b, sums[1]), (c, sums[2])];
-        let five = Some(5);
-        let six = Some(6);
-        assert_eq!(evaluate_block(5, &held([five; 3])), Finding::Fine);
-        assert_eq!(evaluate_block(5, &held([six, five, None])), Finding::Repair { from: b, to: mask(&[a, c]) });
-        assert_eq!(
-            evaluate_block(5, &held([six, six, None])),
-            emit_on_change(&[a, b, c], CorruptionOutcome::Lost),
-            "also when they agree"
-        );
-        assert_eq!(evaluate_block(UNKNOWN, &held([five; 3])), Finding::Learn(5));
-        assert_eq!(
-            evaluate_block(UNKNOWN, &held([five, five, six])),
-            emit_on_change(&[a, b, c], CorruptionOutcome::Undecided),
-            "no majority"
-        );
-        assert_eq!(evaluate_block(UNKNOWN, &held([five, None, five])), Finding::Repair { from: a, to: mask(&[b]) });
-        assert_eq!(evaluate_block(UNKNOWN, &held([None; 3])), emit_on_change(&[a, b, c], CorruptionOutcome::Lost));
+        let report = |outcome| Finding::Report { legs: mask(&[a, b, c]), outcome };
+        let evaluate = |hashes: [Option<Hash>; 3]| evaluate_unit([a, b, c].into_iter().zip(hashes));
+        let five = Some([5; HASH_BYTES]);
+        let six = Some([6; HASH_BYTES]);
+        assert_eq!(evaluate([five; 3]), Finding::Fine);
+        assert_eq!(evaluate([None, five, None]), Finding::Repair { from: b, to: mask(&[a, c]) });
+        assert_eq!(evaluate([five, five, six]), report(CorruptionOutcome::Undecided));
+        assert_eq!(evaluate([five, None, six]), report(CorruptionOutcome::Undecided));
+        assert_eq!(evaluate([None; 3]), report(CorruptionOutcome::Lost));
     }
 }

@@ -1,8 +1,8 @@
 //! Unreadable and lost blocks (rule 35, ADR 77).
 //!
 //! [`LegError::Unreadable`] does not say which blocks are affected. The reader therefore *narrows* the error: it reads
-//! the range again, one *unit* at a time, and chooses a source for each unit. A unit is an aligned checksum block, so
-//! it can be verified, and a repair overwrites a whole physical sector. Bisection would need fewer reads, but more of
+//! the range again, one *unit* at a time, and chooses a source for each unit. A unit has one hash and one checksum,
+//! and a repair overwrites a whole physical sector. Bisection would need fewer reads, but more of
 //! them would fail, and a drive can take seconds to fail a read.
 //!
 //! | Reader | A source can read the unit | The unit is unreadable on every source (*lost*) |
@@ -11,6 +11,8 @@
 //! | scrub | it repairs the other replicas | nothing changes |
 //! | rebuild | it is copied, and the scrub repairs it later | the targets get [`Op::WriteUncorrectable`] |
 //! | resync | it repairs the other replicas | the other legs get [`Op::WriteUncorrectable`] |
+//!
+//! A block that does not match its checksum is unreadable too. [`super::outdated`] describes the exception in dirty regions.
 //!
 //! *Invariants.* No other error makes a unit lost for a rebuild, so a failed disk or a disconnected source never causes
 //! a target to be marked. A unit is read and written under one range lock.
@@ -38,7 +40,7 @@ impl Mirror {
 
     /// Returns the blocks of `range` from `offset` to the end of their unit.
     pub(crate) fn unit_at(&self, range: BlockRange, offset: u32) -> BlockRange {
-        let unit = self.sum_blocks().unwrap_or(1);
+        let unit = self.copies.hash_blocks.max(1);
         let lba = range.lba + u64::from(offset);
         let left = unit - (lba % u64::from(unit)) as u32;
         BlockRange { lba, blocks: left.min(range.blocks.saturating_sub(offset)) }

@@ -3,13 +3,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 
-use mirror_core::CorruptionOutcome::{self, Lost, Repaired};
-use mirror_core::{
-    BlockRange, DropReason, Event, HostError, Input, LegError, LegId, Op, OpenParams, Payload, SumOptions,
-};
+use mirror_core::CorruptionOutcome::{self, Accepted, Lost, Repaired, Undecided};
+use mirror_core::{BlockRange, DropReason, Event, HostError, Input, LegError, LegId, Op, OpenParams, Payload};
 use proptest::prelude::*;
 
-use crate::common::{BLOCKS, Bench, HashRequest, Io, MS, params, replica, with_bits};
+use crate::common::{BLOCKS, Bench, HashRequest, Io, MS, replica, with_bits};
 
 /// Number of blocks in a physical sector and in a checksum block.
 const UNIT: usize = 2;
@@ -24,6 +22,10 @@ struct Volume {
     disks: Vec<Vec<Option<u8>>>,
     /// Copy buffers begin with the range of their I/O. Host buffers are indexed by address.
     buffers: HashMap<Payload, Vec<u8>>,
+    /// Sectors that are unreadable only because their checksum does not match.
+    mismatching: Vec<usize>,
+    /// Blocks whose unknown checksums were computed.
+    computed: BTreeSet<u64>,
     can_mark: bool,
     fails_host_writes: bool,
     /// A leg that fails every read.
@@ -35,27 +37,24 @@ fn disk(bad: &[usize]) -> Vec<Option<u8>> {
     ALL.map(|lba| (!bad.contains(&(lba / UNIT))).then_some(lba as u8)).collect()
 }
 
-fn sums(lba: u64, data: &[u8]) -> Vec<u32> {
-    data[lba as usize % UNIT..].chunks_exact(UNIT).map(|unit| 1000 + u32::from(unit[0])).collect()
-}
-
 impl Volume {
-    fn open(mut params: OpenParams, checksums: bool, bad: &[&[usize]]) -> Self {
-        params.options.sums = Some(SumOptions { kept: checksums, blocks: UNIT as u32, zero: 1000, cached_regions: 16 });
-        params.options.hash_blocks = 1;
+    fn open(mut params: OpenParams, bad: &[&[usize]]) -> Self {
+        params.options.hash_blocks = UNIT as u32;
         let disks = bad.iter().map(|bad| disk(bad)).collect();
         Self {
             bench: Bench::new(params),
             disks,
             buffers: HashMap::new(),
+            mismatching: Vec::new(),
+            computed: BTreeSet::new(),
             can_mark: true,
             fails_host_writes: false,
             dead: None,
         }
     }
 
-    fn new(checksums: bool, bad: &[&[usize]]) -> Self {
-        let mut volume = Self::open(with_bits(&["a", "b", "c"][..bad.len()], &[], 1, &[]), checksums, bad);
+    fn new(bad: &[&[usize]]) -> Self {
+        let mut volume = Self::open(with_bits(&["a", "b", "c"][..bad.len()], &[], 1, &[]), bad);
         volume.settle();
         volume
     }
@@ -73,18 +72,18 @@ impl Volume {
         let range = &mut self.disks[leg.0 as usize][lba as usize..][..blocks as usize];
         let mut result = Ok(());
         match op {
-            Op::Read => {
+            Op::ComputeChecksums => self.computed.extend(lba..lba + u64::from(blocks)),
+            Op::Read | Op::AcceptAndRead => {
+                if op == Op::AcceptAndRead && self.mismatching.contains(&(lba as usize / UNIT)) {
+                    range.copy_from_slice(&disk(&[])[lba as usize..][..UNIT]);
+                }
                 let Some(data) = self.load(HashRequest { leg, io, lba, blocks }) else { return };
                 let buffer = self.buffers.entry(payload).or_insert_with(|| vec![STALE; ALL.end]);
                 buffer[if is_host { lba as usize } else { 0 }..][..data.len()].copy_from_slice(&data);
-                if self.bench.core.to_check(leg, io).is_some() {
-                    return self.bench.input(Input::ReadDone { leg, io, sums: sums(lba, &data).into() });
-                }
             }
             Op::Write { .. } if is_host && self.fails_host_writes => result = Err(LegError::Media),
             Op::Write { .. } if is_host => {
                 range.fill(Some(NEW));
-                self.bench.core.note_sums(lba, blocks, &sums(lba, &vec![NEW; range.len()]));
             }
             Op::Write { .. } => {
                 let covers_sectors = (lba as usize).is_multiple_of(UNIT) && range.len().is_multiple_of(UNIT);
@@ -105,13 +104,10 @@ impl Volume {
         self.bench.ios.sort_by_key(|io| matches!(io.payload, Payload::Host(_)));
         if let Some(io) = self.bench.ios.pop() {
             self.io(io);
-        } else if let Some(asked) = self.bench.sums.pop() {
-            if let Some(data) = self.load(asked) {
-                self.bench.input(Input::Sums { leg: asked.leg, io: asked.io, sums: sums(asked.lba, &data).into() });
-            }
         } else if let Some(asked) = self.bench.hashes.pop() {
             if let Some(data) = self.load(asked) {
-                self.bench.finish_hashes(asked, |lba| data[(lba - asked.lba) as usize]);
+                let data = data.chunks(UNIT).flat_map(|unit| [unit[0]; mirror_core::HASH_BYTES]).collect();
+                self.bench.input(Input::Hashes { leg: asked.leg, io: asked.io, data });
             }
         } else if self.bench.updates.is_empty() {
             return false;
@@ -145,7 +141,7 @@ impl Volume {
     fn rebuild(&mut self, by_hash: bool) -> bool {
         let leg = LegId(self.disks.len() as u32);
         self.disks.push(ALL.map(|lba| Some(if lba / UNIT % 4 == 3 { lba as u8 } else { STALE })).collect());
-        self.bench.input(Input::AddLeg { leg, replica: replica("new"), local: false, meta: true });
+        self.bench.input(Input::AddLeg { leg, replica: replica("new"), local: false });
         if by_hash {
             self.bench.input(Input::LegCloned { leg });
         }
@@ -167,29 +163,17 @@ impl Volume {
 
 #[test]
 fn rule_35_a_read_combines_replicas_and_repairs_exactly_the_unreadable_sectors() {
-    for checksums in [false, true] {
-        let mut volume = Volume::new(checksums, &[&[], &[]]);
-        volume.scrub();
-        volume.disks = vec![disk(&[1, 4]), disk(&[2, 12])];
-        assert_eq!(volume.run(Op::Read, 3..25), Ok((3..25).collect()));
-        assert_eq!(volume.disks, [disk(&[]), disk(&[])]);
-        assert_eq!([0, 1].map(|leg| volume.reported(leg, Repaired)), [[1, 4], [2, 12]]);
-    }
-}
-
-#[test]
-fn rule_35_a_corrupt_block_does_not_replace_an_unreadable_one() {
-    let mut volume = Volume::new(true, &[&[], &[]]);
+    let mut volume = Volume::new(&[&[], &[]]);
     volume.scrub();
-    volume.disks[0] = disk(&[2]);
-    volume.disks[1][4] = Some(STALE);
-    assert_eq!(volume.run(Op::Read, 0..8), Err(HostError::Media));
-    assert_eq!(volume.disks[0], disk(&[2]));
+    volume.disks = vec![disk(&[1, 4]), disk(&[2, 12])];
+    assert_eq!(volume.run(Op::Read, 3..25), Ok((3..25).collect()));
+    assert_eq!(volume.disks, [disk(&[]), disk(&[])]);
+    assert_eq!([0, 1].map(|leg| volume.reported(leg, Repaired)), [[1, 4], [2, 12]]);
 }
 
 #[test]
 fn rule_35_a_lost_block_stays_an_error_on_a_rebuilt_replica_until_it_is_overwritten() {
-    let mut volume = Volume::new(false, &[&[5]]);
+    let mut volume = Volume::new(&[&[5]]);
     assert!(volume.rebuild(false));
     volume.bench.input(Input::RemoveLeg { leg: LegId(0) });
     assert_eq!(volume.run(Op::Read, 8..16), Err(HostError::Media));
@@ -199,7 +183,7 @@ fn rule_35_a_lost_block_stays_an_error_on_a_rebuilt_replica_until_it_is_overwrit
 
 #[test]
 fn rule_35_a_target_that_cannot_mark_a_lost_block_does_not_join() {
-    let mut volume = Volume::new(false, &[&[5]]);
+    let mut volume = Volume::new(&[&[5]]);
     volume.can_mark = false;
     assert!(!volume.rebuild(false));
     assert_eq!(volume.bench.drops, [(LegId(1), DropReason::CannotMarkLost(BlockRange { lba: 10, blocks: 2 }))]);
@@ -207,12 +191,12 @@ fn rule_35_a_target_that_cannot_mark_a_lost_block_does_not_join() {
 
 #[test]
 fn rule_35_a_block_is_not_lost_while_a_failed_or_disconnected_source_may_have_it() {
-    let mut volume = Volume::new(false, &[&[5], &[]]);
+    let mut volume = Volume::new(&[&[5], &[]]);
     volume.dead = Some(LegId(1));
     assert!(!volume.rebuild(false));
     assert!(!volume.disks[2].contains(&None));
 
-    let mut volume = Volume::new(false, &[&[5], &[5], &[]]);
+    let mut volume = Volume::new(&[&[5], &[5], &[]]);
     volume.bench.lose(2);
     assert!(!volume.rebuild(false));
     assert!(!volume.disks[3].contains(&None));
@@ -225,11 +209,68 @@ fn rule_35_a_block_is_not_lost_while_a_failed_or_disconnected_source_may_have_it
 fn rule_35_a_replica_that_lost_its_cache_does_not_supply_an_unreadable_block() {
     let mut params = with_bits(&["a", "b"], &[], 2, &Vec::from_iter(0..16));
     params.legs[1].changed = true;
-    let mut volume = Volume::open(params, false, &[&[5], &[]]);
+    let mut volume = Volume::open(params, &[&[5], &[]]);
     volume.disks[1].fill(Some(STALE));
     volume.settle();
     assert_eq!(volume.disks, [disk(&[5]), disk(&[5])]);
     assert!(volume.bench.has_event(|event| *event == Event::Resynced));
+}
+
+#[test]
+fn a_scrub_computes_checksums_only_where_the_replicas_agree() {
+    let mut volume = Volume::new(&[&[], &[3], &[]]);
+    volume.disks[2][34] = Some(STALE);
+    volume.scrub();
+    assert_eq!([0, 1, 2].map(|leg| volume.reported(leg, Undecided)), [[17]; 3]);
+    assert_eq!(volume.disks[2][34], Some(STALE), "there is no vote");
+    assert_eq!([6, 34, 63].map(|lba| volume.computed.contains(&lba)), [true, false, true]);
+}
+
+#[test]
+fn a_loss_is_reported_once_and_does_not_prevent_the_repair_of_its_neighbor() {
+    let mut volume = Volume::new(&[&[4], &[4]]);
+    for _ in 0..2 {
+        assert_eq!(volume.run(Op::Read, 8..12), Err(HostError::Media));
+        assert_eq!(volume.disks[0], disk(&[4]));
+        volume.disks[0] = disk(&[4, 5]);
+    }
+    assert_eq!(volume.bench.core.status().scrub.all.lost, UNIT as u64);
+}
+
+#[test]
+fn an_outdated_checksum_is_accepted_only_if_no_peer_can_verify_the_block() {
+    let mut volume = Volume::open(with_bits(&["a", "b"], &[], 1, &[2, 3]), &[&[4, 5], &[5, 6]]);
+    volume.mismatching = vec![4, 5, 6];
+    assert_eq!(volume.run(Op::Read, 8..16), Ok((8..16).collect()));
+    assert_eq!(volume.disks, [disk(&[]), disk(&[])]);
+    let reported = |outcome| [0, 1].map(|leg| volume.reported(leg, outcome)).concat();
+    assert_eq!([Accepted, Repaired, Lost].map(reported), [vec![5], vec![], vec![]]);
+    assert_eq!(volume.bench.drops, []);
+}
+
+#[test]
+fn a_single_replica_accepts_mismatches_only_in_its_dirty_regions() {
+    for rebuilds in [false, true] {
+        let mut volume = Volume::open(with_bits(&["a"], &[], 1, &[2]), &[&[4, 5, 20]]);
+        volume.mismatching = vec![5, 20];
+        assert!(!rebuilds || volume.rebuild(false));
+        volume.settle();
+        volume.scrub();
+        volume.disks.iter().for_each(|found| assert_eq!(*found, disk(&[4, 20])));
+        assert_eq!([Accepted, Lost].map(|outcome| volume.reported(0, outcome)), [vec![5], vec![4, 20]]);
+    }
+}
+
+#[test]
+fn a_single_replica_that_reconnects_restores_the_checksums_of_writes_with_force_unit_access() {
+    let mut volume = Volume::new(&[&[]]);
+    volume.run(Op::Write { fua: true }, 10..12).unwrap();
+    volume.bench.lose(0);
+    volume.disks[0] = disk(&[5]);
+    volume.mismatching = vec![5];
+    volume.bench.back(0);
+    volume.settle();
+    assert_eq!(volume.disks, [disk(&[])]);
 }
 
 /// The operations that read the whole volume.
@@ -238,7 +279,6 @@ enum Reader {
     Scrub,
     Rebuild,
     Resync,
-    FullResync,
     FailedWrite,
 }
 
@@ -247,30 +287,28 @@ proptest! {
     fn rule_35_only_sectors_that_no_replica_can_read_are_lost(
         bad in prop::collection::vec(prop::collection::vec(0..ALL.end / UNIT, 0..24), 2..=3),
         reader in prop::sample::select(
-            &[Reader::Scrub, Reader::Rebuild, Reader::Resync, Reader::FullResync, Reader::FailedWrite][..]
+            &[Reader::Scrub, Reader::Rebuild, Reader::Resync, Reader::FailedWrite][..]
         ),
-        checksums: bool,
         by_hash: bool,
     ) {
-        check_reader(&bad.iter().map(Vec::as_slice).collect::<Vec<_>>(), reader, checksums, by_hash);
+        check_reader(&bad.iter().map(Vec::as_slice).collect::<Vec<_>>(), reader, by_hash);
     }
 }
 
-fn check_reader(bad: &[&[usize]], reader: Reader, checksums: bool, by_hash: bool) {
+fn check_reader(bad: &[&[usize]], reader: Reader, by_hash: bool) {
     let names = &["a", "b", "c"][..bad.len()];
     let mut params = match reader {
         Reader::Resync => with_bits(names, &[], 1, &Vec::from_iter(0..16)),
-        Reader::FullResync => OpenParams { resync_from: Some(LegId(0)), ..params(names, &[], 2) },
         _ => with_bits(names, &[], 1, &[]),
     };
     params.options.extent_regions = if by_hash { 4 } else { 1 };
-    let mut volume = Volume::open(params, checksums, bad);
+    let mut volume = Volume::open(params, bad);
     volume.fails_host_writes = true;
     volume.settle();
     match reader {
         Reader::Scrub => volume.scrub(),
         Reader::Rebuild => assert!(volume.rebuild(by_hash)),
-        Reader::Resync | Reader::FullResync => assert!(volume.bench.has_event(|event| *event == Event::Resynced)),
+        Reader::Resync => assert!(volume.bench.has_event(|event| *event == Event::Resynced)),
         Reader::FailedWrite => assert_eq!(volume.run(Op::Write { fua: false }, ALL), Err(HostError::Media)),
     }
     let lost: Vec<usize> = (0..ALL.end / UNIT).filter(|sector| bad.iter().all(|bad| bad.contains(sector))).collect();

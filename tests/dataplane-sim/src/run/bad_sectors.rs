@@ -1,4 +1,5 @@
-//! The parts of a run in which data sectors are unreadable (rule 35). Each begins and ends with three replicas in sync.
+//! The parts of a run in which data sectors are unreadable or corrupt (rule 35).
+//! Each begins and ends with three replicas in sync.
 //!
 //! The random faults can leave a single replica in sync, so bad data sectors are combined with only one fault.
 
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{REPLICAS, Run, draw};
 use crate::atlas;
-use crate::disk::BLOCK_BYTES;
+use crate::disk::{BLOCK_BYTES, Damage};
 use crate::pattern::Owner;
 use crate::replica::{DATA, name};
 use crate::site::Order;
@@ -23,6 +24,19 @@ use crate::volume::{MIRROR, RECOVERY_TIMEOUT_NS};
 const SPARE: Range<u64> = 32..40;
 
 impl Run {
+    /// Flips bits on every replica while hosts work. The earlier faults must have left no checksum unknown, so no host
+    /// may read such a bit, and a scrub repairs the rest.
+    pub(super) async fn survive_flipped_bits(&self, rng: &mut Rng) -> Result<(), String> {
+        if !self.volume.replicas.values().all(|replica| replica.has_checksums) {
+            return Ok(());
+        }
+        self.volume.expects_corruption.set(true);
+        atlas::damage_volume(&self.site, Damage::FlippedBit, rng);
+        self.core.sleep(rng.below(50 * NANOS_PER_MS)).await;
+        self.scrub().await?;
+        self.wait_until_in_sync().await
+    }
+
     /// Damages every replica while hosts work, and injects one more fault. No read may fail, and a scrub repairs the rest.
     pub(super) async fn survive_bad_sectors(self: &Rc<Self>, rng: &mut Rng) -> Result<(), String> {
         let has_snapshots = rng.percent(50);
@@ -32,7 +46,7 @@ impl Run {
         self.core.sleep(rng.below(100 * NANOS_PER_MS)).await;
         let fault = draw(rng);
         self.volume.expects_corruption.set(true);
-        atlas::damage_volume(&self.site, rng);
+        atlas::damage_volume(&self.site, Damage::Unreadable, rng);
         if let Some(machine) = fault.victim() {
             atlas::damage_metadata_area(&self.site, machine, rng);
         }
@@ -52,7 +66,7 @@ impl Run {
         let block = rng.range(SPARE.start, SPARE.end);
         let engine = self.engine()?;
         self.write(SPARE, 1).await?;
-        atlas::damage_blocks(&self.site, engine, |found| found == block);
+        atlas::damage_blocks(&self.site, engine, Damage::Unreadable, |found| found == block);
         let failed_reads = self.site.disk_image(engine).counts().failed_reads;
         while self.site.disk_image(engine).counts().failed_reads == failed_reads {
             self.expect_spare((engine, MIRROR), 1, None).await?;
@@ -81,7 +95,7 @@ impl Run {
         self.take_snapshot(engine).await?;
         self.write(SPARE.end..SPARE.end + 20, 2).await?;
         for machine in REPLICAS.filter(|machine| *machine != stale) {
-            atlas::damage_blocks(&self.site, machine, |found| found == lost);
+            atlas::damage_blocks(&self.site, machine, Damage::Unreadable, |found| found == lost);
         }
         self.delete_snapshot(engine).await?;
         self.core.sleep(NANOS_PER_S / 2).await;

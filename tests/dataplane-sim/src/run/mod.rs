@@ -20,7 +20,6 @@ use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
-use serde_json::json;
 
 use crate::disk::{BLOCK_BYTES, Failure, FaultCounts};
 use crate::host::Hosts;
@@ -192,15 +191,15 @@ fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Res
     let mut fleet = Fleet::new(MACHINES, seed, trace);
     let core = fleet.agents().clone();
     let site = Rc::clone(fleet.site());
-    let replica = |machine| (machine, Replica::new(machine, MIB, seed, broken));
+    // Checksums would hide some wrong data from the hosts.
+    let has_checksums = !seed.is_multiple_of(3);
+    let replica = |machine| (machine, Replica::new(machine, MIB, seed, broken).with_checksums(has_checksums));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
     if broken == Some(Broken::Flush) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
     }
     let membership_store = MembershipStore::new(record(|error| error.to_string())?, seed);
-    let mut volume = Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas);
-    // Checksums would hide some wrong data from the hosts.
-    volume.options = json!({ "checksums": !seed.is_multiple_of(3) });
+    let volume = Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas);
     let run = Rc::new(Run {
         core: core.clone(),
         site: Rc::clone(&site),
@@ -336,6 +335,7 @@ impl Run {
         }
         self.core.sleep(NANOS_PER_S / 2).await;
         self.wait_until_in_sync().await?;
+        self.survive_flipped_bits(&mut rng).await?;
         self.survive_bad_sectors(&mut rng).await?;
         self.verify_hosts().await?;
         self.repair_on_read(&mut rng).await?;

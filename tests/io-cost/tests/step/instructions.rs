@@ -30,15 +30,13 @@ fn record_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/step/instructions.json")
 }
 
-const CASES: [(&str, &[&str]); 12] = [
+const CASES: [(&str, &[&str]); 10] = [
     ("null read 4096", &["--device", "null"]),
     ("null write 4096", &["--device", "null", "--write"]),
     ("malloc read 4096", &["--device", "malloc"]),
     ("malloc write 4096", &["--device", "malloc", "--write"]),
     ("raid1 read 4096", &["--device", "raid1"]),
     ("raid1 write 4096", &["--device", "raid1", "--write"]),
-    ("mirror read 4096", &["--device", "mirror"]),
-    ("mirror write 4096", &["--device", "mirror", "--write"]),
     ("volume1 read 4096", &["--device", "volume1"]),
     ("volume1 write 4096", &["--device", "volume1", "--write"]),
     ("volume3 read 4096", &["--device", "volume3"]),
