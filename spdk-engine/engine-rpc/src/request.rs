@@ -25,10 +25,7 @@ pub struct CreateMirror {
     pub config: RequestConfig,
     /// The legs of the mirror.
     pub legs: Vec<LegParams>,
-    /// The replica from which the others are resynchronized. Absent if the in-sync replicas are identical.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resync_from: Option<String>,
-    /// The regions in which replicas may differ, if the legs have metadata areas. The value is a base64 bitmap that starts
+    /// The regions in which replicas may differ. Absent if there is none. The value is a base64 bitmap that starts
     /// at the lowest bit of the first byte.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dirty_regions: Option<String>,
@@ -69,7 +66,7 @@ pub struct CreateOptions {
     /// How long a leg may leave I/O incomplete before it counts as hung. Absent for the engine's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hung_ms: Option<u64>,
-    /// Whether checksums are stored and every read is verified.
+    /// Whether a mirror of version 0.1.0 stores checksums. Later versions ignore it, because the replicas store them.
     pub checksums: bool,
     /// Whether every write is durable on all in-sync replicas before it is acknowledged.
     pub write_through: bool,
@@ -89,9 +86,8 @@ pub struct LegParams {
     pub replica: String,
     /// The bdev that holds the replica's data.
     pub bdev_name: String,
-    /// The bdev that holds the replica's metadata area, if it has one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub meta_bdev_name: Option<String>,
+    /// The bdev that holds the replica's metadata area.
+    pub meta_bdev_name: String,
     /// Whether the replica is on this node.
     #[serde(default)]
     pub local: bool,
@@ -133,9 +129,8 @@ pub struct AddLeg {
     pub replica: String,
     /// The bdev that holds the replica's data.
     pub bdev_name: String,
-    /// The bdev that holds the replica's metadata area, if it has one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub meta_bdev_name: Option<String>,
+    /// The bdev that holds the replica's metadata area.
+    pub meta_bdev_name: String,
     /// Whether the replica is on this node.
     #[serde(default)]
     pub local: bool,

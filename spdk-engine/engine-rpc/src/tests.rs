@@ -24,7 +24,8 @@ fn config() -> Value {
 
 fn create() -> Value {
     json!({"name": "m", "uuid": "6ba7b810-9dad-11d1-80b4-00c04fd430c8", "block_size": 4096, "size_bytes": 8192,
-        "volume": "v", "config": config(), "legs": [{"replica": "a", "bdev_name": "d", "local": false}],
+        "volume": "v", "config": config(),
+        "legs": [{"replica": "a", "bdev_name": "d", "meta_bdev_name": "t", "local": false}],
         "reverted": false, "outdated": false, "flushed": true, "hosts_must_detach": false,
         "options": {"checksums": true, "write_through": false}})
 }
@@ -70,7 +71,7 @@ fn requests_reject_missing_fields_and_invalid_values() {
     }
     assert!(from_value::<request::CompleteUpdate>(complete("other")).is_err());
     assert!(from_value::<request::SetReplicaCount>(json!({"name": "m", "count": 0})).is_err());
-    let changed = json!({"name": "m", "replica": "a", "bdev_name": "d", "changed": true});
+    let changed = json!({"name": "m", "replica": "a", "bdev_name": "d", "meta_bdev_name": "t", "changed": true});
     assert!(from_value::<request::AddLeg>(changed).is_err());
 }
 

@@ -30,10 +30,10 @@
 //!   the clock must not complete a read based on that outdated time (read lease, rule 16).
 //! - Complete a metadata write only when it is durable (force unit access, or a subsequent flush). Complete `MetaIo`
 //!   like `LegIo`, except that a successful read uses [`Input::MetaRead`].
-//! - If checksums are enabled ([`crate::Mirror::keeps_sums`]), report those of a host write when sending it
-//!   ([`crate::Mirror::note_sums`]), and those of a read in `ReadDone`.
+//! - Pass every flush to the replica, even if its disk has no volatile cache, because it makes checksums durable.
+//! - Send every write with its note ([`crate::Mirror::note_of`]).
 //! - Hash all legs with the same key, which is generated for each rebuild and never exposed to hosts. Equal hashes then
-//!   imply equal blocks.
+//!   imply equal blocks. First compute unknown checksums if [`crate::Mirror::restores_checksums`] says so.
 //! - If a write of [`Payload::Copy`] runs out of space, still write every block that can be written. Report
 //!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27).
 //! - Report [`LegError::Unreadable`] only for a read of data, and only if the rest of the disk works. Return an
@@ -50,6 +50,7 @@ use crate::membership::record::{
 };
 use crate::membership::verdict::Verdict;
 use crate::rollback::Rollback;
+use crate::write_table::TableOp;
 
 /// Time in nanoseconds on a monotonic clock that keeps running while the machine is suspended (rule 16). Only
 /// differences are meaningful.
@@ -105,15 +106,6 @@ impl BlockRange {
     }
 }
 
-/// A read whose data must be verified against checksums.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadToVerify {
-    /// The blocks that are read.
-    pub range: BlockRange,
-    /// The buffer that receives the data.
-    pub payload: Payload,
-}
-
 /// I/O operation of a host or a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 // `repr(u8)` gives the discriminant its own byte. Otherwise the compiler packs it into `fua`, and each of the dozen
@@ -136,6 +128,11 @@ pub enum Op {
     /// Mark the blocks as lost, so that reads fail until they are overwritten (rule 35). Only the mirror issues this
     /// operation. A leg that does not support it fails with [`LegError::Other`].
     WriteUncorrectable,
+    /// Compute the checksums that the replica does not know. Only a scrub issues this operation, and ignores its result.
+    ComputeChecksums,
+    /// Replace the checksums that do not match the replica's data, and then read. A replica without checksums only reads.
+    /// Only the mirror issues this operation, for checksums that a power loss may have left outdated.
+    AcceptAndRead,
 }
 
 impl Op {
@@ -175,7 +172,7 @@ pub enum Payload {
     Copy(CopySlot),
     /// One block whose content is ignored. The driver provides a separate buffer for each such read.
     Probe,
-    /// No data. Used for the flushes that the mirror itself issues, and for [`Op::WriteUncorrectable`].
+    /// No data. Used for the flushes that the mirror itself issues, and for its other operations without data.
     None,
 }
 
@@ -188,15 +185,9 @@ pub enum LegError {
     /// The disk failed the I/O, and may be failing as a whole.
     #[error("media error")]
     Media,
-    /// The disk works, but at least one block of the range cannot be read (rule 35).
+    /// The disk works, but at least one block of the range cannot be read or does not match its checksum (rule 35).
     #[error("unreadable block")]
     Unreadable,
-    /// The data that was read does not match its checksum.
-    ///
-    /// Only the mirror produces this error, when it verifies a read for a host, a rebuild or a scrub. A driver must not
-    /// report it.
-    #[error("checksum error")]
-    Corrupt,
     /// The replica rejected the session because a newer epoch exists.
     #[error("fenced by a newer epoch")]
     Fenced,
@@ -374,7 +365,7 @@ pub enum ExpandError {
     /// A resync is in progress.
     #[error("replicas are still being resynchronized after an unclean shutdown ({regions} regions): try again later")]
     Unequal {
-        /// Number of dirty regions left, or 0 during a full resync.
+        /// Number of dirty regions left.
         regions: u32,
     },
     /// A rebuild is in progress.
@@ -412,7 +403,7 @@ pub enum SnapshotError {
     /// A resync is in progress.
     #[error("replicas are still being resynchronized after an unclean shutdown ({regions} regions): try again later")]
     Unequal {
-        /// Number of dirty regions left, or 0 during a full resync.
+        /// Number of dirty regions left.
         regions: u32,
     },
     /// An in-sync replica has reconnected, and may have been restored to an image without the snapshot (rule 24).
@@ -562,6 +553,9 @@ pub enum CorruptionOutcome {
     Lost,
     /// The replicas differ, and no checksum identifies the correct one.
     Undecided,
+    /// The blocks awaited a resync and matched their checksums on no source, as is expected after a power loss. This
+    /// replica's data was accepted unverified.
+    Accepted,
 }
 
 /// Notification for logs, metrics and conditions. Only [`Event::Checkpointed`] and [`Event::VerdictNeeded`] require
@@ -687,6 +681,13 @@ pub enum Event {
     /// The resync after an unclean shutdown is complete: no dirty region remains or, without a write-intent bitmap, the
     /// full copy is done and hosts are served.
     Resynced,
+    /// The write tables of the replicas have shown which dirty regions can differ (rule 36).
+    ResyncNarrowed {
+        /// Number of dirty regions before.
+        from: u32,
+        /// Number of dirty regions now.
+        to: u32,
+    },
     /// Metadata I/O failed on an in-sync replica that cannot be ejected. The I/O is retried. Acknowledgements
     /// wait until its superblock has the current record.
     MetaFailed {
@@ -736,6 +737,7 @@ impl Event {
             Self::RebuildStarted { .. } => "rebuild_started",
             Self::Joined { .. } => "joined",
             Self::Resynced => "resynced",
+            Self::ResyncNarrowed { .. } => "resync_narrowed",
             Self::MetaFailed { .. } => "meta_failed",
             Self::MetaFull { .. } => "meta_full",
             Self::RemoveRefused { .. } => "remove_rejected",
@@ -775,25 +777,6 @@ pub enum Input {
         /// The bytes.
         data: Arc<[u8]>,
     },
-    /// A read whose checksums must be verified ([`crate::Mirror::to_check`]) succeeded. Other reads and failures are
-    /// reported with `LegDone`.
-    ReadDone {
-        /// The leg.
-        leg: LegId,
-        /// ID of the I/O.
-        io: IoId,
-        /// One checksum for each checksum block that lies entirely within the range, in order.
-        sums: Arc<[u32]>,
-    },
-    /// Successful completion of [`Action::SumIo`]. A failure is reported with `LegDone`.
-    Sums {
-        /// The leg.
-        leg: LegId,
-        /// ID of the I/O.
-        io: IoId,
-        /// One checksum for each checksum block that lies entirely within the range, in order.
-        sums: Arc<[u32]>,
-    },
     /// Starts a scrub at the given block. A scrub in progress is restarted.
     ScrubBegin {
         /// First block. 0 scrubs the whole volume.
@@ -811,6 +794,15 @@ pub enum Input {
         io: IoId,
         /// [`crate::HASH_BYTES`] for each chunk of `hash_blocks`. The last chunk may be shorter.
         data: Arc<[u8]>,
+    },
+    /// Successful completion of [`Action::HoleIo`]. A failed or unsupported request is reported with `LegDone`.
+    Holes {
+        /// The leg.
+        leg: LegId,
+        /// ID of the I/O.
+        io: IoId,
+        /// One bit for each chunk of `hole_blocks`, lowest bit first. It is set only if the chunk reads as zeroes.
+        map: Arc<[u8]>,
     },
     /// A leg's connection is lost; everything in flight on it has an unknown outcome.
     LegLost {
@@ -890,8 +882,6 @@ pub enum Input {
         replica: ReplicaId,
         /// Whether the replica is on this node.
         local: bool,
-        /// Whether the replica has a metadata area. Ignored if the mirror was opened without metadata areas.
-        meta: bool,
     },
     /// Removes a replica gracefully.
     RemoveLeg {
@@ -1000,16 +990,23 @@ pub enum Action {
         /// Number of blocks.
         blocks: u32,
     },
-    /// Read blocks from a leg and report their checksums.
-    SumIo {
+    /// Request the unallocated parts of a range from a leg.
+    HoleIo {
         /// The leg.
         leg: LegId,
-        /// ID of the I/O, to be returned in `LegDone` or `Sums`.
+        /// ID of the I/O, to be returned in `LegDone` or `Holes`.
         io: IoId,
-        /// First block.
-        lba: u64,
-        /// Number of blocks.
-        blocks: u32,
+        /// At most [`crate::HOLE_MAP_UNITS`] chunks of `hole_blocks`.
+        range: BlockRange,
+    },
+    /// Take or seal the write table of a leg. A replica without one fails with [`LegError::Other`].
+    TableIo {
+        /// The leg.
+        leg: LegId,
+        /// ID of the I/O, to be returned in `MetaRead` after a successful take, and otherwise in `LegDone`.
+        io: IoId,
+        /// The operation.
+        op: TableOp,
     },
     /// Complete a host command.
     HostDone {

@@ -181,11 +181,29 @@ pub enum InjectedBug {
     Rule35LostBecomesZeroes,
     /// A lost block stops a rebuild.
     Rule35LostStopsRebuild,
-    /// The bit of a region is cleared before its checksum page is durable.
-    SumsClearedBeforeSaved,
-    /// A checksum page is trusted although its region has changed since.
-    SumsVoidPageBelieved,
-    /// Data is returned despite a checksum mismatch.
-    SumsNotCompared,
+    /// The note of a write covers only its first block.
+    Rule36NoteTooShort,
+    /// Write tables are sealed while regions are dirty.
+    Rule36SealedWhileDirty,
+    /// Write tables are trusted although their seals or sequence numbers differ.
+    Rule36TablesNotCompared,
+    /// A region counts as resynchronized once the range of one read is equal.
+    Rule36ReadCleansRegion,
+    /// A region counts as resynchronized once a host has written a part of it.
+    Rule36WriteCleansRegion,
+    /// Hosts may write between the read and the write of a resync.
+    Rule36RepairUnlocked,
+    /// A rebuild skips the holes of its sources, even where the target has data.
+    Rule36HoleOfSourceSuffices,
+    /// A rebuild copies only the missed blocks to a replica that is not continuous.
+    Rule36MissedWithoutContinuity,
+    /// Only the first block of a write counts as missed.
+    Rule36MissedFirstBlockOnly,
+    /// Intact data whose checksum a power loss has left outdated counts as lost.
+    OutdatedChecksumIsLost,
+    /// Data that does not match its checksum is accepted although its region is not dirty.
+    AcceptedOutsideDirtyRegion,
+    /// The only replica does not read its dirty regions before their bits are cleared.
+    SingleReplicaNotScanned,
 }
 }

@@ -94,6 +94,7 @@ impl Mirror {
         self.check_lease()?;
         self.check_stored_record()?;
         self.check_copies()?;
+        self.check_resync()?;
         self.locks.check_invariants()
     }
 
@@ -175,8 +176,8 @@ impl Mirror {
             commands += 1;
             locks += usize::from(op.lock.is_some());
             confirming += usize::from(op.stage == Stage::Confirming);
-            if let Some(bitmap) = self.bitmap.as_ref().filter(|_| op.marked) {
-                let (first, last) = bitmap.geometry.regions_of(op.lba, op.blocks);
+            if op.marked {
+                let (first, last) = self.bitmap.geometry.regions_of(op.lba, op.blocks);
                 region_writes += last - first + 1;
             }
             if op.op != Op::Flush && matches!(op.stage, Stage::Running | Stage::Repairing | Stage::Confirming) {
@@ -193,7 +194,7 @@ impl Mirror {
         let host_locks = self.locks.owners().filter(|owner| matches!(owner, LockOwner::Host(_))).count();
         ensure(locks == host_locks, "a completed command has released its range lock")?;
         ensure(self.ready.is_empty() && self.granted.is_empty(), "the owner of every granted lock has started")?;
-        self.bitmap.as_ref().map_or(Ok(()), |bitmap| bitmap.check_invariants(region_writes))
+        self.bitmap.check_invariants(region_writes)
     }
 
     fn check_operations(&self) -> Result<(), Violation> {

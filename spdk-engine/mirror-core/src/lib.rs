@@ -24,12 +24,13 @@
 //! an earlier state of the volume, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a
 //! flush and the writes of its region generations, bitmap and superblock, another update adds it to `S`.
 //!
-//! *Checksums.* The mirror keeps checksums of the volume's data in memory ([`integrity::checksums`]) and alongside the
-//! data on each replica ([`integrity::checksum_io`]). Reads are verified. Corrupt data is read from another replica and
-//! repaired ([`integrity::scrub`]).
+//! *Checksums.* Each replica verifies its own reads. The mirror reads a corrupt block from another replica and repairs
+//! it ([`integrity::scrub`]). It also restores checksums after a power loss ([`integrity::outdated`]).
 //!
-//! *Crash recovery.* The bitmaps of all in-sync replicas determine the dirty regions. Each is resynchronized before it
-//! is accessed, or else in the background. It then becomes an active region, which is flushed and cleared when idle.
+//! *Crash recovery.* The bitmaps of all in-sync replicas determine the dirty regions. A read makes only its own range
+//! equal, and a write does not wait (rule 36). Each region is resynchronized in the background, and then becomes an
+//! active region, which is flushed and cleared when idle.
+//! If the replicas remember the writes that were in flight, only those regions stay dirty ([`write_table`]).
 //!
 //! *Snapshots.* Writes are paused, drained and flushed, and the driver takes the snapshot on every in-sync replica.
 //! Replicas that missed the snapshot are ejected, a membership update records the snapshot, and writes resume
@@ -96,15 +97,16 @@ pub mod ops;
 mod rebuild;
 pub mod rollback;
 mod slow;
+pub mod write_table;
 
 pub use crate::events::{
     Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult,
-    Input, IoId, LegError, LegId, LegIo, MetaOp, Nanos, Op, Payload, ReadToVerify, RevertError, SnapshotError,
-    StopReason, UpdateId, UpdateOutcome, UpdateReason,
+    Input, IoId, LegError, LegId, LegIo, MetaOp, Nanos, Op, Payload, RevertError, SnapshotError, StopReason, UpdateId,
+    UpdateOutcome, UpdateReason,
 };
+pub use crate::format::checksum;
 #[cfg(feature = "injected-bugs")]
 pub use crate::injected_bugs::InjectedBug;
-pub use crate::integrity::checksums::{SumOptions, checksum};
 pub use crate::integrity::scrub::{Found, ScrubStatus};
 pub use crate::invariants::Violation;
 pub use crate::io::fast_path::{Answered, Sent};
@@ -131,3 +133,5 @@ pub const HASH_BYTES: usize = 16;
 
 /// Maximum number of legs per mirror. Volumes typically have 2 or 3 replicas, and a few more while replicas are moved.
 pub const LEGS_MAX: usize = 16;
+/// Maximum number of bits in [`Input::Holes`].
+pub const HOLE_MAP_UNITS: u32 = 16_384;

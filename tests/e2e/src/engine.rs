@@ -8,12 +8,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_perf::plane::process::{DataPlane, Launch};
-use addax_perf::plane::rpc::{self, RpcError};
 use anyhow::{Context, Result, bail};
+use engine_rpc::client::{self as rpc, RpcError};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::process::{DataPlane, Launch};
 use crate::programs::program;
 
 /// Timeout for a raw exchange.
@@ -103,7 +103,7 @@ impl Engine {
         let args = std::iter::once("--no-huge".to_owned()).chain(self.args.clone()).collect();
         let socket = self.socket();
         let log = self.directory.path().join("log");
-        let launch = Launch { program: self.program()?, args, socket, log, cpu: None };
+        let launch = Launch { program: self.program()?, args, socket, log };
         self.process = Some(DataPlane::start(launch)?);
         Ok(())
     }
@@ -150,7 +150,13 @@ impl Engine {
     pub fn mirror(&self, name: &str, legs: &[&str], bytes: u64) -> Result<()> {
         let config = json!({"lineage": "l", "epoch": 1, "engine_incarnation": "e", "config_number": 1, "in_sync": legs,
             "rebuilding": [], "min_in_sync": 1, "size": bytes});
-        let legs: Vec<_> = legs.iter().map(|leg| json!({"replica": leg, "bdev_name": leg, "local": true})).collect();
+        let meta = |leg: &str| format!("{leg}-meta");
+        for leg in legs {
+            self.rpc("bdev_malloc_create", json!({"name": meta(leg), "num_blocks": 256, "block_size": 4096}))?;
+        }
+        let describe =
+            |leg: &&str| json!({"replica": leg, "bdev_name": leg, "meta_bdev_name": meta(leg), "local": true});
+        let legs: Vec<_> = legs.iter().map(describe).collect();
         let request = json!({"name": name, "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v",
             "block_size": 4096, "size_bytes": bytes, "config": config, "legs": legs});
         self.rpc("addax_mirror_create", request).map(drop)

@@ -238,7 +238,7 @@ impl World {
         self.command_completed(&op);
         self.trace(|| format!("host {} hears of {}: {result:?} {data:?}", op.client, id.0));
         if let Err(error) = result {
-            if self.is_verifying() && !self.rollbacks.checksums_ahead {
+            if self.is_verifying() {
                 self.fail(format!("read {} fails after the last fault: {error}", id.0));
             }
             return; // A failed write may or may not take effect. A failed read observed nothing.

@@ -11,7 +11,7 @@
 //! metadata area could not be read, or an in-sync replica may have lost its cache.
 
 use mirror_core::format::RegionBits;
-use mirror_core::{Config, CopySlot, Epoch, LegId, ReplicaId};
+use mirror_core::{Config, CopySlot, Epoch, LegId};
 
 use crate::engine::COPY_QUEUE_DEPTH;
 use crate::faults::MS;
@@ -95,17 +95,13 @@ impl World {
         {
             return self.note_unknown(None);
         }
-        // If an in-sync replica has no write-intent bitmap, an engine treats all regions as dirty after an unclean
-        // shutdown, and no region generations are compared with that replica.
-        let keeps = |m: &ReplicaId| self.replicas[replica_index(m)].has_meta();
-        let kept = before.in_sync.union(&after.in_sync).all(keeps);
         for r in 0..REPLICAS {
             let is_in = |config: &Config| config.in_sync.contains(&replica_id(r));
             if is_in(after) {
                 self.changes.failed[r] &= is_in(before);
                 continue;
             }
-            if kept && !is_in(before) {
+            if !is_in(before) {
                 continue;
             }
             // A replica without a superblock of this lineage and a recent enough epoch may also have missed the initial
@@ -116,8 +112,7 @@ impl World {
             let kept_disk = self.replicas[r].past.image.is_none();
             let carried = kept_disk && known.is_some_and(|known| is_like(&known) && known.epoch >= afresh);
             let all = || RegionBits::full(layout().regions());
-            self.changes.may_differ[r] =
-                if carried && kept && !self.changes.failed[r] { self.unsettled() } else { all() };
+            self.changes.may_differ[r] = if carried && !self.changes.failed[r] { self.unsettled() } else { all() };
         }
     }
 
@@ -142,7 +137,7 @@ impl World {
     fn unsettled(&self) -> RegionBits {
         let geometry = layout();
         let mut set = RegionBits::empty(geometry.regions());
-        self.replicas.iter().filter(|r| r.has_meta()).for_each(|r| set.union_with(&r.bits(&geometry)));
+        self.replicas.iter().for_each(|r| set.union_with(&r.bits(&geometry)));
         let recent = |region: &u32| self.changes.changed_at[*region as usize] + RECENT_NS >= self.now;
         (0..geometry.regions()).filter(recent).for_each(|region| set.insert(region));
         // An unacknowledged command may be queued anywhere.
@@ -157,7 +152,7 @@ impl World {
     pub(crate) fn check_delta(&mut self, me: EngineRef, leg: LegId, slot: CopySlot, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
         let Some(state) = process.legs.get(&leg).copied() else { return };
-        if slot.0 >= COPY_QUEUE_DEPTH || !state.meta || !process.keeps_bits {
+        if slot.0 >= COPY_QUEUE_DEPTH {
             return;
         }
         let epoch = process.epoch;

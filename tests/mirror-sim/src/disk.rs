@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use crate::Rng;
+use crate::rot::Checksums;
 
 /// Maximum number of values per block that a power loss chooses from. Older values are dropped, except the durable one.
 const VERSIONS_MAX: usize = 6;
@@ -22,11 +23,12 @@ pub(crate) struct Disk {
     cached: BTreeMap<usize, Vec<u64>>,
     /// Number of power losses that occurred while the cache held data.
     pub(crate) losses: u32,
+    pub(crate) checksums: Checksums,
 }
 
 impl Disk {
     pub(crate) fn new(blocks: usize, volatile: bool) -> Self {
-        Self { blocks: vec![0; blocks], volatile, cached: BTreeMap::new(), losses: 0 }
+        Self { blocks: vec![0; blocks], volatile, cached: BTreeMap::new(), losses: 0, checksums: Checksums::default() }
     }
 
     pub(crate) fn blocks(&self) -> &[u64] {
@@ -40,6 +42,7 @@ impl Disk {
     /// Writes one block. With `durable`, the write survives a power loss.
     pub(crate) fn write(&mut self, at: usize, value: u64, durable: bool) {
         let before = std::mem::replace(&mut self.blocks[at], value);
+        self.checksums.update(at, before != value);
         if !self.volatile || durable {
             self.cached.remove(&at);
             return;
@@ -51,22 +54,15 @@ impl Disk {
         versions.push(value);
     }
 
-    /// Applies `change` to the visible contents and to every value that may remain after a power loss.
-    pub(crate) fn change(&mut self, change: impl Fn(&mut [u64])) {
-        change(&mut self.blocks);
-        self.cached.values_mut().for_each(|versions| change(versions));
-    }
-
-    /// Like `change`, for a single block.
-    pub(crate) fn change_at(&mut self, at: usize, change: impl Fn(&mut [u64])) {
-        change(&mut self.blocks[at..=at]);
-        if let Some(versions) = self.cached.get_mut(&at) {
-            change(versions);
-        }
+    /// Sets a block and its checksum durably, as the creation or expansion of a replica does.
+    pub(crate) fn initialize(&mut self, at: usize, value: u64) {
+        self.write(at, value, true);
+        self.checksums.reset(at);
     }
 
     pub(crate) fn flush(&mut self) {
         self.cached.clear();
+        self.checksums.flush();
     }
 
     /// Simulates a power loss. Returns true if data may have been lost.

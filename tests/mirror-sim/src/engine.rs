@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{
-    Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent, HostId, Input,
-    IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
-    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, StopReason, UpdateLog,
+    Action, BlockRange, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent,
+    HostId, Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput,
+    OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, StopReason, UpdateLog,
     UpdateOutcome, UpdateReason, VolumeId,
 };
 
@@ -23,7 +23,6 @@ use crate::health::Set;
 use crate::model_bug::ModelBug;
 use crate::planner::Verdicts;
 use crate::revert::{RevertAttempt, Serve};
-use crate::rot::sums;
 use crate::slowness::SlowReplicas;
 use crate::snapshot::SnapshotAttempt;
 use crate::space::Evidence;
@@ -78,8 +77,6 @@ pub(crate) struct LegState {
     pub(crate) replica: usize,
     pub(crate) conn: Option<ConnId>,
     pub(crate) dropped: bool,
-    /// The replica has a metadata area.
-    pub(crate) meta: bool,
 }
 
 /// An in-flight I/O on a leg.
@@ -90,8 +87,6 @@ pub(crate) struct InFlightIo {
     pub(crate) sent: u64,
     /// First block of a request for hashes rather than data.
     pub(crate) hashes: Option<u64>,
-    /// First block of a request for checksums rather than data.
-    pub(crate) sums: Option<u64>,
     /// First block and block count of the range that the I/O modifies.
     pub(crate) changes: (u64, u32),
 }
@@ -136,7 +131,7 @@ pub(crate) struct Process {
     pub(crate) io: BTreeMap<IoId, InFlightIo>,
     /// Newest connection of each host. Commands on older connections are ignored (rule 17).
     hosts: BTreeMap<usize, u64>,
-    host_data: BTreeMap<HostId, Vec<u64>>,
+    pub(crate) host_data: BTreeMap<HostId, BTreeMap<u64, u64>>,
     host_values: BTreeMap<HostId, u64>,
     copy_data: Vec<Vec<u64>>,
     /// Outstanding membership updates, with the time at which the driver times them out.
@@ -150,8 +145,6 @@ pub(crate) struct Process {
     reading: bool,
     /// Configuration number that was last verified in the superblocks of the in-sync replicas (rule 6).
     pub(crate) carried: Option<ConfigNumber>,
-    /// The engine maintains write-intent bitmaps, except on the replicas in `meta_failed`.
-    pub(crate) keeps_bits: bool,
     /// Dirty regions: their bit was set when the engine opened the volume or an in-sync replica reconnected.
     pub(crate) inherited: BTreeSet<u32>,
     pub(crate) meta_failed: Vec<usize>,
@@ -159,10 +152,8 @@ pub(crate) struct Process {
     pub(crate) snapshot: Option<SnapshotAttempt>,
     /// The revert that the agent is preparing.
     pub(crate) revert: Option<RevertAttempt>,
-    /// Leg and first block of each read that returned corrupted data.
-    pub(crate) corrupted: BTreeSet<(LegId, u64)>,
-    /// Per host read whose data has arrived: a block that the mirror knew to be corrupted, if any.
-    pub(crate) known_wrong: BTreeMap<HostId, Option<u64>>,
+    /// The range of each in-flight read for a host.
+    pub(crate) host_reads: BTreeMap<IoId, BlockRange>,
     /// What each replica was asked to serve when it was fenced during the open.
     promoted_to: BTreeMap<usize, Serve>,
     /// The confirmed checkpoints that the engine has been shown. `superblocks` has the checkpoints of in-flight
@@ -232,7 +223,9 @@ impl World {
             copy_window_blocks: 3,
             copy_queue_depth: COPY_QUEUE_DEPTH,
             hash_blocks: 1,
-            sums: self.keeps_sums().then(|| self.bit_rot.sum_options()),
+            write_tables: self.scenario.seed % 17 != 3,
+            hole_blocks: self.hole_blocks(),
+            missed_bits_max: if self.scenario.seed.is_multiple_of(3) { 16 } else { 1024 },
             paced: self.scenario.seed.is_multiple_of(2),
             prefer_local: self.rng.permille(500),
             lease_ns: LEASE_NS,
@@ -295,13 +288,11 @@ impl World {
             space: Evidence::default(),
             reading: false,
             carried: None,
-            keeps_bits: false,
             inherited: BTreeSet::new(),
             meta_failed: Vec::new(),
             snapshot: None,
             revert: None,
-            corrupted: BTreeSet::new(),
-            known_wrong: BTreeMap::new(),
+            host_reads: BTreeMap::new(),
             promoted_to: BTreeMap::new(),
             evidence,
             superblocks: BTreeMap::new(),
@@ -560,7 +551,7 @@ impl World {
             OpenAction::Connect { leg, replica } => {
                 let replica = replica_index(&replica);
                 if let Some(process) = self.process(me) {
-                    process.legs.insert(leg, LegState { replica, conn: None, dropped: false, meta: false });
+                    process.legs.insert(leg, LegState { replica, conn: None, dropped: false });
                 }
                 self.request_attach(me, replica, Purpose::Connect(leg));
             }
@@ -638,22 +629,18 @@ impl World {
         let now = self.now;
         let in_sync = Set::of(&params.config.in_sync);
         let window = params.options.copy_window_blocks as usize;
-        let keeps_bits = params.meta.is_some();
-        let inherited = params.meta.iter().flat_map(|meta| meta.inherited.iter()).collect();
-        if let Some(meta) = &params.meta {
-            self.outcome.inherited += u64::from(meta.inherited.count());
-            self.outcome.inherited_of += u64::from(meta.inherited.len());
-            self.note_dirty(&meta.inherited.clone());
-        }
-        // It is unknown what a replica that may have lost its cache is missing. If no in-sync replica has a metadata
-        // area, it is also unknown when any region changed.
-        let tells = |l: &mirror_core::LegInit| l.meta && params.config.in_sync.contains(&l.replica);
+        let inherited = params.meta.inherited.iter().collect();
+        let meta = &params.meta;
+        self.outcome.inherited += u64::from(meta.inherited.count());
+        self.outcome.inherited_of += u64::from(meta.inherited.len());
+        self.note_dirty(&meta.inherited.clone());
+        // It is unknown what a replica that may have lost its cache is missing.
         let reverted_regions = self.reverted_regions(&params);
-        if let Some(meta) = params.meta.as_mut().filter(|meta| meta.reverted) {
-            meta.reverted_regions = reverted_regions;
+        if params.meta.reverted {
+            params.meta.reverted_regions = reverted_regions;
             self.note_generations_reset(params.config.epoch);
         }
-        if params.legs.iter().any(|l| l.changed) || !params.legs.iter().any(tells) {
+        if params.legs.iter().any(|l| l.changed) {
             self.note_unknown(None);
         }
         self.note_unconfirmed(&params.config, params.log.is_some());
@@ -664,7 +651,6 @@ impl World {
         };
         let Some(process) = self.process(me) else { return };
         let instance = process.instance.clone();
-        process.keeps_bits = keeps_bits;
         process.verdicts.latest = in_sync;
         process.slow.measured_since = now;
         process.inherited = inherited;
@@ -720,9 +706,8 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Some(Rpc { replica, purpose, conn }) = process.rpcs.remove(&rpc) else { return };
         let serving = matches!(process.job, Job::Serving(_));
-        // The mirror counts an in-sync replica with a metadata area as reachable only after reading its superblock.
-        let verifies =
-            serving && !matches!(purpose, Purpose::Rejoin) && matches!(&admitted, Some(Some(facts)) if facts.meta);
+        // The mirror counts an in-sync replica as reachable only after reading its superblock.
+        let verifies = serving && !matches!(purpose, Purpose::Rejoin) && matches!(&admitted, Some(Some(_)));
         if conn.is_some() && matches!(admitted, Some(Some(_))) && !verifies {
             self.reached(me, replica);
         }
@@ -749,7 +734,6 @@ impl World {
                     Some(Some(facts)) => {
                         let before = process.instances.get(&replica);
                         let changed = facts.volatile && before.is_some_and(|i| *i != facts.instance);
-                        state.meta = facts.meta;
                         process.alone = false;
                         if connect {
                             // If the boot ID has changed since the replica was fenced, the mirror must be notified
@@ -760,9 +744,7 @@ impl World {
                             state.conn = conn;
                             process.instances.insert(replica, facts.instance.clone());
                             self.feed_core(me, Input::LegInstance { leg, instance: facts.instance });
-                            self.bit_rot.replays = true;
                             self.feed_core(me, Input::LegBack { leg, cache_lost: changed });
-                            self.bit_rot.replays = false;
                         }
                     }
                     Some(None) if !connect => self.feed_core(me, Input::LegFenced { leg }),
@@ -786,19 +768,19 @@ impl World {
                 }
             }
             Purpose::Rejoin => {
-                if let Some(Some(ReplicaFacts { meta, instance, .. })) = admitted
+                if let Some(Some(ReplicaFacts { instance, .. })) = admitted
                     && serving
                     && process.leg_of(replica).is_none()
                 {
                     let leg = process.free_leg();
                     process.alone = false;
                     process.instances.insert(replica, instance.clone());
-                    process.legs.insert(leg, LegState { replica, conn, dropped: false, meta });
+                    process.legs.insert(leg, LegState { replica, conn, dropped: false });
                     let local = replica == me.node;
                     if let Some(Job::Serving(core)) = self.process_ref(me).map(|p| &p.job) {
                         self.expand_replica(replica, core.config().size_blocks);
                     }
-                    self.feed_core(me, Input::AddLeg { leg, replica: replica_id(replica), local, meta });
+                    self.feed_core(me, Input::AddLeg { leg, replica: replica_id(replica), local });
                     self.feed_core(me, Input::LegInstance { leg, instance });
                 }
             }
@@ -856,10 +838,7 @@ impl World {
         if result == Err(LegError::Gone) {
             return self.conn_lost(me, conn);
         }
-        let Some(InFlightIo { payload, hashes, sums, changes, sent, .. }) = process.io.remove(&io) else { return };
-        if let Some(lba) = sums {
-            return self.sums_done(me, (leg, io), lba, result);
-        }
+        let Some(InFlightIo { payload, hashes, changes, sent, .. }) = process.io.remove(&io) else { return };
         if let Some(lba) = hashes {
             return self.hashes_done(me, (leg, io), (lba, sent), result);
         }
@@ -868,17 +847,11 @@ impl World {
             process.forget_hashes(leg);
         }
         process.note_response(leg, payload, result.as_ref().err().copied());
-        match result {
-            Ok(data) if !data.is_empty() && payload != Payload::Probe => {
-                match payload {
-                    Payload::Host(id) => drop(process.host_data.insert(id, data.clone())),
-                    Payload::Copy(slot) => process.copy_data[slot.0 as usize][..data.len()].copy_from_slice(&data),
-                    Payload::None | Payload::Probe => {}
-                }
-                self.read_done(me, leg, io, &data);
-            }
-            result => self.feed_core(me, Input::LegDone { leg, io, result: result.map(|_| ()) }),
+        if let (Ok(data), Payload::Copy(slot)) = (&result, payload) {
+            process.copy_data[slot.0 as usize][..data.len()].copy_from_slice(data);
         }
+        self.host_read_done(me, io, payload, &result);
+        self.feed_core(me, Input::LegDone { leg, io, result: result.map(|_| ()) });
     }
 
     /// Runs the agent's periodic work, which includes offering replicas without a leg as rebuild targets.
@@ -964,8 +937,9 @@ impl World {
     fn core_action(&mut self, me: EngineRef, action: Action) {
         match action {
             Action::LegIo { leg, io, op, lba, blocks, payload } => self.leg_io(me, leg, io, op, (lba, blocks), payload),
+            Action::HoleIo { leg, io, range } => self.hole_io(me, (leg, io), range),
             Action::HashIo { leg, io, lba, blocks } => self.hash_io(me, (leg, io), (lba, blocks)),
-            Action::SumIo { leg, io, lba, blocks } => self.sum_io(me, (leg, io), (lba, blocks)),
+            Action::TableIo { leg, io, op } => self.table_io(me, leg, io, op),
             Action::MetaIo { leg, io, op } => self.meta_io(me, leg, Some(io), op),
             Action::HostDone { id, result } => {
                 let now = self.now;
@@ -975,8 +949,7 @@ impl World {
                 }
                 self.check_completion(me, id, result);
                 let data = self.process(me).and_then(|p| p.host_data.remove(&id));
-                let mut data = data.filter(|_| result.is_ok());
-                self.check_read_data(me, id, &mut data);
+                let data: Option<Vec<u64>> = data.filter(|_| result.is_ok()).map(|data| data.into_values().collect());
                 if result.is_ok() && data.is_none() {
                     self.check_superblocks(me); // The command was a write or a flush.
                     self.note_relied_on(me);
@@ -1040,12 +1013,16 @@ impl World {
                     CoreEvent::VerdictWaitEnded => self.process(me).into_iter().for_each(|p| p.verdicts.round = None),
                     CoreEvent::Frozen => self.process(me).into_iter().for_each(|process| process.space.frozen()),
                     CoreEvent::RebuildStarted { leg, .. } => self.note_rebuilt(me, leg),
+                    CoreEvent::ResyncNarrowed { from, to } => {
+                        self.outcome.narrowed += from - to;
+                        self.check_differences(me);
+                    }
                     CoreEvent::LegLost { .. } => self.outcome.leaves += 1,
                     CoreEvent::LegBack { leg, .. } => {
-                        if let Some(state) = self.process(me).and_then(|p| p.legs.get(&leg)).copied().filter(|l| l.meta)
-                        {
+                        if let Some(state) = self.process(me).and_then(|p| p.legs.get(&leg)).copied() {
                             self.reached(me, state.replica);
                             self.replica_resumed(me, leg);
+                            self.check_differences(me);
                         }
                     }
                     CoreEvent::RolledBack { ref rollback, .. } => self.rollback_reported(me, rollback),
@@ -1054,9 +1031,6 @@ impl World {
                             process.unrecorded = true;
                         }
                         self.record_checkpoints(me);
-                    }
-                    CoreEvent::ReadFailed { leg, lba, blocks, error: LegError::Corrupt } => {
-                        self.refused(me, leg, lba, blocks)
                     }
                     CoreEvent::RemoveRefused { leg } => {
                         if let Some(process) = self.process(me)
@@ -1123,6 +1097,7 @@ impl World {
     ) {
         let lba = range.0;
         let blocks = range.1 as usize;
+        self.check_integrity(me, io, op, BlockRange { lba, blocks: range.1 }, payload);
         let owner = self.membership_store.record.epoch;
         let now = self.now;
         let in_sync = |r: usize, w: &Self| {
@@ -1143,10 +1118,6 @@ impl World {
             _ if op == mirror_core::Op::Flush => Vec::new(),
             _ => vec![value; blocks],
         };
-        // The simulator writes zeroes as ordinary unique values, so that the history can distinguish them.
-        if let (Payload::Host(_), Job::Serving(core), true) = (payload, &mut process.job, op.changes_blocks()) {
-            core.note_sums(lba, range.1, &sums(&data));
-        }
         let epoch = process.epoch;
         let Some(state) = process.legs.get(&leg).copied() else { return };
         let Some(conn) = state.conn else {
@@ -1156,8 +1127,8 @@ impl World {
             process.known_hashes.read_at.insert(slot.0, now);
         }
         let changes = if op.changes_blocks() { range } else { (0, 0) };
-        process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, sums: None, changes });
-        let reads = op == mirror_core::Op::Read && payload != Payload::Probe;
+        process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, changes });
+        let reads = matches!(op, mirror_core::Op::Read | mirror_core::Op::AcceptAndRead) && payload != Payload::Probe;
         if reads && epoch == owner && !self.membership_store.hold && !in_sync(state.replica, self) {
             return self
                 .fail(format!("replica r{} is read from but is not in the recorded in-sync set", state.replica));
@@ -1182,7 +1153,11 @@ impl World {
             self.change_sent(me, id);
         }
         let is_copy = matches!(payload, Payload::Copy(_));
-        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy });
+        let note = match self.process_ref(me).map(|process| &process.job) {
+            Some(Job::Serving(core)) => core.note_of(leg, io),
+            _ => mirror_core::write_table::Note::NONE,
+        };
+        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, note });
     }
 
     /// Returns the superseded engines that are still serving I/O.

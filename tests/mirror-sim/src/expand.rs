@@ -82,7 +82,7 @@ impl World {
     /// new blocks read as zeroes (rule 5).
     pub(crate) fn expand_replica(&mut self, r: usize, blocks: u64) {
         for at in self.sizes.capacity[r]..blocks {
-            self.replicas[r].media.write(usize::try_from(at).unwrap_or(usize::MAX), 0, true);
+            self.replicas[r].media.initialize(usize::try_from(at).unwrap_or(usize::MAX), 0);
         }
         self.sizes.capacity[r] = self.sizes.capacity[r].max(blocks);
     }
@@ -145,8 +145,8 @@ impl World {
         } else if let Some(small) = members.iter().find(|r| self.sizes.capacity[**r] < num_blocks) {
             Some(format!("r{small} has no room for them"))
         } else {
-            let without = members.iter().find(|r| self.replicas[**r].has_meta() && !carries(**r));
-            without.filter(|_| process.keeps_bits).map(|r| format!("r{r} does not carry that"))
+            let without = members.iter().find(|r| !carries(**r));
+            without.map(|r| format!("r{r} does not carry that"))
         };
         if let Some(what) = what {
             self.fail(format!("{me:?} shows hosts {num_blocks} blocks, and {what}"));

@@ -38,7 +38,7 @@
 //! - A size that was published to hosts is in the record and on every in-sync replica, and never decreases (rule 20).
 //! - A replica that was restored to an earlier image is detected, and no other one is reported ([`rollback`]).
 //! - A full replica leaves the in-sync set if, and only if, enough others took the write (rule 27, [`space`]).
-//! - A corrupted block is never returned while the engine knows its checksum, and correct data is never rejected
+//! - A power loss leaves no intact block unreadable, and mismatching data is accepted only in dirty regions
 //!   ([`rot`]).
 //!
 //! *Not simulated yet.* Snapshot deletion and forced opens.
@@ -79,6 +79,7 @@ mod space;
 mod suspicion;
 mod update_log;
 mod world;
+mod write_table;
 
 pub use availability::Focus;
 pub use coverage::Coverage;

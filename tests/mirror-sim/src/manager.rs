@@ -251,6 +251,9 @@ impl World {
         }
         // Blocks beyond the end of the volume are unspecified.
         let size = usize::try_from(self.membership_store.record.size_blocks).unwrap_or(usize::MAX);
+        if let Some(lba) = self.replicas.iter().find_map(|replica| replica.media.checksums.first_outdated(size)) {
+            self.fail(format!("block {lba} has an outdated checksum after a clean close"));
+        }
         for r in 1..REPLICAS {
             let a = &self.replicas[0].media.blocks()[..size];
             let b = &self.replicas[r].media.blocks()[..size];

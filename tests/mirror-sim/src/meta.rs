@@ -28,9 +28,6 @@ impl World {
             }
             return; // The opener waits for a response until its deadline.
         };
-        if !state.meta {
-            return self.fail(format!("{leg:?} has no meta area, but is asked for it"));
-        }
         if let (Some(io), MetaOp::Write { block: 0 | 1, data }) = (io, &op) {
             process.superblocks.extend(Superblock::decode(data).ok().map(|s| (io, s.checkpoint)));
         }
@@ -68,9 +65,7 @@ impl World {
         match result {
             Err(LegError::Gone) => {}
             Ok(data) if reads => {
-                self.bit_rot.replays = true; // The replay to a reconnected leg may be waiting for this superblock.
                 self.feed_core(me, Input::MetaRead { leg, io, data });
-                self.bit_rot.replays = false;
             }
             result => self.feed_core(me, Input::LegDone { leg, io, result: result.map(|_| ()) }),
         }
@@ -80,7 +75,7 @@ impl World {
     /// applies to a rebuild target (rule 9).
     pub(crate) fn check_bits(&mut self, me: EngineRef, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
-        if !process.keeps_bits || self.membership_store.hold || process.epoch != self.membership_store.record.epoch {
+        if self.membership_store.hold || process.epoch != self.membership_store.record.epoch {
             return;
         }
         let failed = process.meta_failed.clone();
@@ -88,7 +83,7 @@ impl World {
         let (first, last) = geometry.regions_of(lba, blocks);
         for member in self.commits.in_sync().iter().filter(|m| !failed.contains(m)) {
             let replica = &self.replicas[member];
-            let keeps_bits = replica.has_meta() && replica.past.image.is_none();
+            let keeps_bits = replica.past.image.is_none();
             let bits = replica.bits(&geometry);
             if let Some(region) = (first..=last).find(|r| keeps_bits && !bits.contains(*r)) {
                 return self.fail(format!("region {region} is written but its bit is not set on r{member}"));
@@ -99,7 +94,7 @@ impl World {
     /// Checks that no write is acknowledged under a membership record that is missing from the superblocks of its
     /// in-sync replicas (rule 6).
     pub(crate) fn check_superblocks(&mut self, me: EngineRef) {
-        let Some(process) = self.process(me).filter(|p| p.keeps_bits) else { return };
+        let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let config = core.config();
         if process.carried == Some(config.config_number) {
@@ -114,7 +109,7 @@ impl World {
         // The engine may forward old responses from a replica that has since been deleted or restored.
         let carries =
             |r: &Replica| r.past.image.is_some() || r.superblock().is_some_and(|s| s.record.config_number >= number);
-        let without = members.iter().find(|m| self.replicas[**m].has_meta() && !carries(&self.replicas[**m]));
+        let without = members.iter().find(|m| !carries(&self.replicas[**m]));
         if let Some(member) = without {
             self.fail(format!("{me:?} acknowledges by configuration {number}, which r{member} does not carry"));
         }

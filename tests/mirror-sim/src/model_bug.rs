@@ -51,5 +51,7 @@ mirror_core::injected_bugs! {
         Rule33RestoredFenceTrusted,
         /// The planner acts on a report that was made before the loss.
         Rule34OldReportsCount,
+        /// A write table survives the restore of a disk image.
+        Rule36TableOutlivesData,
     }
 }

@@ -113,9 +113,7 @@ impl World {
         let latest = self.commits.latest();
         let unsettled = self.commits.unsettled();
         let suffices = |remaining: &Set| {
-            remaining.len() >= latest.members_min()
-                && remaining.iter().all(|r| self.replicas[r].has_meta())
-                && unsettled.clone().all(|set| remaining.is_majority_of(set))
+            remaining.len() >= latest.members_min() && unsettled.clone().all(|set| remaining.is_majority_of(set))
         };
         let candidates = Set::of(&latest.in_sync).minus(failed).subsets().filter(suffices);
         candidates.filter_map(|remaining| self.health.healthy_since(active.node, remaining)).min()

@@ -18,7 +18,8 @@ use crate::model_bug::ModelBug;
 use crate::revert::{Serve, SpareHead};
 use crate::rollback::RollbackState;
 use crate::space::Shortage;
-use crate::world::{ConnId, EngineRef, layout};
+use crate::world::{ConnId, EngineRef};
+use crate::write_table::TableMemory;
 
 /// An I/O that is in flight on the disk.
 #[derive(Debug, Clone)]
@@ -59,6 +60,8 @@ pub(crate) struct Attach {
 pub(crate) struct Replica {
     pub(crate) up: bool,
     pub(crate) media: Disk,
+    pub(crate) table: TableMemory,
+    pub(crate) has_checksums: bool,
     /// The replica's snapshots by ID.
     pub(crate) snapshots: BTreeMap<SnapshotId, Disk>,
     /// ID of the head in `media`. The other heads are in `heads`.
@@ -105,6 +108,8 @@ impl Replica {
     pub(crate) fn new(blocks: usize, meta_blocks: u64, volatile: bool) -> Self {
         Self {
             up: true,
+            table: TableMemory::default(),
+            has_checksums: false,
             media: Disk::new(blocks, volatile),
             snapshots: BTreeMap::new(),
             head: None,
@@ -156,9 +161,14 @@ impl Replica {
         let from = usize::try_from(io.lba).unwrap_or(0);
         let to = usize::try_from(io.lba).unwrap_or(0) + io.data.len();
         match io.op {
-            Op::Read if now < self.read_errors_until => Err(LegError::Media),
-            Op::Read => Ok(self.media.read(from, to - from)),
-            // These disks fail only as a whole. `dataplane-sim` simulates unreadable blocks.
+            Op::Read | Op::AcceptAndRead if now < self.read_errors_until => Err(LegError::Media),
+            Op::Read => self.media.checksums.verify(from..to).map(|()| self.media.read(from, to - from)),
+            Op::AcceptAndRead => {
+                (from..to).for_each(|at| self.media.checksums.update(at, false));
+                Ok(self.media.read(from, to - from))
+            }
+            Op::ComputeChecksums => Ok(Vec::new()),
+            // `dataplane-sim` simulates replicas that can mark lost blocks.
             Op::WriteUncorrectable => Err(LegError::Other),
             Op::Flush => {
                 self.flush();
@@ -192,7 +202,10 @@ impl Replica {
                 if io.is_copy || rng.permille(500) {
                     self.media.write(at, *value, durable);
                 }
-            } else if !io.is_copy || self.media.blocks()[at] != *value {
+            } else if !io.is_copy
+                || self.media.blocks()[at] != *value
+                || self.media.checksums.verify(at..at + 1).is_err()
+            {
                 result = Err(LegError::NoSpace);
             }
         }
@@ -220,37 +233,38 @@ impl Replica {
         self.attaching.clear();
         self.disk.clear();
         self.meta.fill(0);
+        self.table = TableMemory::default();
         self.past.rewind(Checkpoint::default());
         self.snapshots.clear();
         self.head = None;
         self.heads.clear();
         for at in 0..self.media.blocks().len() {
-            self.media.write(at, WIPED, true);
+            self.media.initialize(at, WIPED);
         }
     }
 
     /// Returns the facts that the replica reports in response to a fencing or session request.
     pub(crate) fn facts(&self, now: u64) -> ReplicaFacts {
         let instance = format!("start-{}", self.starts);
-        // Replicas without a metadata area also represent the data planes that cannot report an idle time.
-        let idle_ns = if self.has_meta() { now - self.idle_since } else { 0 };
-        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance, idle_ns }
+        // Some data planes cannot report an idle time.
+        let idle_ns = if self.starts % 4 != 3 { now - self.idle_since } else { 0 };
+        ReplicaFacts { volatile: self.media.volatile, instance, idle_ns }
     }
 
     /// Simulates a power loss: the process crashes, and cached writes may be lost.
     pub(crate) fn lose_power(&mut self, rng: &mut Rng) {
         self.crash(rng);
         self.starts += 1;
+        self.table = TableMemory::default();
         self.lost_power = true;
         self.media.lose_power(rng);
+        if self.has_checksums {
+            self.media.checksums.lose_power(self.starts as usize);
+        }
         self.heads_lose_power(rng);
         for snapshot in self.snapshots.values_mut() {
             snapshot.lose_power(rng);
         }
-    }
-
-    pub(crate) fn has_meta(&self) -> bool {
-        !self.meta.is_empty()
     }
 
     /// Returns the current on-disk write-intent bitmap.
@@ -268,10 +282,7 @@ impl Replica {
                 let bytes = self.meta.get(from..from + *blocks as usize * META_BLOCK_BYTES);
                 bytes.map(Arc::from).ok_or(LegError::Other)
             }
-            // Checksum pages follow the other metadata and are optional.
-            MetaOp::Write { block, .. } if self.shortage.rejects_metadata(now) && *block < layout().blocks() => {
-                Err(LegError::NoSpace)
-            }
+            MetaOp::Write { .. } if self.shortage.rejects_metadata(now) => Err(LegError::NoSpace),
             MetaOp::Write { block, data } => {
                 let fails = now < self.write_errors_until;
                 self.store_meta(*block, data, fails, rng);

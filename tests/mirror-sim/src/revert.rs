@@ -114,12 +114,13 @@ impl Replica {
                     let disk = std::mem::replace(&mut self.media, spare.disk);
                     let left = std::mem::replace(&mut self.head, wanted);
                     self.unflushed.clear();
+                    self.table = Default::default();
                     self.heads.insert(left, SpareHead { disk, of: Spare { epoch, left: true } });
                 }
             }
         }
         let carries = |s: Superblock| s.record.tree.head.map(|h| h.id) == self.head;
-        let carried = self.has_meta().then(|| self.superblock().is_some_and(carries) || hasty);
+        let carried = Some(self.superblock().is_some_and(carries) || hasty);
         self.heads.retain(|_, spare| !may_go(spare.of, epoch, carried));
         true
     }
@@ -140,7 +141,7 @@ impl Replica {
     /// Removes injected corruption from all heads that the replica may still serve.
     pub(crate) fn remove_corruption(&mut self) {
         let spares = self.heads.values_mut().map(|spare| &mut spare.disk);
-        spares.chain([&mut self.media]).for_each(|disk| disk.change(crate::rot::clear_corruption));
+        spares.chain([&mut self.media]).for_each(|disk| disk.checksums.remove_corruption());
     }
 
     /// Applies a power loss to the spare heads.
@@ -353,7 +354,7 @@ impl World {
         }
         let epoch = params.config.epoch;
         let mut rng = Rng::salted(self.scenario.seed.rotate_left(17) ^ epoch.0);
-        let regions = params.meta.as_ref()?.inherited.len();
+        let regions = params.meta.inherited.len();
         let witnesses = params.revert_witnesses().filter(|_| self.scenario.model_bug.is_none() && rng.permille(600));
         let responses =
             witnesses.filter_map(|replica| self.replicas[replica_index(replica)].compare_heads(epoch, regions));

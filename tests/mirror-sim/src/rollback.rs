@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mirror_core::format::{RegionBits, newest_superblock};
+use mirror_core::format::newest_superblock;
 use mirror_core::rollback::merge_checkpoints;
 use mirror_core::{Checkpoint, Checkpoints, Config, EngineIncarnation, Epoch, HeadId, LegId, Rollback, SnapshotId};
 
@@ -27,14 +27,16 @@ use crate::faults::{MS, Restore, Shutdown};
 use crate::health::Set;
 use crate::model_bug::ModelBug;
 use crate::revert::SpareHead;
-use crate::rot::clear_corruption;
 use crate::world::{EngineRef, Event, REPLICAS, ToMembershipStore, World, replica_id, replica_index};
+use crate::write_table::TableMemory;
 
 /// All on-disk state of a replica.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     replica: usize,
     media: Disk,
+    /// The write table, which is empty unless the image includes the memory of the machine.
+    table: TableMemory,
     snapshots: BTreeMap<SnapshotId, Disk>,
     head: Option<HeadId>,
     heads: BTreeMap<Option<HeadId>, SpareHead>,
@@ -84,17 +86,11 @@ impl RollbackState {
 pub(crate) struct Rollbacks {
     /// Images that are restored when the engine has closed.
     after_close: Vec<(Vec<Image>, bool)>,
-    /// The rollback of the only in-sync replica went undetected under a running engine, which still has the checksums
-    /// of the lost writes.
-    pub(crate) checksums_ahead: bool,
 }
 
 impl World {
     /// Takes the images for a restore fault and schedules the restore.
     pub(crate) fn take_images(&mut self, restore: Restore, after: u64) {
-        if !self.replicas.iter().all(crate::replica::Replica::has_meta) {
-            return; // Only superblocks hold evidence.
-        }
         let image = |replica: usize| {
             let r = &self.replicas[replica];
             let media = r.media.clone();
@@ -106,6 +102,7 @@ impl World {
             Image {
                 replica,
                 media,
+                table: if after % 3 == 1 { TableMemory::default() } else { r.table.clone() },
                 snapshots,
                 head,
                 heads,
@@ -143,10 +140,15 @@ impl World {
     }
 
     fn restore(&mut self, images: Vec<Image>, reboots: bool) {
-        for Image { replica: r, media, snapshots, head, heads, meta, capacity, starts, lost_power, fence } in images {
+        for Image { replica: r, media, table, snapshots, head, heads, meta, capacity, starts, lost_power, fence } in
+            images
+        {
             // Within the grace window, or after it.
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
+            if !self.breaks(ModelBug::Rule36TableOutlivesData) {
+                self.replicas[r].table = table;
+            }
             let trusts_fence = self.breaks(ModelBug::Rule33RestoredFenceTrusted);
             let replica = &mut self.replicas[r];
             replica.past.awaits_record = !trusts_fence;
@@ -278,8 +280,7 @@ impl World {
 
     /// Allows the outdated blocks of a replica to come back once, because a rollback has gone undetected.
     pub(crate) fn escape(&mut self, r: usize) {
-        let mut blocks = self.replicas[r].media.blocks().to_vec();
-        clear_corruption(&mut blocks);
+        let blocks = self.replicas[r].media.blocks().to_vec();
         let at = self.stamp();
         (0..).zip(blocks).for_each(|(block, value)| self.history.revive(block, value, at));
         self.note_unknown(None);
@@ -292,21 +293,17 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg)) else { return };
         let in_sync = &core.config().in_sync;
-        let alone = in_sync.len() == 1;
         let joining = process.joining.contains(&replica_id(state.replica));
         if !in_sync.contains(&replica_id(state.replica)) && !joining {
             return; // Its rebuild starts over.
         }
-        process.inherited.extend(core.dirty_regions().into_iter().flat_map(RegionBits::iter));
-        let escapes = self.outcome.escapes;
+        process.inherited.extend(core.dirty_regions().iter());
         self.replica_admitted(me, leg, false);
-        self.rollbacks.checksums_ahead |= alone && self.outcome.escapes > escapes;
     }
 
     /// Records a write to a replica from the engine that has fenced it.
     pub(crate) fn note_write(&mut self, me: EngineRef, r: usize, of_host: bool) {
-        // An engine that opened without any metadata area writes no superblock.
-        let checkpoint = self.process_ref(me).filter(|p| p.keeps_bits).map(|_| self.replicas[r].checkpoint());
+        let checkpoint = self.process_ref(me).map(|_| self.replicas[r].checkpoint());
         let past = &mut self.replicas[r].past;
         *(if of_host { &mut past.written_at } else { &mut past.copied_at }) = checkpoint;
         past.written_at = past.written_at.filter(|_| checkpoint.is_some());
@@ -317,7 +314,7 @@ impl World {
     pub(crate) fn unprotected(&self, record: &Config) -> Option<usize> {
         let exposed = |r: &usize| {
             let replica = &self.replicas[*r];
-            replica.has_meta() && !is_ahead(record, *r, replica.past.written_at)
+            !is_ahead(record, *r, replica.past.written_at)
         };
         record.in_sync.iter().map(replica_index).find(exposed)
     }
@@ -329,7 +326,7 @@ impl World {
         }
         for r in after.in_sync.difference(&before.in_sync).map(replica_index) {
             let replica = &self.replicas[r];
-            if replica.has_meta() && !is_ahead(after, r, replica.past.copied_at) {
+            if !is_ahead(after, r, replica.past.copied_at) {
                 return self.fail(format!("r{r} joins without a checkpoint that follows its rebuild"));
             }
         }

@@ -7,8 +7,7 @@
 //!
 //! *Checks.* When the membership record names a snapshot, every in-sync replica has it, all replicas of it are
 //! identical, and each block has a value that a read between the request and the recording could have returned. At the
-//! end of the run the contents are unchanged, despite any power losses. Every checksum page that was valid on a replica
-//! when it took the snapshot describes that snapshot (rule 31).
+//! end of the run the contents are unchanged, despite any power losses. No checksum of the snapshot is outdated.
 //!
 //! *Invariants.* A snapshot that a replica took too late, after the attempt was aborted or the request timed out, is
 //! ignored.
@@ -55,8 +54,6 @@ pub(crate) struct Snapshots {
     /// Request time of each snapshot.
     asked: BTreeMap<SnapshotId, Stamp>,
     recorded: Vec<Recorded>,
-    /// A block whose valid checksum did not match when a replica took a snapshot, by snapshot and replica.
-    wrong_checksums: BTreeMap<(SnapshotId, usize), u64>,
 }
 
 impl Snapshots {
@@ -64,7 +61,7 @@ impl Snapshots {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::salted(seed.rotate_left(17) ^ 0x0005_4a97);
         let wanted = rng.permille(400);
-        Self { rng, wanted, asked: BTreeMap::new(), recorded: Vec::new(), wrong_checksums: BTreeMap::new() }
+        Self { rng, wanted, asked: BTreeMap::new(), recorded: Vec::new() }
     }
 }
 
@@ -161,18 +158,11 @@ impl World {
         let owned = replica.allowed && replica.epoch == epoch && replica.instance.as_ref() == Some(&instance);
         let taken = owned && now >= replica.full_until;
         if taken {
-            // After a rollback that left no evidence, the engine may have saved the checksums of lost writes.
-            let is_checked = self.outcome.escapes == 0 && replica.past.image.is_none();
-            if is_checked
-                && !replica.snapshots.contains_key(&id)
-                && let Some(lba) = replica.block_with_wrong_checksum()
-            {
-                self.snapshots.wrong_checksums.insert((id.clone(), r), lba);
-            }
             let mut disk = replica.media.clone();
-            disk.change(crate::rot::clear_corruption);
+            disk.checksums.remove_corruption();
+            disk.checksums.flush();
             // The snapshot has the replica's current size. After a revert, the blocks beyond that size read as zeroes.
-            (self.sizes.capacity(r)..BLOCKS as usize).for_each(|at| disk.write(at, 0, true));
+            (self.sizes.capacity(r)..BLOCKS as usize).for_each(|at| disk.initialize(at, 0));
             replica.snapshots.entry(id.clone()).or_insert(disk);
         }
         self.trace(|| format!("r{r} takes {id}: {taken}"));
@@ -242,12 +232,13 @@ impl World {
         if let Some(r) = holders.iter().find(|r| !self.replicas[**r].snapshots.contains_key(&last.id)) {
             return self.fail(format!("snapshot {} is recorded, but member r{r} has not taken it", last.id));
         }
-        let wrong_checksum = |r: &usize| Some((*r, *self.snapshots.wrong_checksums.get(&(last.id.clone(), *r))?));
-        if let Some((r, lba)) = holders.iter().find_map(wrong_checksum) {
-            return self.fail(format!("block {lba} of snapshot {} has a wrong checksum on r{r}", last.id));
-        }
         // Blocks beyond the end of the volume are unspecified.
         let size = usize::try_from(record.size_blocks).unwrap_or(usize::MAX);
+        if let Some(lba) =
+            holders.iter().find_map(|r| self.replicas[*r].snapshots[&last.id].checksums.first_outdated(size))
+        {
+            return self.fail(format!("block {lba} of snapshot {} has an outdated checksum", last.id));
+        }
         let copies: Vec<Vec<u64>> =
             holders.iter().map(|r| self.replicas[*r].snapshots[&last.id].blocks()[..size].to_vec()).collect();
         if copies.windows(2).any(|pair| pair[0] != pair[1]) {

@@ -16,7 +16,7 @@ use mirror_core::{
     Verdict, Violation,
 };
 
-use mirror_core::format::{Geometry, SumsArea};
+use mirror_core::format::Geometry;
 
 use crate::Rng;
 use crate::availability::Focus;
@@ -38,7 +38,7 @@ use crate::progress::Progress;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
 use crate::rollback::{Image, Rollbacks};
-use crate::rot::{BitRot, SUM_BLOCKS, clear_corruption};
+use crate::rot::BitRot;
 use crate::snapshot::Snapshots;
 use crate::update_log::Update;
 
@@ -142,7 +142,7 @@ pub struct Outcome {
     pub recoveries: u32,
     /// Membership updates with an unknown outcome.
     pub unknown_updates: u32,
-    /// Blocks that rebuilds copied to replicas with metadata areas.
+    /// Blocks that rebuilds copied.
     pub copied: u64,
     /// Blocks for which replicas returned hashes.
     pub hashed: u64,
@@ -176,6 +176,8 @@ pub struct Outcome {
     pub rollbacks_reported: u32,
     /// Times that an engine used a restored replica, because no evidence against it existed yet.
     pub escapes: u32,
+    /// Dirty regions that needed no resync because of the write tables.
+    pub narrowed: u32,
     /// Statistics of rules 33 and 34.
     pub coverage: Coverage,
     /// Events handled.
@@ -218,6 +220,14 @@ pub(crate) enum ToReplica {
         lba: u64,
         data: Vec<u64>,
         is_copy: bool,
+        note: mirror_core::write_table::Note,
+    },
+    /// An operation on the write table.
+    Table {
+        conn: ConnId,
+        epoch: Epoch,
+        target: mirror_core::LegIo,
+        op: mirror_core::write_table::TableOp,
     },
     /// An I/O to the metadata area. `io` is `None` for the opener.
     Meta {
@@ -528,19 +538,13 @@ impl World {
         let mut rng = Rng::salted(scenario.seed);
         let strict = rng.permille(250);
         let has_hotspots = rng.permille(500);
-        // Usually all replicas have a metadata area. In some runs only some do, or none.
-        let all = rng.permille(800);
-        let none = rng.permille(500);
         let geometry = layout();
-        // Without metadata areas, the loss of a volatile cache cannot be detected.
-        let volatile = all && rng.permille(500);
-        // Some metadata areas predate checksums and have no space for them.
-        let capacity = |r: usize| match (scenario.seed / 8) % 16 {
-            old @ 0..=5 if old == r as u64 || old > 4 => geometry.blocks(),
-            _ => SumsArea::new(&geometry, SUM_BLOCKS).end(),
-        };
-        let meta: Vec<u64> =
-            (0..REPLICAS).map(|r| if all || (!none && rng.permille(600)) { capacity(r) } else { 0 }).collect();
+
+        let may_be_volatile = rng.permille(800);
+        // Regression tests name seeds, whose scenarios depend on the number of values drawn here.
+        rng.permille(500);
+        let volatile = may_be_volatile && rng.permille(500);
+        let has_checksums = scenario.has_checksums();
         let sizes = Sizes::new(scenario.seed);
         let record = Config {
             lineage: name(Lineage::new("l1")),
@@ -577,7 +581,9 @@ impl World {
             next_stamp: FIRST_STAMP,
             commits: Commits::new(record.clone()),
             membership_store: MembershipStore::new(record),
-            replicas: meta.into_iter().map(|blocks| Replica::new(BLOCKS as usize, blocks, volatile)).collect(),
+            replicas: (0..REPLICAS)
+                .map(|_| Replica { has_checksums, ..Replica::new(BLOCKS as usize, geometry.blocks(), volatile) })
+                .collect(),
             nodes: (0..ENGINES).map(|_| Node::default()).collect(),
             clients,
             depth,
@@ -779,7 +785,7 @@ impl World {
     fn replica_event(&mut self, r: usize, from: EngineRef, body: ToReplica) {
         let is_silent = self.now < self.links.storage[from.node][r].drops_requests_until;
         if is_silent || self.is_cut(from.node, r) || !self.is_running(r) {
-            if let ToReplica::Io { conn, .. } | ToReplica::Meta { conn, .. } = body {
+            if let ToReplica::Io { conn, .. } | ToReplica::Meta { conn, .. } | ToReplica::Table { conn, .. } = body {
                 if is_silent { self.time_out_conn(from, conn) } else { self.lose_conn(from, conn) }
             }
             return;
@@ -807,14 +813,18 @@ impl World {
                     }
                 }
             }
-            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy } => {
+            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, note } => {
                 if self.replicas[r].session.map(|s| s.0) != Some(conn) {
                     let error = if epoch < self.replicas[r].epoch { LegError::Fenced } else { LegError::Gone };
                     self.send_engine(from, r, ToEngine::IoReply { conn, leg, io, result: Err(error) });
                     return;
                 }
+                if op.changes_blocks() {
+                    self.replicas[r].table.view().record(note);
+                }
                 self.start_disk(r, DiskIo { key: 0, conn, from, io, leg, op, lba, data, is_copy, meta: None });
             }
+            ToReplica::Table { conn, epoch, target, op } => self.execute_table_op(r, from, conn, epoch, target, &op),
             ToReplica::Meta { conn, epoch, io, leg, op } => {
                 let reads = matches!(op, MetaOp::Read { .. });
                 if self.replicas[r].session.map(|s| s.0) != Some(conn) {
@@ -912,11 +922,8 @@ impl World {
             self.post_at(self.replicas[r].hang_until, Event::DiskDone { replica: r, key });
             return;
         }
-        let mut io = self.replicas[r].disk.swap_remove(at);
+        let io = self.replicas[r].disk.swap_remove(at);
         self.replicas[r].idle_since = self.now;
-        if self.faults_over {
-            clear_corruption(&mut io.data);
-        }
         if let Some(op) = &io.meta {
             self.meta_done(r, &io, op);
             self.finish_attach(r);

@@ -50,7 +50,13 @@ impl Identity {
             expected: None,
             head: None,
             keys: self.keys.clone(),
+            legacy_engine: false,
         }
+    }
+
+    /// Like [`Self::promotion`], for an engine whose mirror runs in `plane`.
+    pub(super) fn promotion_on(&self, plane: &Plane) -> Promotion {
+        Promotion { legacy_engine: plane.is_version_0_1(), ..self.promotion() }
     }
 }
 
@@ -97,13 +103,14 @@ pub(super) fn parse_leg(bdev: &str) -> Option<(&str, &str, u64)> {
 }
 
 /// Connects to a replica that has admitted this engine. Any earlier connection of this epoch is closed first.
-/// Returns whether the replica has a metadata area (its second namespace).
+/// Fails unless the replica exports both its data and its metadata area.
 pub(super) async fn attach(
     plane: &Plane,
     identity: &Identity,
     member: &DesiredMember,
     peers: &Peers,
-) -> Result<bool, AgentError> {
+    has_checksums: bool,
+) -> Result<(), AgentError> {
     let client = &plane.client;
     let name = controller_name(identity, &member.replica);
     client.bdev_nvme_detach_controller(&name).await?;
@@ -122,15 +129,17 @@ pub(super) async fn attach(
         // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write: a
         // stale write that may overwrite newer data.
         addax_no_replay: true,
+        // A replica computes its checksums from what it receives, so they do not cover the network.
+        ddgst: has_checksums && !peers.is_local(&member.replica),
     };
     let keys = identity.keys.for_replica(&member.replica).towards(peers.is_local(&member.replica));
     let devices = plane.attach(&params, &keys, ATTACH_DEADLINE).await?;
-    let expected = leg_bdev(identity, &member.replica);
-    if devices.contains(&expected) {
-        return Ok(devices.contains(&meta_bdev(identity, &member.replica)));
+    let expected = [leg_bdev(identity, &member.replica), meta_bdev(identity, &member.replica)];
+    if expected.iter().all(|name| devices.contains(name)) {
+        return Ok(());
     }
     client.bdev_nvme_detach_controller(&params.name).await?;
-    let reason = format!("controller {} has devices {devices:?}, not {expected}", params.name);
+    let reason = format!("controller {} has devices {devices:?}, not {expected:?}", params.name);
     Err(RpcError::Answer { method: "bdev_nvme_attach_controller".to_owned(), reason }.into())
 }
 

@@ -59,7 +59,7 @@ use super::peers::Peers;
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror};
 use crate::replica::{DesiredHead, Promotion};
-use crate::rpc::{CreateMirror, LegParams, code};
+use crate::rpc::{CreateMirror, LegParams};
 use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
 
@@ -158,8 +158,6 @@ pub(super) enum OpenFailure {
 struct Known {
     /// For each in-sync replica, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
-    /// For each replica that is fenced and connected, whether it has a metadata area.
-    has_meta: BTreeMap<String, bool>,
     /// The facts on the in-sync replicas that were fenced, as JSON.
     facts: Vec<String>,
     planes: BTreeMap<String, String>,
@@ -430,7 +428,8 @@ async fn promote_and_attach(
         check_not_emptied(attempt, identity, &member, members, known).await?;
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
-    let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
+    let promoted =
+        attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion_on(&attempt.plane) }).await?;
     let volatile = promoted.volatile;
     let instance = boot_id_of(&promoted);
     let idle_ns = promoted.idle_ns;
@@ -438,14 +437,14 @@ async fn promote_and_attach(
         lock(known).facts.push(promoted.facts.clone());
     }
     let plane = promoted.data_plane_incarnation;
-    let attached = build::attach(&attempt.plane, identity, &member, &attempt.peers).await;
-    let has_meta = attached.map_err(|error| {
+    let has_checksums = attempt.desired.borrow().options.checksums;
+    let attached = build::attach(&attempt.plane, identity, &member, &attempt.peers, has_checksums).await;
+    attached.map_err(|error| {
         tracing::warn!(volume = %identity.volume, replica, %error, "the replica was fenced but cannot be connected");
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
-    lock(known).has_meta.insert(replica.to_owned(), has_meta);
-    Ok(ReplicaFacts { meta: has_meta, volatile, instance, idle_ns })
+    Ok(ReplicaFacts { volatile, instance, idle_ns })
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
@@ -491,10 +490,7 @@ async fn was_written(attempt: &Attempt, identity: &Identity, replica: &str, know
         return Some(false);
     }
     // The result is final only once the replica is fenced.
-    let has_meta = lock(known).has_meta.get(replica).copied()?;
-    if !has_meta {
-        return Some(true);
-    }
+    lock(known).planes.get(replica)?;
     // A mirror acknowledges no write before every in-sync replica has a superblock. A corrupt superblock counts as one.
     let device = build::meta_bdev(identity, replica);
     let slots = u32::try_from(SUPERBLOCK_SLOTS).ok()?;
@@ -520,20 +516,19 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),
         bdev_name: build::leg_bdev(&identity, leg.replica.as_str()),
-        meta_bdev_name: leg.meta.then(|| build::meta_bdev(&identity, leg.replica.as_str())),
+        meta_bdev_name: build::meta_bdev(&identity, leg.replica.as_str()),
         local: leg.local,
         boot_id: leg.instance.clone(),
         changed: leg.changed,
         rolled_back: leg.rolled_back,
     };
-    let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
     // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
     let was_durable = desired.options.write_through;
     // A write-intent bit is durable before the data, and is cleared only after a flush. Without one, no write was lost.
-    let was_flushed = params.meta.as_ref().is_some_and(|meta| meta.inherited.count() == 0);
+    let was_flushed = params.meta.inherited.count() == 0;
     let hosts_must_detach = params.hosts_must_detach && !was_durable && !was_flushed;
     let reverted_regions = super::reverted::changed_regions(&attempt.peers, &desired, params).await;
-    let mut mirror = CreateMirror {
+    let mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),
         uuid: build::mirror_uuid(&desired.uuid),
         block_size: params.block_size,
@@ -541,12 +536,11 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         volume: desired.volume.clone(),
         config: RequestConfig(config_to_mirror(config)),
         legs: params.legs.iter().map(leg).collect(),
-        resync_from: params.resync_from.and_then(replica_of),
-        dirty_regions: params.meta.as_ref().map(|meta| BASE64.encode(meta.inherited.to_bytes())),
-        served_epoch: params.meta.as_ref().and_then(|meta| meta.served).map(|epoch| epoch.0),
-        reverted: params.meta.as_ref().is_some_and(|meta| meta.reverted),
+        dirty_regions: Some(BASE64.encode(params.meta.inherited.to_bytes())),
+        served_epoch: params.meta.served.map(|epoch| epoch.0),
+        reverted: params.meta.reverted,
         reverted_regions: reverted_regions.map(|regions| BASE64.encode(regions.to_bytes())),
-        outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
+        outdated: params.meta.outdated,
         flushed: params.flushed,
         hosts_must_detach,
         log: params.log.as_ref().map(|log| engine_rpc::UpdateLog::of(log, params.block_size)),
@@ -558,14 +552,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             ..CreateOptions::default()
         },
     };
-    match attempt.plane.client.addax_mirror_create(&mirror).await {
-        // An older engine image rejects the parameter. Without it, every region gets a new generation.
-        Err(error) if error.code() == Some(code::INVALID_PARAMS) && mirror.reverted_regions.is_some() => {
-            mirror.reverted_regions = None;
-            attempt.plane.client.addax_mirror_create(&mirror).await?;
-        }
-        created => created?,
-    }
+    attempt.plane.client.addax_mirror_create(&mirror).await?;
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);

@@ -30,7 +30,7 @@ pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// Deadline of a call to another agent. A longer drain continues on that agent, and the next fence request finds it
 /// complete.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// Deadline of reading a block of a snapshot. The other agent may wait for checksums, or meet a bad sector itself.
+/// Deadline of reading a block of a snapshot. The other agent may meet a bad sector itself.
 const BLOCK_DEADLINE: Duration = Duration::from_secs(15);
 
 /// The agents of the replicas; cheap to clone.
@@ -85,6 +85,7 @@ impl Peers {
             epoch: promotion.epoch,
             engine_incarnation: promotion.instance,
             lineage: promotion.lineage,
+            restores_checksums: !promotion.legacy_engine,
             expected_boot_id: promotion.expected,
             head: promotion.head.as_ref().map(|desired| desired.head.clone()),
             head_parent: promotion.head.as_ref().map(|desired| desired.of.clone()).unwrap_or_default(),
@@ -150,29 +151,9 @@ impl Peers {
             snapshot: request.snapshot.to_string(),
             epoch: request.epoch,
             engine_incarnation: request.instance,
-            checksums: request.checksums,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
-    }
-
-    /// Starts or polls the verification of a snapshot for the revert that creates `head`. Returns whether it has finished.
-    ///
-    /// # Errors
-    /// [`AgentError::Damaged`] if the snapshot is corrupt on the replica.
-    pub(crate) async fn verify_for_revert(
-        &self,
-        member: &DesiredMember,
-        snapshot: Uuid,
-        head: Uuid,
-    ) -> Result<bool, AgentError> {
-        if self.is_local(&member.replica) {
-            return self.local.verify_for_revert(&member.replica, snapshot, head).await;
-        }
-        let name = member.replica.clone();
-        let request = pb::VerifySnapshotRequest { name, snapshot: snapshot.to_string(), head: head.to_string() };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        Ok(query(client.verify_snapshot(request)).await?.finished)
     }
 
     /// Creates a new head from a snapshot on a replica.
@@ -252,7 +233,7 @@ impl Peers {
         sent.map(tonic::Response::into_inner).map_err(|status| AgentError::Unavailable(status.message().to_owned()))
     }
 
-    /// Returns the computed and the stored checksums of a byte range of a replica's snapshot.
+    /// Returns the checksums of a byte range of a replica's snapshot.
     pub(crate) async fn hash_snapshot(
         &self,
         holder: &Holder,

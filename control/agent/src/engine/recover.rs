@@ -582,10 +582,8 @@ impl Work<'_> {
             keys: Keys::generate_seed(false).map_err(|error| error.to_string())?,
         };
         self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
-        let attached = build::attach(self.plane, &identity, member, &self.context.peers).await;
-        if !attached.map_err(|error| format!("the connection to it failed: {error}"))? {
-            return Ok(None);
-        }
+        let attached = build::attach(self.plane, &identity, member, &self.context.peers, true).await;
+        attached.map_err(|error| format!("the connection to it failed: {error}"))?;
         let client = &self.plane.client;
         let device = build::meta_bdev(&identity, replica.as_str());
         let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);

@@ -187,6 +187,7 @@ fn a_gate_drops_the_writes_of_a_client_that_has_withdrawn_and_does_not_delay_a_c
     let mut world = World::new(1, crate::bdev::mirror::register);
     let medium = Medium::new(uuid(1), 4096, 128);
     world.add_disk("a", &medium);
+    world.add_disk("meta", &Medium::new(uuid(9), 4096, 16));
     world.ok("addax_mirror_create", mirror_on_a(&json!({ "gated_bytes": 8 * BLOCK })));
     let app = world.app.clone();
     let device_handle = world.run(async move { DeviceHandle::new(&app, "test", "m", false, &[CoreId(1)]).await });

@@ -1,18 +1,18 @@
-//! Extents, which keep scattered writes fast when they touch more regions than the table holds (ADR 43).
+//! Extents, which keep scattered writes from waiting for metadata (ADRs 43 and 78).
 //!
 //! An *extent* is an aligned run of regions that lies within one bitmap block and one generation block. Activating all
 //! of it therefore takes the same metadata writes as activating one region, and a single table entry. Extents exist
 //! only in memory.
 //!
-//! - *Growth.* A *miss* is a small, non-sequential write to a cold region. While misses arrive at a sustained high
-//!   rate, a miss activates its whole extent if another region of that extent is active.
+//! - *Growth.* A *miss* is a small, non-sequential write to a cold region. While misses are frequent, a miss
+//!   activates its whole extent. If several extents of its *group* are active, it also activates those between them.
 //! - *Merging.* Once the bits of the extent are durable, its entry replaces the ready entries within the extent.
-//! - *Shrinking.* An idle extent is cleared like a region. When the regions that are still written fit into the table
-//!   again, they get their own entries, so that the rest of their extents becomes idle.
+//! - *Shrinking.* An extent stays active for minutes while other extents are written, because a slow writer returns to
+//!   it rarely. Otherwise it is cleared like a region. When hosts keep writing the same regions and those fit into the
+//!   table, they get their own entries, so that the rest of their extents becomes idle.
 //!
 //! *Invariants.* Every active region belongs to exactly one entry, which counts its in-flight writes. Only ready
-//! entries are merged or split, so a region never returns from ready to pending. A volume with checksums has no
-//! extents, because a crash invalidates the checksums of every active region.
+//! entries are merged or split, so a region never returns from ready to pending.
 
 use std::ops::Range;
 
@@ -25,6 +25,15 @@ use crate::mirror::params::Options;
 /// Number of idle periods in which the leaky bucket of misses drains. A host at queue depth 1 is slowed down by its own
 /// misses, so the tolerated rate must be well below the rate at which metadata can be written.
 const DRAIN_PERIODS: u64 = 4;
+/// Additional idle periods for which an extent stays active while others are written. At 200 random writes per second,
+/// an extent of the largest volume is written every 10 s on average, and is almost never idle for two minutes.
+const EXTRA_IDLE_PERIODS: u64 = 23;
+/// Number of extents in a group. By default, they share one bitmap block and one write of generations.
+const GROUP_EXTENTS: u32 = 64;
+/// Number of active extents in a group from which the gaps between them are activated.
+const GROUP_ACTIVE_MIN: usize = 4;
+/// A write is sequential if the preceding region was written within this fraction of the idle period.
+const SEQUENTIAL_DIVISOR: u64 = 50;
 
 /// The miss rate, and the regions that were written through the entry of an extent.
 #[derive(Debug)]
@@ -42,6 +51,10 @@ pub(super) struct Extents {
     split_at: Nanos,
     /// Regions written since the last attempt to split extents.
     recent: RegionBits,
+    /// Contents of `recent` at the last attempt.
+    earlier: RegionBits,
+    /// Number of newly written regions between two attempts above which writes count as scattered.
+    fresh_max: u32,
     /// Regions written or activated since the latest round began.
     written: RegionBits,
     /// Earlier contents of `written`, until a checkpoint covers them.
@@ -50,12 +63,26 @@ pub(super) struct Extents {
 
 impl Extents {
     pub(super) fn new(regions: u32, options: &Options) -> Self {
-        let [recent, written, covering] = [regions; 3].map(RegionBits::empty);
+        let [recent, earlier, written, covering] = [regions; 4].map(RegionBits::empty);
+        // Attempts are half an idle period apart, so this is the rate at which the leaky bucket drains.
+        let fresh_max = options.misses_max / (2 * DRAIN_PERIODS as u32);
         let size = options.extent_regions;
         let idle_ns = options.clear_idle_ns;
         let miss_ns =
             idle_ns.saturating_mul(DRAIN_PERIODS).checked_div(u64::from(options.misses_max)).unwrap_or(Nanos::MAX);
-        Self { size, idle_ns, miss_ns, drained_at: 0, grow_until: 0, split_at: 0, recent, written, covering }
+        Self {
+            size,
+            idle_ns,
+            miss_ns,
+            drained_at: 0,
+            grow_until: 0,
+            split_at: 0,
+            recent,
+            earlier,
+            fresh_max,
+            written,
+            covering,
+        }
     }
 
     /// Counts a miss, and returns whether misses activate extents.
@@ -78,6 +105,15 @@ impl Extents {
         self.written.insert(region);
     }
 
+    /// Records a resynchronized region, which needs a checkpoint but shows nothing about the workload.
+    pub(super) fn record_resync(&mut self, region: u32) {
+        self.written.insert(region);
+    }
+
+    pub(super) fn are_enabled(&self) -> bool {
+        self.size > 1
+    }
+
     pub(super) fn begin_covering(&mut self) {
         self.covering.union_with(&self.written);
         self.written.clear();
@@ -97,7 +133,7 @@ impl Mirror {
     /// Returns the number of active extents. It scans the table, so it is meant for diagnostics.
     #[must_use]
     pub fn active_extents(&self) -> usize {
-        self.bitmap.iter().flat_map(Bitmap::entries).filter(|live| live.is_extent).count()
+        self.bitmap.entries().filter(|live| live.is_extent).count()
     }
 }
 
@@ -114,25 +150,59 @@ impl Bitmap {
 
     /// Activates the cold regions of a write's extent if the write is one of many misses.
     pub(super) fn activate_ahead(&mut self, (first, last): (u32, u32), now: Nanos) {
-        let is_cold = |bitmap: &Self, region: u32| bitmap.place(region).is_none() && !bitmap.inherited.contains(region);
-        if self.extents.size == 1 || self.sums.is_some() || last - first > 1 || !is_cold(self, first) {
+        if !self.extents.are_enabled() || last - first > 1 || self.place(first).is_some() {
             return;
         }
-        let previous = first.checked_sub(1).and_then(|region| self.place(region));
-        let is_sequential = previous.is_some_and(|place| !self.live[place].is_extent);
+        let since = now.saturating_sub(self.extents.idle_ns / SEQUENTIAL_DIVISOR);
+        let previous = first.checked_sub(1).and_then(|region| self.place(region)).map(|place| &self.live[place]);
+        let is_sequential = previous.is_some_and(|live| !live.is_extent && live.last_write >= since);
         if is_sequential || !self.extents.record_miss(now) {
             return;
         }
-        if self.extent_of(first).all(|region| self.place(region).is_none()) {
-            return;
+        self.activate_extent(first, now);
+        let step = self.extents.size as usize;
+        let group = self.extents.size * GROUP_EXTENTS;
+        let start = first - first % group;
+        let is_active = |region: &u32| self.place(*region).is_some_and(|place| self.live[place].is_extent);
+        let active: Vec<u32> = (start..start + group).step_by(step).filter(is_active).collect();
+        if let [lowest, .., highest] = active[..]
+            && active.len() >= GROUP_ACTIVE_MIN
+        {
+            let room = self.kept().saturating_sub(self.live_len()) as usize;
+            let gaps = (lowest..highest).step_by(step).filter(|region| !active.contains(region));
+            gaps.take(room).for_each(|region| self.activate_extent(region, now));
         }
-        let cold: Vec<u32> = self.extent_of(first).filter(|region| is_cold(self, *region)).collect();
+    }
+
+    /// Adds a cold region whose bit is set to an entry of its extent. Returns `false` if there is no suitable entry.
+    pub(super) fn join_extent(&mut self, region: u32, is_durable: bool) -> bool {
+        let extent = self.extent_of(region);
+        // Regions arrive in ascending order, so the search usually ends at its first step.
+        let mut places = (extent.start..region).rev().chain(region..extent.end).filter_map(|other| self.place(other));
+        let found = places.find(|place| self.live[*place].is_extent && (is_durable || !self.live[*place].ready));
+        let Some(place) = found else { return false };
+        self.live[place].members += 1;
+        self.index[region as usize] = place as u32 + 1;
+        true
+    }
+
+    /// Returns how much longer than a region an extent must be idle, if regions written until `until` are idle.
+    pub(super) fn extra_extent_idle(&self, until: Nanos) -> Nanos {
+        let is_written = self.entries().any(|live| live.is_extent && live.last_write > until);
+        if is_written { self.extents.idle_ns.saturating_mul(EXTRA_IDLE_PERIODS) } else { 0 }
+    }
+
+    /// Activates the cold regions of the extent that contains `within`.
+    fn activate_extent(&mut self, within: u32, now: Nanos) {
+        let cold: Vec<u32> = self.extent_of(within).filter(|region| self.place(*region).is_none()).collect();
+        let Some(first) = cold.first().copied() else { return };
+        let has_new_bit = cold.iter().any(|region| !self.bits.contains(*region));
         for region in &cold {
             self.bits.insert(*region);
             self.stamps.stamp(*region);
         }
         // The entry is added after the generations have changed, so that it waits for all of them.
-        let place = self.insert_pending(first, now);
+        let place = self.insert_pending(first, has_new_bit, now);
         let live = &mut self.live[place as usize];
         live.is_extent = true;
         for region in cold.into_iter().filter(|region| *region != first) {
@@ -179,14 +249,20 @@ impl Bitmap {
         }
     }
 
-    /// Gives the recently written regions of extents their own entries if all of them fit. Call it between rounds.
+    /// Gives the recently written regions of extents their own entries unless writes are scattered or the regions do
+    /// not fit. Call it between rounds.
     pub(crate) fn split_extents(&mut self, now: Nanos) {
         if now < self.extents.split_at {
             return;
         }
         self.extents.split_at = now.saturating_add(self.extents.idle_ns / 2);
-        let mut recent = std::mem::take(&mut self.extents.recent);
-        if recent.count() + self.live_len() <= self.kept() {
+        let recent = std::mem::take(&mut self.extents.recent);
+        let is_fresh = |region: &u32| !self.extents.earlier.contains(*region);
+        let is_scattered = recent.iter().filter(is_fresh).nth(self.extents.fresh_max as usize).is_some();
+        if is_scattered {
+            // The extents hide most misses from the leaky bucket.
+            self.extents.grow_until = now.saturating_add(self.extents.idle_ns.saturating_mul(2));
+        } else if recent.count() + self.live_len() <= self.kept() {
             for region in recent.iter() {
                 let Some(place) = self.index[region as usize].checked_sub(1) else { continue };
                 let live = self.live[place as usize];
@@ -197,8 +273,8 @@ impl Bitmap {
                 }
             }
         }
-        recent.clear();
-        self.extents.recent = recent;
+        self.extents.recent = std::mem::replace(&mut self.extents.earlier, recent);
+        self.extents.recent.clear();
     }
 }
 
@@ -267,7 +343,7 @@ mod tests {
                     prop_assert_eq!(in_flight().filter(is_member).count(), live.writes as usize);
                 }
             }
-            w.inherit_uncovered();
+            w.inherit_uncovered(None);
             written.extend(writes.iter().filter(|range| w.is_ready(**range)).flat_map(|range| range.0..=range.1));
             prop_assert!(written.iter().chain(round.iter().flatten()).all(|r| w.inherited.contains(*r)));
         }

@@ -4,7 +4,7 @@
 //! memory, two causes are distinguished:
 //! - *active*: the region has recent or in-flight writes, and an entry in a bounded table;
 //! - *dirty*: the bit was set at open, or the region was written shortly before a replica reconnected (rule 24). The
-//!   region needs a resync.
+//!   region needs a resync. It is also active if hosts write to it meanwhile (rule 36).
 //!
 //! ```text
 //!            first write                bits durable on all
@@ -27,7 +27,7 @@
 //!
 //! *Failures.* A command that needs more than a quarter of the table is admitted even if the table then exceeds its
 //! limit, but not while the table is already over the limit. The table therefore never holds more than its limit plus
-//! the regions of one command.
+//! the regions of one command and the entries of resynchronized regions, which share one for each extent.
 
 mod extents;
 pub(crate) mod persist;
@@ -37,7 +37,6 @@ pub(crate) mod write_gate;
 use crate::bitmap::extents::Extents;
 use crate::events::Nanos;
 use crate::format::{BITS_PER_BLOCK, Geometry, RegionBits, STAMPS_PER_BLOCK};
-use crate::integrity::checksums::Sums;
 use crate::invariants::{Violation, ensure};
 use crate::membership::record::Epoch;
 use crate::mirror::params::Options;
@@ -65,6 +64,8 @@ struct ActiveRegion {
     /// Number of regions that `Bitmap::index` maps to this entry, or 0 if the entry is free.
     members: u16,
     is_extent: bool,
+    /// A region of the entry was dirty, so it may hold uncovered writes before the entry is ready.
+    was_dirty: bool,
     /// Number of writes that wait for the region's bit or are in flight.
     writes: u32,
     /// Version of the bitmap block in which the bit was set.
@@ -83,7 +84,18 @@ impl ActiveRegion {
     fn ready(region: u32, last_write: Nanos) -> Self {
         let needs = 0;
         let needs_stamps = 0;
-        Self { region, members: 1, is_extent: false, writes: 0, needs, needs_stamps, ready: true, flags: 0, last_write }
+        Self {
+            region,
+            members: 1,
+            is_extent: false,
+            was_dirty: false,
+            writes: 0,
+            needs,
+            needs_stamps,
+            ready: true,
+            flags: 0,
+            last_write,
+        }
     }
 
     fn count(&mut self, now: Nanos, keeps_cooling: bool) {
@@ -109,8 +121,6 @@ pub(crate) struct Bitmap {
     pub(crate) inherited_left: u32,
     /// The region generations.
     pub(crate) stamps: Stamps,
-    /// Expected block checksums, or `None` if the volume stores none.
-    pub(crate) sums: Option<Sums>,
     /// For each region, its index in `live` plus one, or 0 if it is cold.
     index: Vec<u32>,
     live: Vec<ActiveRegion>,
@@ -135,7 +145,6 @@ impl Bitmap {
     pub(crate) fn new(geometry: Geometry, inherited: RegionBits, options: &Options, epoch: Epoch) -> Self {
         Self {
             stamps: Stamps::new(&geometry, epoch),
-            sums: None,
             bits: inherited.clone(),
             versions: vec![1; geometry.bits_blocks() as usize],
             inherited_left: inherited.count(),
@@ -161,17 +170,6 @@ impl Bitmap {
         self.skips_bitmap_wait = from.skips_bitmap_wait;
         self.stamps.keeps_dirty = from.stamps.keeps_dirty;
         self.stamps.by_number = from.stamps.by_number;
-    }
-
-    /// Takes over the checksums of a smaller volume with the same region size, and the generations that validate their
-    /// pages. Regions whose page must be written become active.
-    pub(crate) fn keep_checksums(&mut self, earlier: &mut Self, now: Nanos) {
-        let Some(mut sums) = earlier.sums.take() else { return };
-        // The new generation keeps later writes from validating a page on a replica that now has no space for pages.
-        self.stamps.keep(&earlier.stamps);
-        let unsaved = sums.expand(&self.geometry);
-        self.sums = Some(sums);
-        unsaved.into_iter().for_each(|region| self.activate(region, now));
     }
 
     /// Assigns the current generation to all dirty regions.
@@ -268,16 +266,6 @@ impl Bitmap {
         cold <= free || cold > self.live_max - self.kept()
     }
 
-    /// Whether the table is full once `coming` more regions are added.
-    pub(crate) fn is_full(&self, coming: u32) -> bool {
-        self.live_len().saturating_add(coming) >= self.live_max
-    }
-
-    /// Whether at least 7/8 of the table is in use.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.live_len() >= self.live_max - self.live_max / 8
-    }
-
     /// Counts a write in all its regions and sets the bits of the cold ones. Requires [`Self::has_room`].
     pub(crate) fn mark(&mut self, range: (u32, u32), now: Nanos) {
         self.activate_ahead(range, now);
@@ -292,21 +280,18 @@ impl Bitmap {
 
     /// Sets the bit and the generation of a cold region.
     fn activate(&mut self, region: u32, now: Nanos) {
+        let is_new = !self.bits.contains(region);
         self.bits.insert(region);
-        // The old generation is saved before `stamp` replaces it, because the on-disk checksum page still carries it.
-        let before = self.stamps.get(region);
         self.stamps.stamp(region);
-        if let Some(sums) = &mut self.sums {
-            sums.heat(region, before, self.stamps.get(region));
-        }
-        self.insert_pending(region, now);
+        self.insert_pending(region, is_new, now);
     }
 
     /// Adds the entry of a region whose bit and generation have just been set in memory.
-    fn insert_pending(&mut self, region: u32, now: Nanos) -> u32 {
+    fn insert_pending(&mut self, region: u32, has_new_bit: bool, now: Nanos) -> u32 {
         let version = &mut self.versions[(region / BITS_PER_BLOCK) as usize];
-        *version += 1;
-        let needs = *version;
+        *version += u64::from(has_new_bit);
+        // Whichever version a leg is known to hold contains the bits of the dirty regions.
+        let needs = if has_new_bit { *version } else { 1 };
         let needs_stamps = self.stamps.version_of(region);
         let ready = self.skips_bitmap_wait;
         let place = self.insert(ActiveRegion { needs, needs_stamps, ready, ..ActiveRegion::ready(region, now) });
@@ -386,27 +371,33 @@ impl Bitmap {
     /// Turns a resynchronized region into an active one. Unless its bit `is_durable` on every in-sync replica, writes
     /// to it wait for the bitmap.
     pub(crate) fn mark_resynced(&mut self, region: u32, is_durable: bool, now: Nanos) {
-        if self.inherited.contains(region) {
-            self.inherited.remove(region);
-            self.inherited_left -= 1;
-            if let Some(sums) = &mut self.sums {
-                sums.heat_unknown(region);
-            }
-            // The region need not wait for its generation. The generation was assigned when the region became dirty,
-            // and no bit is cleared until it is durable.
-            if let Some(live) = self.live_mut(region) {
-                live.flags = 0;
-                live.last_write = now;
-                if live.is_extent {
-                    self.extents.record_write(region);
-                }
-            } else {
-                let needs = if is_durable { 0 } else { self.version(region / BITS_PER_BLOCK) };
-                let place = self.insert(ActiveRegion { needs, ready: is_durable, ..ActiveRegion::ready(region, now) });
+        if !self.inherited.contains(region) {
+            return;
+        }
+        self.inherited.remove(region);
+        self.inherited_left -= 1;
+        // The region need not wait for its generation. The generation was assigned when the region became dirty, and
+        // no bit is cleared until it is durable.
+        if self.place(region).is_none() {
+            self.active += 1;
+            if !self.join_extent(region, is_durable) {
+                let needs = u64::from(!is_durable);
+                let is_extent = self.extents.are_enabled();
+                let place = self.insert(ActiveRegion {
+                    needs,
+                    is_extent,
+                    ready: is_durable,
+                    ..ActiveRegion::ready(region, now)
+                });
                 self.pending.extend((!is_durable).then_some(place));
-                self.active += 1;
             }
         }
+        if let Some(live) = self.live_mut(region) {
+            live.flags = 0;
+            live.was_dirty = true;
+            live.last_write = now;
+        }
+        self.extents.record_resync(region);
     }
 
     /// Whether any active region has writes that no checkpoint covers.
@@ -429,23 +420,20 @@ impl Bitmap {
     }
 
     /// Marks ready regions as dirty if they have writes that no checkpoint covers. They also stay active. Returns
-    /// whether there are any.
-    pub(crate) fn inherit_uncovered(&mut self) -> bool {
+    /// whether there are any. With `only`, other regions are left unchanged.
+    pub(crate) fn inherit_uncovered(&mut self, only: Option<&RegionBits>) -> bool {
         let mut regions = Vec::new();
-        // A resynchronized region waits for no generation. It may hold the previous engine's writes before it is ready.
-        let is_uncovered = |live: &ActiveRegion| (live.ready || live.needs_stamps == 0) && !live.is(COVERED);
+        let is_uncovered = |live: &ActiveRegion| (live.ready || live.was_dirty) && !live.is(COVERED);
         for (place, live) in self.live.iter().enumerate().filter(|(_, live)| is_uncovered(live)) {
             // An extent does not know which of its regions have writes in flight.
-            let all = !live.is_extent || live.writes > 0;
+            let all = !live.is_extent || (live.ready && live.writes > 0);
             let members = self.span(live).filter(|region| self.place(*region) == Some(place));
             regions.extend(members.filter(|region| all || self.extents.is_uncovered(*region)));
         }
+        regions.retain(|region| only.is_none_or(|only| only.contains(*region)));
         for region in regions.iter().copied() {
             self.inherited_left += u32::from(!self.inherited.contains(region));
             self.inherited.insert(region);
-            if let Some(sums) = &mut self.sums {
-                sums.heat_unknown(region);
-            }
         }
         !regions.is_empty()
     }
@@ -464,10 +452,12 @@ impl Bitmap {
     /// at or before `until` are selected. With `make_room`, the least recently written ones are added until a quarter
     /// of the table would be free. Returns their number.
     pub(crate) fn cool(&mut self, until: Nanos, make_room: bool) -> usize {
+        let extra = self.extra_extent_idle(until);
         let mut quiet: Vec<(Nanos, u32)> = (0u32..)
             .zip(&self.live)
             .filter(|(_, live)| live.members > 0 && live.ready && live.writes == 0)
-            .map(|(place, live)| (live.last_write, place))
+            // An extent ages more slowly than a region.
+            .map(|(place, live)| (live.last_write.saturating_add(if live.is_extent { extra } else { 0 }), place))
             .collect();
         let mut extents = 0;
         quiet.sort_unstable();
@@ -485,16 +475,6 @@ impl Bitmap {
         }
         self.has_backlog = extents > EXTENTS_PER_ROUND;
         self.cooling.len()
-    }
-
-    /// Returns the regions that are still cooling, whose bits will be cleared. Only volumes with checksums need them,
-    /// and those have no extents.
-    pub(crate) fn cooling_regions(&self) -> impl Iterator<Item = u32> + '_ {
-        self.cooling.iter().map(|place| self.live[*place as usize].region).filter(|region| self.is_cooling(*region))
-    }
-
-    pub(crate) fn is_cooling(&self, region: u32) -> bool {
-        self.place(region).is_some_and(|place| self.live[place].is(COOLING)) && !self.inherited.contains(region)
     }
 
     /// Cancels the cooling of all regions, which stay active.
@@ -523,9 +503,6 @@ impl Bitmap {
                     self.versions[(region / BITS_PER_BLOCK) as usize] += 1;
                 }
                 self.index[region as usize] = 0;
-                if let Some(sums) = &mut self.sums {
-                    sums.cool(region);
-                }
                 cleared += 1;
             }
             self.active -= u32::from(live.members);
@@ -670,7 +647,6 @@ mod tests {
             !w.has_room((9, 9)) && w.has_room((2, 3)) && w.has_room((4, 15)),
             "the last one is larger than the table"
         );
-        assert!(w.is_crowded());
         assert_eq!((w.cool(0, false), w.cool(0, true)), (0, 1));
         w.clear_cooled();
         assert_eq!(regions(&w), [1, 2, 3]);
@@ -690,13 +666,6 @@ mod tests {
             w.clear_cooled();
         }
         assert!(w.has_room((6, 11)) && w.live_len() <= 4, "{}", w.live_len());
-    }
-
-    #[test]
-    fn incoming_regions_count_as_active() {
-        let mut w = bitmap(&[1, 2], 2);
-        w.mark((0, 0), 1);
-        assert!(!w.is_full(0) && w.is_full(1));
     }
 
     #[derive(Debug, Clone)]

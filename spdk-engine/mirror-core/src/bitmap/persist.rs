@@ -1,6 +1,6 @@
 //! Writes the write-intent bitmap and superblocks to the legs (rules 6, 9 and 18).
 //!
-//! For each leg with a metadata area, this module tracks what is durable and what is in flight. The desired content is
+//! For each leg, this module tracks what is durable and what is in flight. The desired content is
 //! versioned: each bitmap block has a version ([`crate::bitmap`]), and so does the superblock, whose version increases
 //! when the record changes. [`Mirror::pump_meta`] sends whatever a leg lacks:
 //! ```text
@@ -18,8 +18,8 @@
 //! durable on the target, as it does for an in-sync replica.
 //!
 //! *Failures.* A leg whose metadata area fails is ejected, as for a failed write. The last in-sync replica cannot be
-//! ejected. Its bitmap is then meaningless, which is safe because it has no peer to differ from, and a rebuild target
-//! receives the bitmap from memory. However, if the replica has not stored the current record, a stale record could go
+//! ejected. Writes to inactive regions then wait, and a rebuild target
+//! receives the bitmap from memory. If the replica has not stored the current record, a stale record could go
 //! undetected and undo acknowledged writes (rule 21). The volume is therefore frozen until the superblock is written.
 //! The write is retried after each grace window and as soon as another replica is in sync. If the write still fails
 //! once another replica is in sync, the failing replica is ejected. [`crate::io::space`] handles replicas that are
@@ -33,7 +33,6 @@ use crate::format::{
     BITS_PER_BLOCK, Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock,
     decode_bits, encode_bits, newest_superblock,
 };
-use crate::integrity::checksum_io::PageSpace;
 use crate::invariants::{Violation, ensure};
 use crate::io::host::HostOp;
 use crate::membership::record::Config;
@@ -77,9 +76,6 @@ pub(crate) struct LegMeta {
     blocks: Vec<BlockCopy>,
     superblock: BlockCopy,
     pub(crate) stamps: LegStamps,
-    /// Whether the area has space for checksum pages. Once known, the value is kept for the lifetime of the leg,
-    /// because a leg that stopped receiving pages would keep outdated ones.
-    pub(crate) room: PageSpace,
     /// Time of the next retry. Set when a write fails for lack of space, and cleared when all writes have succeeded.
     full: Option<Nanos>,
     pub(crate) found: Found,
@@ -95,7 +91,6 @@ impl LegMeta {
             blocks: vec![BlockCopy::default(); geometry.bits_blocks() as usize],
             superblock: BlockCopy::default(),
             stamps: LegStamps::new(geometry),
-            room: PageSpace::Unasked,
             full: None,
             found: Found::default(),
             checkpoint: Checkpoint::default(),
@@ -114,12 +109,6 @@ impl LegMeta {
 
     fn has_bits(&self) -> bool {
         self.blocks.iter().all(|b| b.durable > 0)
-    }
-
-    /// Returns the series number that valid checksum pages on this leg carry (see [`crate::rollback::reconnect`]), or
-    /// `None` until it is known whether the leg's metadata is trusted.
-    pub(crate) fn page_series(&self) -> Option<u32> {
-        (self.stage == Stage::Ready && self.stamps.is_settled()).then_some(self.found.page_series)
     }
 
     pub(crate) fn broken_until(&self) -> Option<Nanos> {
@@ -223,7 +212,7 @@ impl MetaState {
 
 /// Returns the leg's metadata area unless it has failed.
 fn usable(leg: &Leg) -> Option<&LegMeta> {
-    leg.meta.as_deref().filter(|m| m.broken_until().is_none())
+    Some(&*leg.meta).filter(|m| m.broken_until().is_none())
 }
 
 /// Whether a leg is in sync and has not failed.
@@ -259,21 +248,24 @@ impl Mirror {
     /// failed, because a stale record could otherwise undo acknowledged writes (rules 6 and 21).
     fn is_record_stored(&self) -> bool {
         let version = self.meta.required;
-        let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
+        let areas = self.legs.iter().filter(is_staying).map(|l| &*l.meta);
         areas
             .filter(|m| !self.injects_skip_of_failed_meta(m))
             .all(|m| m.superblock.durable >= version && self.carries_stamps(m))
     }
 
     pub(crate) fn check_stored_record(&self) -> Result<(), Violation> {
-        let mut areas = self.legs.iter().filter(is_staying).filter_map(|leg| leg.meta.as_deref());
+        let mut areas = self.legs.iter().filter(is_staying).map(|leg| &*leg.meta);
         let is_stored = !self.meta.carried || areas.all(|meta| !meta.superblock.is_older_than(self.meta.required));
         ensure(is_stored, "acknowledgements wait until the in-sync replicas have stored the record (rule 6)")
     }
 
     /// Checks the write-intent bits of a command whose data may have been sent.
     pub(crate) fn check_write_intent(&self, op: &HostOp) -> Result<(), Violation> {
-        let Some(bitmap) = self.bitmap.as_ref().filter(|_| op.op.changes_blocks()) else { return Ok(()) };
+        if !op.op.changes_blocks() {
+            return Ok(());
+        }
+        let bitmap = &self.bitmap;
         let (first, last) = bitmap.geometry.regions_of(op.lba, op.blocks);
         ensure(op.marked && bitmap.is_ready((first, last)), "a running write keeps its regions ready (rule 18)")?;
         let needs = bitmap.place(first).map_or(0, |place| bitmap.live[place].needs);
@@ -299,14 +291,14 @@ impl Mirror {
 
     /// Returns the retry times of failed or full metadata areas.
     pub(crate) fn broken(&self) -> impl Iterator<Item = Nanos> {
-        let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
+        let areas = self.legs.iter().filter(is_staying).map(|l| &*l.meta);
         areas.filter_map(|m| m.broken_until().or(m.full))
     }
 
     /// Retries full metadata areas immediately, because space freed since the last attempt allows a clean close.
     pub(crate) fn retry_full_meta(&mut self) {
         self.meta.retried_at = self.now;
-        for meta in self.legs.iter_mut().filter_map(|l| l.meta.as_deref_mut()) {
+        for meta in self.legs.iter_mut().map(|l| &mut *l.meta) {
             self.meta.pump |= meta.full.take().is_some();
         }
     }
@@ -321,17 +313,17 @@ impl Mirror {
         for leg in self.legs.iter_mut() {
             // Wait for in-flight writes before the reset, or their completions would be credited to the retry.
             let due = |m: &LegMeta| m.broken_until().is_some_and(|at| at <= now || others) && m.is_quiet();
-            if let Some(meta) = leg.meta.as_deref_mut().filter(|m| due(m)) {
-                meta.forget();
+            if due(&leg.meta) {
+                leg.meta.forget();
                 self.meta.pump = true;
             }
-            self.meta.pump |= leg.meta.as_deref().is_some_and(|m| m.is_full() && !m.is_paused(now));
+            self.meta.pump |= leg.meta.is_full() && !leg.meta.is_paused(now);
         }
     }
 
     /// Whether the metadata of every expected leg matches the state in memory.
     pub(crate) fn meta_is_settled(&self) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
+        let bitmap = &self.bitmap;
         let version = self.meta.version;
         self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| {
             let blocks = (0u32..).zip(&m.blocks);
@@ -360,46 +352,38 @@ impl Mirror {
         self.legs.iter().filter(|l| l.role == Role::Member).filter_map(usable).all(LegMeta::has_bits)
     }
 
-    /// Whether every in-sync replica has a superblock of this engine, and the bitmap as it is in memory.
-    pub(crate) fn members_have_current_bitmap(&self) -> bool {
-        let Some(bitmap) = &self.bitmap else { return true };
-        let is_current = |(block, copy): (u32, &BlockCopy)| copy.durable >= bitmap.version(block);
-        let mut areas = self.legs.iter().filter(is_staying).filter_map(usable);
-        areas.all(|m| m.is_synced() && (0u32..).zip(&m.blocks).all(is_current))
-    }
-
     /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). Having them once is enough,
     /// because the target is an expected leg, and writes wait until later metadata changes are durable on it.
     pub(crate) fn may_join(&self, leg: &Leg) -> bool {
-        leg.meta.as_deref().is_none_or(|m| m.is_synced() && self.has_taken_over(m))
-            && self.have_required_checkpoint(LegMask::of(leg.id))
+        leg.meta.is_synced() && self.has_taken_over(&leg.meta) && self.have_required_checkpoint(LegMask::of(leg.id))
     }
 
-    /// Returns the active and dirty regions, in which replicas may differ, or `None` without metadata areas. These
+    /// Returns the active and dirty regions, in which replicas may differ. These
     /// regions get a new generation when the record changes (rule 9).
     #[must_use]
-    pub fn dirty_regions(&self) -> Option<&RegionBits> {
-        self.bitmap.as_ref().map(|w| &w.bits)
+    pub fn dirty_regions(&self) -> &RegionBits {
+        &self.bitmap.bits
     }
 
     /// Marks a region as ready once its bit is durable on all expected legs.
     fn settle_bits(&mut self) {
-        let Some(bitmap) = self.bitmap.as_mut().filter(|w| w.has_pending()) else { return };
+        let bitmap = &mut self.bitmap;
+        if !bitmap.has_pending() {
+            return;
+        }
         let legs = &self.legs;
         let expected = self.expected;
-        // A checksum page is valid wherever the bit is clear. With checksums, the bit must therefore be durable even on
-        // a last replica whose metadata area has failed.
-        let all = bitmap.sums.is_some();
+        // The bit must be durable even on a last replica whose metadata area has failed, because it shows where a power
+        // loss may leave checksums outdated.
         let durable = |block: u32| {
-            let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
-            let held = held.filter(|m| all || m.broken_until().is_none());
+            let held = expected.iter().filter_map(|id| legs.get(id)).map(|l| &*l.meta);
             held.map(|m| m.blocks.get(block as usize).map_or(0, |b| b.durable)).min().unwrap_or(u64::MAX)
         };
         // The generation must always be durable on all expected legs, even on a last replica whose metadata area has
         // failed. Otherwise, a replica that missed the write could later have a matching generation and appear up to
         // date.
         let stamped = |block: u32| {
-            let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
+            let held = expected.iter().filter_map(|id| legs.get(id)).map(|l| &*l.meta);
             held.map(|m| m.stamps.durable(block)).min().unwrap_or(u64::MAX)
         };
         if bitmap.settle(durable, stamped) {
@@ -435,8 +419,8 @@ impl Mirror {
 
     /// Returns the next run of bitmap blocks that a leg lacks, and marks it as sent.
     fn next_bits(&mut self, id: LegId) -> Option<(u32, u32)> {
-        let bitmap = self.bitmap.as_ref()?;
-        let meta = self.legs.get_mut(id)?.meta.as_deref_mut()?;
+        let bitmap = &self.bitmap;
+        let meta = &mut self.legs.get_mut(id)?.meta;
         let lacks = |(b, copy): (u32, &BlockCopy)| copy.sent == 0 && copy.durable < bitmap.version(b);
         let first = (0u32..).zip(&meta.blocks).find(|(b, copy)| lacks((*b, copy)))?.0;
         let mut count = 0;
@@ -458,7 +442,7 @@ impl Mirror {
         encoded: &mut Option<(u32, u32, Arc<[u8]>)>,
         out: &mut Vec<Action>,
     ) {
-        let Some(bitmap) = &self.bitmap else { return };
+        let bitmap = &self.bitmap;
         let data = match encoded {
             Some((f, c, data)) if (*f, *c) == (first, count) => Arc::clone(data),
             _ => {
@@ -506,8 +490,8 @@ impl Mirror {
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
         let leg = self.legs.get(id)?;
         let config = self.gate.for_superblock(&leg.replica);
-        let bitmap = self.bitmap.as_ref()?;
-        let found = &leg.meta.as_deref()?.found;
+        let bitmap = &self.bitmap;
+        let found = &leg.meta.found;
         // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener
         // also detects the rollback.
         let behind = leg.rolled_back && leg.changed;
@@ -543,7 +527,7 @@ impl Mirror {
     }
 
     pub(crate) fn meta_of(&mut self, id: LegId) -> Option<&mut LegMeta> {
-        self.legs.get_mut(id)?.meta.as_deref_mut()
+        Some(&mut self.legs.get_mut(id)?.meta)
     }
 
     pub(crate) fn send_meta(&mut self, id: LegId, part: MetaPart, op: MetaOp, out: &mut Vec<Action>) {
@@ -639,7 +623,7 @@ impl Mirror {
     /// Evaluates the superblock and bitmap read from a leg. Returns `false` for an in-sync replica that was rolled
     /// back.
     fn evaluate_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
-        let Some(geometry) = self.bitmap.as_ref().map(|w| w.geometry) else { return true };
+        let geometry = self.bitmap.geometry;
         let own = self.own_superblock(id, data);
         let found = Found::of(own.as_ref());
         // The rollback check comes first, because nothing else in the metadata of a rolled-back replica can be trusted.
@@ -662,11 +646,8 @@ impl Mirror {
     /// Injected bug (rule 9): assumes that a rebuild target already has the bitmap.
     fn injected_bitmap_versions(&self, joins: bool) -> Vec<u64> {
         #[cfg(feature = "injected-bugs")]
-        if let Some(bitmap) = self.bitmap.as_ref()
-            && joins
-            && self.options.bug == Some(crate::InjectedBug::Rule09JoinWithoutBits)
-        {
-            return (0..bitmap.geometry.bits_blocks()).map(|b| bitmap.version(b)).collect();
+        if joins && self.options.bug == Some(crate::InjectedBug::Rule09JoinWithoutBits) {
+            return (0..self.bitmap.geometry.bits_blocks()).map(|b| self.bitmap.version(b)).collect();
         }
         let _ = joins;
         Vec::new()
@@ -675,7 +656,7 @@ impl Mirror {
     pub(crate) fn meta_failed(&mut self, id: LegId, error: LegError, why: Option<MetaError>, out: &mut Vec<Action>) {
         let retry_at = self.now.saturating_add(self.options.grace_ns);
         let member = self.legs.get_mut(id).filter(|l| l.role == Role::Member && error == LegError::NoSpace);
-        if let Some(meta) = member.and_then(|l| l.meta.as_deref_mut()) {
+        if let Some(meta) = member.map(|l| &mut *l.meta) {
             if meta.full.replace(retry_at).is_none() {
                 out.push(Action::Event(Event::MetaFull { leg: id }));
             }

@@ -1,46 +1,44 @@
-//! Resync of dirty regions: on demand when a command waits for one, and otherwise in the background (rule 18).
+//! Resync of dirty regions: the range of a host read on demand, and whole regions in the background (rules 18 and 36).
 //!
-//! There is a fixed number of slots. Each has a copy buffer and processes one region, window by window:
+//! A *slot* makes one range within a dirty region equal, window by window. [`schedule`] assigns the ranges.
 //! ```text
-//! Free ─▶ Locking ─▶ Reading ─▶ Writing ─▶ next window … ─▶ resynchronized: the region becomes active
-//!          (range lock: Resync)      └ a leg is lost or ejected: back to Free, retried later
+//! Free ─▶ Paused ─▶ Locking ─▶ Hashing ─▶ Queued ─▶ Reading ─▶ Writing ─▶ next window … ─▶ Finished
+//!                   (range lock: Resync)  (for a buffer)  └ a leg is lost or ejected: Free, retried later
 //! ```
 //! One in-sync replica is read, and all other expected legs are written. Any in-sync replica is a valid source, because
 //! they differ only in unacknowledged writes. The bit stays set until the region is flushed and cleared like any active
 //! region.
 //!
 //! Most regions of an extent are dirty without having been written. If extents are enabled, every expected leg
-//! therefore hashes the window first (`Hashing`, before `Reading`). The window is copied only if a hash differs or is
+//! therefore hashes the window first. The window is copied only if a hash differs or is
 //! unavailable, so identical data neither crosses the network nor is copied out of a snapshot.
 //!
 //! A replica that may lack acknowledged writes (rule 1) is not read until all regions are resynchronized. In that case
 //! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
 //!
-//! If the volume was opened with a single in-sync replica, nothing needs copying, because all others were rebuilt from
-//! it. The bits of its dirty regions are still cleared only after a flush, because the replica may hold unflushed
-//! writes there.
+//! A replica without peers is read too, because a power loss may have left its checksums outdated.
 //!
-//! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. No
-//! host command starts in a dirty region, so the lock waits only for copies and for commands that were running when a
-//! reconnection made the region dirty (see [`crate::rollback::reconnect`]). A slot never holds its lock while it waits
-//! for a leg, so it cannot block a rebuild.
+//! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. A
+//! window excludes host commands from its first hash or read until its last write. A region stays dirty while a slot
+//! works in it. A slot neither holds nor awaits a lock while the mirror waits for a leg, so it cannot block a rebuild.
 //!
 //! *Failures.* A window with an unreadable block is split into units (see [`crate::integrity::unreadable`]).
 //! If the source fails otherwise, another is tried. If none can be read, all but one are ejected. The
-//! remaining replica then has no peers and needs no resync. A replica that is out of space becomes the source, because
+//! remaining replica is read again after a pause. A replica that is out of space becomes the source, because
 //! its own data needs no new space. A replica that cannot be written is ejected. If all remaining replicas may lack
 //! acknowledged writes, there is no source. The mirror then stops before it sends the membership update that would
 //! remove the last valid source.
 
-use std::collections::VecDeque;
+mod schedule;
+
 use std::sync::Arc;
 
 use crate::HASH_BYTES;
 use crate::events::{
-    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, LegError, LegId, Op, Payload, StopReason,
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, LegError, LegId, Nanos, Op, Payload, StopReason,
 };
-use crate::format::RegionBits;
 use crate::integrity::unreadable::mark_failure;
+use crate::io::host::HostKey;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
@@ -48,16 +46,32 @@ use crate::mirror::{Lifecycle, LockOwner, Mirror};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Free,
+    /// The next window has not requested its lock yet.
+    Paused,
     Locking,
     Hashing,
+    /// The window waits for a copy buffer.
+    Queued,
     Reading,
     Writing,
+    /// The whole region is equal, and waits until no other slot works in it.
+    Finished,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Slot {
     stage: Stage,
     region: u32,
+    /// The read that waits for the range, or `None` if the range is a whole region.
+    reader: Option<HostKey>,
+    /// The end of the range.
+    end: u64,
+    /// A replica has reconnected, and may have lost the earlier windows (rule 24).
+    is_stale: bool,
+    /// Time at which the window requested its lock.
+    began: Nanos,
+    /// The copy buffer that the window uses.
+    buffer: Option<u32>,
     lba: u64,
     blocks: u32,
     lock: Option<LockKey>,
@@ -72,6 +86,8 @@ struct Slot {
     unreadable: LegMask,
     /// Windows before this block have the size of one unit.
     narrowed_until: u64,
+    /// The unit was unreadable on every source, and is read again (see [`crate::integrity::outdated`]).
+    accepts: bool,
     /// No source can read the window, so it is marked instead of written.
     is_lost: bool,
     need: LegMask,
@@ -80,6 +96,12 @@ struct Slot {
 }
 
 impl Slot {
+    /// Returns the slot without the state of its window.
+    fn paused(self) -> Self {
+        let Self { region, reader, end, is_stale, began, lba, narrowed_until, .. } = self;
+        Self { stage: Stage::Paused, region, reader, end, is_stale, began, lba, narrowed_until, ..FREE }
+    }
+
     fn range(&self) -> BlockRange {
         BlockRange { lba: self.lba, blocks: self.blocks }
     }
@@ -88,6 +110,11 @@ impl Slot {
 const FREE: Slot = Slot {
     stage: Stage::Free,
     region: 0,
+    reader: None,
+    end: 0,
+    is_stale: false,
+    began: 0,
+    buffer: None,
     lba: 0,
     blocks: 0,
     lock: None,
@@ -97,25 +124,31 @@ const FREE: Slot = Slot {
     tried: LegMask::EMPTY,
     unreadable: LegMask::EMPTY,
     narrowed_until: 0,
+    accepts: false,
     is_lost: false,
     need: LegMask::EMPTY,
     sent: LegMask::EMPTY,
     done: LegMask::EMPTY,
 };
 
-/// The resync slots and the queue of urgent regions.
+/// The resync slots. There is at most one for each host read, and one for each buffer in the background.
 #[derive(Debug)]
 pub(crate) struct Regions {
     slots: Vec<Slot>,
     /// For each slot, the first hashes that a leg returned for the window.
     hashes: Vec<Option<Arc<[u8]>>>,
-    urgent: VecDeque<u32>,
-    /// The regions in `urgent`, as a set.
-    queued: RegionBits,
+    /// Number of copy buffers.
+    depth: u32,
     /// Next region of the background resync.
     cursor: u32,
-    /// The background resync waits for a free slot in the table of active regions.
-    stalled: bool,
+    /// Time before which the background resync starts no window while hosts are active.
+    pub(crate) resume_at: Nanos,
+    /// Time before which the background resync starts no region, because the only replica has failed a read.
+    pub(crate) retry_at: Nanos,
+    /// Time until which hosts count as active.
+    hosts_active_until: Nanos,
+    /// A window has been written since the latest round began. It needs a checkpoint like a host's write (rule 24).
+    pub(crate) has_written: bool,
     /// Legs that may lack recent writes, because they have reconnected (rule 24). They are used as sources only as a
     /// last resort.
     pub(crate) reconnected: LegMask,
@@ -125,56 +158,32 @@ pub(crate) struct Regions {
 }
 
 impl Regions {
-    pub(crate) fn new(depth: u32, regions: u32) -> Self {
-        let urgent = VecDeque::new();
-        let queued = RegionBits::empty(regions);
+    pub(crate) fn new(depth: u32) -> Self {
         Self {
-            slots: vec![FREE; depth as usize],
-            hashes: vec![None; depth as usize],
-            urgent,
-            queued,
+            slots: Vec::new(),
+            hashes: Vec::new(),
+            depth,
             cursor: 0,
-            stalled: false,
+            resume_at: 0,
+            retry_at: 0,
+            hosts_active_until: 0,
+            has_written: false,
             reconnected: LegMask::EMPTY,
             delays_close: false,
         }
     }
 
     pub(crate) fn depth(&self) -> u32 {
-        u32::try_from(self.slots.len()).unwrap_or(u32::MAX)
-    }
-
-    /// Prioritizes regions that a command waits for.
-    pub(crate) fn want(&mut self, regions: impl Iterator<Item = u32>) {
-        for region in regions {
-            if !self.queued.contains(region) {
-                self.queued.insert(region);
-                self.urgent.push_back(region);
-            }
-        }
-    }
-
-    fn next_urgent(&mut self) -> Option<u32> {
-        let region = self.urgent.pop_front()?;
-        self.queued.remove(region);
-        Some(region)
+        self.depth
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.iter().all(|s| s.stage == Stage::Free)
     }
 
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.stalled
-    }
-
-    /// Returns the number of regions being resynchronized.
-    fn active(&self) -> u32 {
-        u32::try_from(self.slots.iter().filter(|s| s.stage != Stage::Free).count()).unwrap_or(u32::MAX)
-    }
-
-    fn is_active(&self, region: u32) -> bool {
-        self.slots.iter().any(|s| s.stage != Stage::Free && s.region == region)
+    /// Whether no host waits for this slot.
+    pub(crate) fn is_background(&self, slot: u32) -> bool {
+        self.slots.get(slot as usize).is_some_and(|slot| slot.reader.is_none())
     }
 
     /// Forgets the hashes of a leg that has reconnected, because its data may have changed.
@@ -197,30 +206,6 @@ impl Regions {
 }
 
 impl Mirror {
-    /// Assigns the next dirty regions to free slots.
-    pub(crate) fn pump_regions(&mut self, out: &mut Vec<Action>) {
-        if self.bitmap.as_ref().is_none_or(|w| w.inherited_left == 0) {
-            self.regions.stalled = false;
-            return;
-        }
-        // Runs before the membership update is planned, so that the last good replica is not removed from the record.
-        self.check_sources(out);
-        // Nothing may be written after the final flush of a close, because the record would then mark unflushed data as
-        // clean.
-        let writes = matches!(self.life, Lifecycle::Running | Lifecycle::Draining);
-        if !writes || !self.may_resync() {
-            return;
-        }
-        for slot in 0..self.regions.slots.len() {
-            if self.regions.slots[slot].stage == Stage::Free {
-                let Some(region) = self.next_region() else { return };
-                self.regions.slots[slot] = Slot { region, ..FREE };
-                let start = self.bitmap.as_ref().map_or(0, |w| w.geometry.range_of(region).0);
-                self.lock_window(slot, start);
-            }
-        }
-    }
-
     /// Stops the mirror if no remaining replica is certain to hold every acknowledged write (rule 1).
     fn check_sources(&mut self, out: &mut Vec<Action>) {
         let staying = |l: &&Leg| l.role == Role::Member && l.eject.is_none();
@@ -238,44 +223,15 @@ impl Mirror {
         up && self.all_legs_have_bitmap()
     }
 
-    fn next_region(&mut self) -> Option<u32> {
-        let regions = &mut self.regions;
-        let bitmap = self.bitmap.as_ref()?;
-        regions.stalled = bitmap.is_full(regions.active());
-        if regions.stalled {
-            return None;
-        }
-        while let Some(region) = regions.next_urgent() {
-            if bitmap.inherited.contains(region) && !regions.is_active(region) {
-                return Some(region);
-            }
-        }
-        // Checked after the urgent regions: only the background resync must leave table space for host writes.
-        regions.stalled = bitmap.is_crowded();
-        // During a close, the background resync continues only if the close depends on it, either directly or through
-        // host commands that may be waiting for the resync of all regions.
-        let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
-        if regions.stalled || (self.life != Lifecycle::Running && !awaited) {
-            return None;
-        }
-        // Terminates quickly, because only regions that occupy a slot are skipped.
-        (0..=regions.slots.len()).find_map(|_| {
-            let region = bitmap.inherited.next(regions.cursor).or_else(|| bitmap.inherited.next(0))?;
-            regions.cursor = region + 1;
-            (!regions.is_active(region)).then_some(region)
-        })
-    }
-
-    fn lock_window(&mut self, slot: usize, lba: u64) {
-        let Some(bitmap) = self.bitmap.as_ref() else { return };
-        let Slot { region, narrowed_until, .. } = self.regions.slots[slot];
-        let left = u32::try_from(bitmap.geometry.range_of(region).1.saturating_sub(lba)).unwrap_or(u32::MAX);
-        let whole = BlockRange { lba, blocks: self.copies.window().min(left) };
-        let range = if lba < narrowed_until { self.unit_at(whole, 0) } else { whole };
+    fn lock_window(&mut self, slot: usize) {
+        let paused = self.regions.slots[slot];
+        let left = u32::try_from(paused.end - paused.lba).unwrap_or(u32::MAX);
+        let whole = BlockRange { lba: paused.lba, blocks: self.copies.window().min(left) };
+        let range = if paused.lba < paused.narrowed_until { self.unit_at(whole, 0) } else { whole };
         let owner = LockOwner::Region(u32::try_from(slot).unwrap_or(u32::MAX));
-        let (key, granted) = self.locks.acquire(lba, range.end(), LockKind::Resync, owner);
+        let (key, granted) = self.locks.acquire(range.lba, range.end(), LockKind::Resync, owner);
         self.regions.slots[slot] =
-            Slot { stage: Stage::Locking, lba, blocks: range.blocks, lock: Some(key), region, narrowed_until, ..FREE };
+            Slot { stage: Stage::Locking, blocks: range.blocks, lock: Some(key), began: self.now, ..paused };
         if granted {
             self.ready.push_back(owner);
         }
@@ -292,9 +248,12 @@ impl Mirror {
     /// Requests the hashes of a window from all expected legs, or copies the window if they cannot be compared.
     fn hash_region(&mut self, slot: u32, out: &mut Vec<Action>) {
         let legs = self.expected;
+        if legs.len() == 1 && injected!(self.options, SingleReplicaNotScanned) {
+            return self.window_resynced(slot);
+        }
         let enabled = self.options.extent_regions > 1 && self.copies.hash_blocks > 0;
         let supported = self.legs.mask(|l| l.hashless).and(legs).is_empty();
-        if !enabled || !supported || legs.len() <= 1 || self.opened_single || !self.may_resync() {
+        if !enabled || !supported || !self.may_resync() {
             return self.read_region(slot, None, out);
         }
         let window = &mut self.regions.slots[slot as usize];
@@ -325,35 +284,36 @@ impl Mirror {
         }
         *first = None;
         let matching = std::mem::take(&mut window.done);
-        let blocks = u64::from(window.blocks);
+        let blocks = if window.reader.is_none() { u64::from(window.blocks) } else { 0 };
         let has_source = !self.legs.mask(Leg::is_source).is_empty();
         if self.expected.without(matching).is_empty() && has_source && self.may_resync() {
             self.copies.healed.equal += blocks;
-            self.window_resynced(slot, out);
+            self.window_resynced(slot);
         } else {
             self.read_region(slot, None, out);
         }
     }
 
     fn region_buffer(&self, slot: u32) -> Payload {
-        Payload::Copy(CopySlot(self.copies.depth() + 1 + slot))
+        let buffer = self.regions.slots[slot as usize].buffer;
+        buffer.map_or(Payload::None, |buffer| Payload::Copy(CopySlot(self.copies.depth() + 1 + buffer)))
     }
 
     fn read_region(&mut self, slot: u32, source: Option<LegId>, out: &mut Vec<Action>) {
         let window = self.regions.slots[slot as usize];
-        if self.expected.len() <= 1 || self.opened_single {
-            return self.window_resynced(slot, out);
-        }
         if !self.may_resync() {
-            return self.requeue_region(slot);
+            return self.free_slot(slot);
         }
         if !window.unreadable.is_empty() && window.lba >= window.narrowed_until {
-            let Slot { region, lba, lock, .. } = window;
             let blocks = self.unit_at(window.range(), 0).blocks;
             let narrowed_until = window.range().end();
             self.regions.slots[slot as usize] =
-                Slot { stage: Stage::Locking, region, lba, blocks, lock, narrowed_until, ..FREE };
+                Slot { stage: Stage::Locking, blocks, lock: window.lock, narrowed_until, ..window.paused() };
             return self.hash_region(slot, out);
+        }
+        if window.buffer.is_none() {
+            self.regions.slots[slot as usize].stage = Stage::Queued;
+            return;
         }
         let mut choose = |not: LegMask| self.legs.choose_source(self.options.prefer_local, not);
         let chosen =
@@ -361,12 +321,20 @@ impl Mirror {
         let Some(source) = chosen else {
             let failing = window.tried.without(window.unreadable);
             if failing.is_empty() && !window.tried.is_empty() {
+                if !window.accepts && self.may_be_outdated(window.range()) {
+                    let none = LegMask::EMPTY;
+                    self.regions.slots[slot as usize] = Slot { accepts: true, tried: none, unreadable: none, ..window };
+                    return self.read_region(slot, None, out);
+                }
                 self.regions.slots[slot as usize].is_lost = true;
                 self.report_blocks(window.tried, window.range(), CorruptionOutcome::Lost, out);
                 return self.write_region(slot, out);
             }
+            if self.expected.len() <= 1 {
+                return self.retry_without_peers(slot);
+            }
             self.no_region_source(failing);
-            return self.requeue_region(slot);
+            return self.free_slot(slot);
         };
         let live = &mut self.regions.slots[slot as usize];
         live.stage = Stage::Reading;
@@ -374,7 +342,25 @@ impl Mirror {
         live.next_source = None;
         live.sent = LegMask::of(source);
         let payload = self.region_buffer(slot);
-        self.send(source, Owner::Region { slot }, Op::Read, window.range(), payload, out);
+        let op = self.unit_read(window.range(), window.accepts);
+        self.send(source, Owner::Region { slot }, op, window.range(), payload, out);
+        if injected!(self.options, Rule36RepairUnlocked)
+            && let Some(key) = self.regions.slots[slot as usize].lock.take()
+        {
+            self.release_lock(key);
+        }
+    }
+
+    /// Handles a window that the only replica could not read. A host's read proceeds, because the replica has no peer to
+    /// differ from. The region stays dirty, because its checksums may be outdated.
+    fn retry_without_peers(&mut self, slot: u32) {
+        if !self.regions.is_background(slot) {
+            return self.window_resynced(slot);
+        }
+        self.regions.retry_at = self.now.saturating_add(self.options.update_retry_ns.max(1));
+        // A close does not wait for a failing disk.
+        self.regions.delays_close &= self.life == Lifecycle::Running;
+        self.free_slot(slot);
     }
 
     /// Ejects the replicas that could not read a region. If one cannot be ejected, the rebuild targets are dropped,
@@ -391,7 +377,7 @@ impl Mirror {
     fn write_region(&mut self, slot: u32, out: &mut Vec<Action>) {
         // Checked again, because a leg may have been lost or added during the read.
         if !self.may_resync() {
-            return self.requeue_region(slot);
+            return self.free_slot(slot);
         }
         let window = &mut self.regions.slots[slot as usize];
         window.stage = Stage::Writing;
@@ -404,7 +390,7 @@ impl Mirror {
             self.send(leg, Owner::Region { slot }, op, BlockRange { lba, blocks }, payload, out);
         }
         if need.is_empty() {
-            self.window_resynced(slot, out);
+            self.window_resynced(slot);
         }
     }
 
@@ -415,6 +401,10 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
+        if let Some(window @ Slot { stage: Stage::Reading, accepts: true, .. }) = self.regions.slots.get(slot as usize)
+        {
+            self.report_acceptance(leg, window.range(), result, out);
+        }
         let Some(window) = self.regions.slots.get_mut(slot as usize).filter(|w| w.sent.contains(leg)) else { return };
         window.sent.remove(leg);
         if result == Err(LegError::Unreadable) {
@@ -423,7 +413,7 @@ impl Mirror {
         match (window.stage, result) {
             (Stage::Hashing, result) => self.region_hashed(slot, leg, result, out),
             (Stage::Reading, Ok(())) => self.write_region(slot, out),
-            (Stage::Reading, Err(LegError::Gone)) => self.requeue_region(slot),
+            (Stage::Reading, Err(LegError::Gone)) => self.free_slot(slot),
             (Stage::Reading, Err(error)) => {
                 window.tried.insert(leg);
                 let lba = window.lba;
@@ -432,21 +422,18 @@ impl Mirror {
                 self.read_region(slot, None, out);
             }
             (Stage::Writing, result) => self.region_written(slot, leg, result, out),
-            (Stage::Free | Stage::Locking, _) => {}
+            (Stage::Free | Stage::Paused | Stage::Locking | Stage::Queued | Stage::Finished, _) => {}
         }
     }
 
     fn region_written(&mut self, slot: u32, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        self.regions.has_written = true;
         let member = self.legs.get(leg).is_some_and(Leg::is_source);
         let window = &mut self.regions.slots[slot as usize];
         let range = window.range();
         match result {
-            Ok(()) => {
-                window.done.insert(leg);
-                if window.unreadable.contains(leg) && !window.is_lost {
-                    self.report_blocks(LegMask::of(leg), range, CorruptionOutcome::Repaired, out);
-                }
-            }
+            // A repair is not reported, because the unit may only have had an outdated checksum.
+            Ok(()) => window.done.insert(leg),
             Err(LegError::Gone) => {}
             Err(error) if window.is_lost => {
                 self.eject_or_drop(leg, mark_failure(range, error));
@@ -462,50 +449,37 @@ impl Mirror {
             return;
         }
         if window.need.and(self.expected).without(window.done).is_empty() {
-            self.window_resynced(slot, out);
+            self.window_resynced(slot);
         } else if let Some(source) = window.next_source.filter(|l| self.expected.contains(*l)) {
             window.full.insert(source);
             self.read_region(slot, Some(source), out);
         } else {
-            self.requeue_region(slot);
+            self.free_slot(slot);
         }
     }
 
-    /// Releases the range lock and requeues the region, which stays dirty.
-    fn requeue_region(&mut self, slot: u32) {
-        let Slot { region, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
-        // The lock is released before the retry, because a rebuild that the resync waits for may need this range.
+    /// Releases a slot and its lock. A range that is not finished is assigned again later.
+    fn free_slot(&mut self, slot: u32) {
+        let Slot { reader, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
         if let Some(key) = lock {
             self.release_lock(key);
         }
-        self.regions.want(std::iter::once(region));
+        if let Some(op) = reader.and_then(|key| self.host.find_mut(key)) {
+            op.has_resync_slot = false;
+        }
     }
 
-    fn window_resynced(&mut self, slot: u32, out: &mut Vec<Action>) {
-        let Slot { region, lba, blocks, lock, narrowed_until, .. } =
-            std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
-        if let Some(key) = lock {
+    fn window_resynced(&mut self, slot: u32) {
+        let window = self.regions.slots[slot as usize];
+        if let Some(key) = window.lock {
             self.release_lock(key);
         }
-        let is_durable = self.members_have_bitmap();
-        let (Some(bitmap), now) = (self.bitmap.as_mut(), self.now) else { return };
-        let next = lba + u64::from(blocks);
-        if next < bitmap.geometry.range_of(region).1 {
-            self.regions.slots[slot as usize] = Slot { region, narrowed_until, ..FREE };
-            return self.lock_window(slot as usize, next);
+        if window.reader.is_none() && self.options.paced {
+            self.regions.pause_after(window.began, self.now);
         }
-        bitmap.mark_resynced(region, is_durable, now);
-        let all = bitmap.inherited_left == 0;
-        let idle = self.options.clear_idle_ns;
-        self.marks.check_at.get_or_insert(now.saturating_add(idle));
-        if all {
-            out.push(Action::Event(Event::Resynced));
-            self.trust_changed();
-        }
-        // Runs after the region and the replicas are marked as resynchronized, because parked commands recheck both.
-        self.resume_parked();
-        self.rescan = true;
+        self.regions.slots[slot as usize] = Slot { lba: window.range().end(), ..window.paused() };
     }
+
     /// Allows replicas that may have lacked acknowledged writes to be sources again, because the resync is complete.
     fn trust_changed(&mut self) {
         self.regions.reconnected = LegMask::EMPTY;
@@ -519,23 +493,5 @@ impl Mirror {
             self.checkpoints.wanted = true;
             self.meta.outdate();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_region_is_wanted_once_however_many_commands_wait_for_it() {
-        let count = 1 << 20;
-        let mut regions = Regions::new(1, count);
-        for _ in 0..3 {
-            regions.want(0..count);
-        }
-        assert_eq!(regions.urgent.len(), count as usize);
-        assert_eq!(regions.next_urgent(), Some(0));
-        regions.want([0, 1].into_iter());
-        assert_eq!((regions.urgent.len(), regions.urgent.back()), (count as usize, Some(&0)));
     }
 }

@@ -3,10 +3,8 @@
 //!
 //! *Flow.*
 //! ```text
-//! range lock ─▶ dirty? ──no──▶ read: send
-//!                  │ yes          └ write: bit durable? ──yes──▶ send
-//!                  ▼                            │ no
-//!               Parked until resynchronized  Marking: free slot in the table ─▶ bits durable on all ─▶ send
+//! read:  range lock ─▶ Parked until its own dirty blocks are equal (rule 36) ─▶ send
+//! write: range lock ─▶ Marking: free slot in the table ─▶ bits and generations durable on all ─▶ send
 //! ```
 //! A command that waits here stays ahead of later commands, because a retry must not overtake what its host sent
 //! earlier (rule 17). Its range lock is on *hold*, however, so rebuilds and resyncs can pass it and no deadlock is
@@ -30,7 +28,7 @@
 use std::collections::VecDeque;
 
 use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload};
-use crate::io::host::Stage;
+use crate::io::host::{HostOp, Stage};
 use crate::mirror::legs::{Leg, LegMask, Owner};
 use crate::mirror::{Lifecycle, Mirror};
 use crate::rollback::checkpoint::Phase;
@@ -48,8 +46,6 @@ pub(crate) struct Marks {
     number: u32,
     /// The round has regions to clear.
     clears: bool,
-    /// The round has given its regions a new generation.
-    renewed: bool,
     /// The round's checkpoint, once it has begun.
     checkpoint: Option<Phase>,
     /// Time of the next scan for idle regions.
@@ -89,16 +85,16 @@ impl Mirror {
     /// on hold.
     pub(crate) fn enter_regions(&mut self, slot: u32) -> bool {
         let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Waiting && !o.marked) else { return true };
+        let parks = self.must_park(op);
         let (op, lba, blocks, lock) = (op.op, op.lba, op.blocks, op.lock);
         if op == Op::Flush && self.flushes_wait {
             self.host.set_stage(slot, Stage::Parked);
             return false;
         }
-        let parks = lock.is_some() && self.must_park(op, lba, blocks);
-        let (Some(bitmap), Some(key)) = (self.bitmap.as_mut(), lock) else { return true };
+        let Some(key) = lock else { return true };
+        let bitmap = &mut self.bitmap;
         let range = bitmap.geometry.regions_of(lba, blocks);
         let stage = if parks {
-            self.regions.want(bitmap.inherited_of(range));
             Stage::Parked
         } else if op == Op::Read {
             return true;
@@ -118,13 +114,15 @@ impl Mirror {
 
     /// Whether a command has to wait for a resync.
     #[inline]
-    pub(crate) fn must_park(&self, op: Op, lba: u64, blocks: u32) -> bool {
-        let Some(bitmap) = self.bitmap.as_ref().filter(|w| w.inherited_left > 0) else { return false };
-        if op == Op::Flush {
-            return self.flushes_wait;
+    pub(crate) fn must_park(&self, op: &HostOp) -> bool {
+        let is_dirty = || self.bitmap.touches_inherited(self.bitmap.geometry.regions_of(op.lba, op.blocks));
+        match op.op {
+            _ if self.bitmap.inherited_left == 0 => false,
+            Op::Flush => self.flushes_wait,
+            Op::Read => self.unequal_region(op).is_some() && !injected!(self.options, Rule18ReadInherited),
+            // A replica that has reconnected may have lost the bit of a region that is still ready (rule 24).
+            _ => self.writes_wait || (is_dirty() && !self.members_have_bitmap()),
         }
-        let dirty = bitmap.touches_inherited(bitmap.geometry.regions_of(lba, blocks));
-        if op == Op::Read { dirty && !injected!(self.options, Rule18ReadInherited) } else { dirty || self.writes_wait }
     }
 
     /// Ends the hold of a command. It resumes once no copy is using its range.
@@ -141,16 +139,14 @@ impl Mirror {
     /// Stops counting a completed write against its regions.
     #[inline(always)]
     pub(crate) fn unmark(&mut self, lba: u64, blocks: u32) {
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            bitmap.end_write(bitmap.geometry.regions_of(lba, blocks));
-        }
+        self.bitmap.end_write(self.bitmap.geometry.regions_of(lba, blocks));
     }
 
-    /// Resumes commands whose regions have been resynchronized.
+    /// Resumes commands that no longer wait for a resync.
     pub(crate) fn resume_parked(&mut self) {
         for slot in 0..self.host.slots() {
             let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Parked) else { continue };
-            if !self.must_park(op.op, op.lba, op.blocks) {
+            if !self.must_park(op) {
                 self.end_hold(slot);
             }
         }
@@ -166,13 +162,10 @@ impl Mirror {
 
     fn mark_waiting(&mut self) {
         while let Some(slot) = self.marks.room.front().copied() {
-            let Some(bitmap) = self.bitmap.as_mut() else { return };
+            let bitmap = &mut self.bitmap;
             if let Some(op) = self.host.get(slot) {
                 let range = bitmap.geometry.regions_of(op.lba, op.blocks);
-                // The on-disk checksums of the rest of the region are valid under its current generation, so the
-                // generation must be known before the write changes it.
-                let knows_stamps = bitmap.sums.is_none() || bitmap.stamps.is_known();
-                if !knows_stamps || !self.absent.is_empty() || !bitmap.has_room(range) {
+                if !self.absent.is_empty() || !bitmap.has_room(range) {
                     // Stop at the first command that does not fit, so that later ones cannot starve it.
                     return;
                 }
@@ -191,7 +184,7 @@ impl Mirror {
     pub(crate) fn resume_marked(&mut self) {
         let mut waiting = std::mem::take(&mut self.marks.marked);
         waiting.retain(|slot| {
-            let Some(bitmap) = self.bitmap.as_ref() else { return false };
+            let bitmap = &self.bitmap;
             let Some(op) = self.host.get(*slot).filter(|o| o.stage == Stage::Marking) else { return false };
             let ready = bitmap.is_ready(bitmap.geometry.regions_of(op.lba, op.blocks));
             if ready {
@@ -223,7 +216,6 @@ impl Mirror {
             }
             self.marks.round = Some((LegMask::EMPTY, LegMask::EMPTY));
             self.marks.number = self.marks.number.wrapping_add(1);
-            self.marks.renewed = false;
             self.begin_checkpoint();
         }
         self.move_round(out);
@@ -231,15 +223,10 @@ impl Mirror {
 
     /// Selects the regions whose bits are to be cleared now. Returns `false` if there are none.
     fn cool_regions(&mut self) -> bool {
-        let fails = self.broken().next().is_some();
-        let for_snapshot = self.snapshot_awaits_pages();
-        let Some(bitmap) = self.bitmap.as_mut() else { return false };
+        let bitmap = &mut self.bitmap;
         let due = self.marks.check_at.is_some_and(|at| at <= self.now);
-        let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && bitmap.is_crowded());
-        // Checksum pages must be written before a close or a snapshot.
-        let closes = self.life == Lifecycle::Draining && self.host.is_empty() && bitmap.sums.is_some() && !fails;
-        let all = closes || for_snapshot;
-        if !(crowded || all || (due && self.life == Lifecycle::Running)) {
+        let crowded = !self.marks.room.is_empty();
+        if !(crowded || (due && self.life == Lifecycle::Running)) {
             return false;
         }
         let idle = self.options.clear_idle_ns;
@@ -248,7 +235,7 @@ impl Mirror {
             let next = bitmap.oldest_idle(idle);
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
         }
-        let until = if all { self.now } else { self.now.saturating_sub(idle) };
+        let until = self.now.saturating_sub(idle);
         bitmap.cool(until, crowded) > 0
     }
 
@@ -270,13 +257,8 @@ impl Mirror {
         // A bit may be cleared only when the region's generation is durable on every leg. Once the bit is clear, only
         // the generation shows that the region changed.
         if !flushed || !(skips || self.meta.carried) {
-            // A leg may have been added or a generation changed, so the checksum pages and the checkpoint must be
-            // written again.
+            // A leg may have been added or a generation changed, so the checkpoint must be written again.
             self.marks.checkpoint = None;
-            return;
-        }
-        // Checksum pages are written first, so that a replica that has the checkpoint also has the pages.
-        if self.marks.checkpoint.is_none() && !self.round_is_saved(out) {
             return;
         }
         if !(self.marks.clears && injected!(self.options, Rule24ClearedWithoutCheckpoint)) {
@@ -287,25 +269,17 @@ impl Mirror {
         }
         self.marks.round = None;
         self.end_checkpoint(out);
-        if let Some(bitmap) = self.bitmap.as_mut().filter(|_| self.marks.clears) {
+        if self.marks.clears {
             // Bits are cleared only after the checkpoint is confirmed, so that a rollback always leaves evidence (rule
             // 24).
-            bitmap.clear_cooled();
+            self.bitmap.clear_cooled();
             let idle = self.options.clear_idle_ns;
-            let next = bitmap.oldest_idle(idle);
-            let pause = if bitmap.has_backlog { 0 } else { idle / 2 };
+            let next = self.bitmap.oldest_idle(idle);
+            let pause = if self.bitmap.has_backlog { 0 } else { idle / 2 };
             self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(pause)));
         }
         self.meta.pump = true;
         self.rescan = true;
-    }
-
-    /// Invalidates the earlier checksum pages of the round's regions, after a leg could not overwrite one of them. Once
-    /// per round suffices, because a region that is written again leaves the round.
-    pub(crate) fn renew_round(&mut self) {
-        if !std::mem::replace(&mut self.marks.renewed, true) {
-            self.advance_stamps();
-        }
     }
 
     /// Abandons the round. No bit is cleared, and the regions stay active.
@@ -313,10 +287,7 @@ impl Mirror {
         self.marks.round = None;
         self.marks.checkpoint = None;
         self.abandon_checkpoint();
-        self.pages.outdate();
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            bitmap.stop_cooling();
-        }
+        self.bitmap.stop_cooling();
         self.rescan = true;
     }
 

@@ -65,6 +65,10 @@ pub(crate) struct HostOp {
     pub(crate) settled: bool,
     /// The command is counted as an in-flight write of its regions.
     pub(crate) marked: bool,
+    /// The blocks of a read before this one have been made equal on the replicas (rule 36).
+    pub(crate) equal_until: u64,
+    /// A resync slot works for this read.
+    pub(crate) has_resync_slot: bool,
 }
 
 impl HostOp {
@@ -88,6 +92,8 @@ impl HostOp {
             hold_until: Nanos::MAX,
             settled: false,
             marked: false,
+            equal_until: 0,
+            has_resync_slot: false,
         }
     }
 
@@ -143,6 +149,11 @@ impl HostOps {
     #[inline]
     pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut HostOp> {
         self.slots.get_mut(slot as usize).filter(|o| o.stage != Stage::Free)
+    }
+
+    /// Returns a command unless it has completed.
+    pub(crate) fn find_mut(&mut self, key: HostKey) -> Option<&mut HostOp> {
+        self.get_mut(key.slot).filter(|op| op.generation == key.generation)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &HostOp> {
@@ -212,12 +223,9 @@ impl HostOps {
 pub(crate) fn host_error(error: LegError) -> HostError {
     match error {
         LegError::NoSpace => HostError::NoSpace,
-        LegError::Gone
-        | LegError::Media
-        | LegError::Unreadable
-        | LegError::Corrupt
-        | LegError::Fenced
-        | LegError::Other => HostError::Media,
+        LegError::Gone | LegError::Media | LegError::Unreadable | LegError::Fenced | LegError::Other => {
+            HostError::Media
+        }
     }
 }
 
@@ -241,6 +249,9 @@ impl Mirror {
         let (lba, blocks) = if op == Op::Flush { (0, 0) } else { (lba, blocks) };
         let HostKey { slot, .. } = self.host.insert(HostOp::new(id, op, lba, blocks));
         let has_background_io = !self.copies.is_idle() || !self.scrub.is_quiesced();
+        if self.options.paced {
+            self.regions.host_began(self.now);
+        }
         self.pace.host_began(self.now, slot, has_background_io);
         if op != Op::Read && self.snapshot.is_some() && self.holds_changes() {
             self.hold_back(slot);
@@ -276,8 +287,8 @@ impl Mirror {
         {
             return self.answer(slot, Err(HostError::NoSpace), out);
         }
-        // Dirty regions must be resynchronized, and write-intent bits durable, before any data is sent (rule 18).
-        if self.bitmap.is_some() && !self.enter_regions(slot) {
+        // A read needs equal replicas, and a write needs durable write-intent bits (rules 18 and 36).
+        if !self.enter_regions(slot) {
             return;
         }
         let expected = self.expected;
@@ -289,6 +300,9 @@ impl Mirror {
             // The destinations are chosen now rather than at submission, to include rebuild targets added during the
             // wait.
             op.need = expected;
+            let HostOp { op, lba, blocks, .. } = *op;
+            self.note_host_write(op, lba, blocks);
+            self.assign_note(slot, op, lba, blocks);
             self.send_change(slot, out);
             self.try_complete(slot, out);
         }
@@ -313,7 +327,6 @@ impl Mirror {
             }
             return;
         }
-        self.note_zeroes(op.op, op.lba, op.blocks);
         let ids = self.record_sent(todo, owner, op.op, None);
         let (op, lba, blocks) = (op.op, op.lba, op.blocks);
         out.extend(todo.iter().map(|leg| Action::LegIo { leg, io: ids.on(leg), op, lba, blocks, payload }));
@@ -325,7 +338,7 @@ impl Mirror {
         if !op.sent.is_empty() {
             return;
         }
-        if self.must_park(op.op, op.lba, op.blocks) {
+        if self.must_park(&op) {
             // A region of this read has become dirty since the read started, and must be resynchronized first.
             self.host.set_stage(slot, Stage::Waiting);
             // The resync may change the units that were read, and repair those that were not.
@@ -335,7 +348,6 @@ impl Mirror {
             }
             return self.ready.push_back(LockOwner::Host(slot));
         }
-        self.want_pages(op.lba, op.blocks);
         if let Some(leg) = self.legs.choose_source(self.options.prefer_local, op.failed) {
             if let Some(live) = self.host.get_mut(slot) {
                 live.sent.insert(leg);
@@ -419,7 +431,7 @@ impl Mirror {
                 if error != LegError::Gone {
                     out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
                 }
-                if matches!(error, LegError::Corrupt | LegError::Unreadable) {
+                if error == LegError::Unreadable {
                     self.scrub.want(lba, blocks);
                 }
                 self.send_read(slot, out);
@@ -512,8 +524,6 @@ impl Mirror {
             // rebuild target does not count.
             live.error = Some(if member_full { LegError::NoSpace } else { LegError::Media });
         }
-        // The content of the range is now unknown, and a rebuild may read it before the host sees the error.
-        self.fill_sums(op.lba, op.blocks, false);
         // The host sees the error only after the repair, so that later reads return the same data from every replica.
         self.repairs.enqueue(slot);
     }
@@ -529,11 +539,12 @@ impl Mirror {
             self.pace.host_done(self.now, slot, op.op);
             out.push(Action::HostDone { id: op.id, result });
             if op.marked {
-                if result.is_err() {
-                    self.fill_sums(op.lba, op.blocks, false);
-                }
                 // Only now may the bits be cleared. Until the command completes, the replicas may differ in its range.
                 self.unmark(op.lba, op.blocks);
+                if injected!(self.options, Rule36WriteCleansRegion) {
+                    let (first, last) = self.bitmap.geometry.regions_of(op.lba, op.blocks);
+                    self.regions_resynced(first..=last, out);
+                }
             }
             if let Some(key) = op.lock {
                 // The lock is held until the acknowledgement, not just until the legs complete. Otherwise a read could

@@ -157,14 +157,9 @@ impl Mirror {
             // `Gone` does not count as a failed probe: the lost connection is handled separately, and the leg is probed
             // again after it reconnects.
             Ok(())
-            | Err(
-                LegError::Media
-                | LegError::Unreadable
-                | LegError::Corrupt
-                | LegError::NoSpace
-                | LegError::Gone
-                | LegError::Fenced,
-            ) => leg.failed_probes = 0,
+            | Err(LegError::Media | LegError::Unreadable | LegError::NoSpace | LegError::Gone | LegError::Fenced) => {
+                leg.failed_probes = 0
+            }
             Err(error @ LegError::Other) => {
                 leg.probe_after = after;
                 leg.failed_probes += 1;

@@ -16,7 +16,6 @@
 //! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent,
 //! and no change is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.
 
-use crate::bitmap::persist::LegMeta;
 use crate::events::{Action, DropReason, HostError, LegError};
 use crate::io::host::Stage;
 use crate::mirror::Mirror;
@@ -40,17 +39,17 @@ impl Mirror {
     /// Acts on in-sync replicas whose metadata area is full.
     pub(crate) fn pump_space(&mut self, out: &mut Vec<Action>) {
         let stays = |leg: &Leg| leg.role == Role::Member && leg.eject.is_none();
-        let full = self.legs.mask(|leg| stays(leg) && leg.meta.as_deref().is_some_and(LegMeta::is_full));
+        let full = self.legs.mask(|leg| stays(leg) && leg.meta.is_full());
         self.meta.blocked = false;
         if full.is_empty() {
             return;
         }
         let others = self.legs.mask(stays).without(full);
         // A replica with a write in flight may be about to report a full disk too.
-        let current = self.legs.mask(|leg| leg.is_up() && leg.meta.as_deref().is_none_or(LegMeta::is_current));
+        let current = self.legs.mask(|leg| leg.is_up() && leg.meta.is_current());
         if self.may_go_on_with(others.and(current)) {
             // A retry that is in flight may still succeed.
-            let failed = self.legs.mask(|leg| leg.meta.as_deref().is_some_and(|meta| meta.is_paused(self.now)));
+            let failed = self.legs.mask(|leg| leg.meta.is_paused(self.now));
             for leg in full.and(failed).iter() {
                 self.eject_or_drop(leg, DropReason::MetaFailed(LegError::NoSpace));
             }

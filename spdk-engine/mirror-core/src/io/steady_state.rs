@@ -83,7 +83,6 @@ impl Mirror {
     /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
     pub(crate) fn update_steady_state(&mut self, next: Option<Nanos>) {
         let undisturbed = self.life == Lifecycle::Running
-            && self.barrier.is_none()
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.expansion.is_none()
@@ -94,6 +93,7 @@ impl Mirror {
             && self.scrub.is_idle()
             && !self.slowness.is_testing()
             && self.meta.carried
+            && !self.tables.awaits_writes
             && !self.has_pending_work()
             && self.legs.iter().all(|l| l.role == Role::Member && l.is_up() && l.eject.is_none() && !l.unequal);
         self.steady_until = if undisturbed { next.unwrap_or(Nanos::MAX) } else { 0 };

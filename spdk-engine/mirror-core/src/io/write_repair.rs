@@ -20,7 +20,7 @@
 use std::collections::VecDeque;
 
 use crate::events::{
-    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, HostError, LegError, LegId, Op, Payload,
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, HostError, LegError, LegId, Payload,
 };
 use crate::integrity::unreadable::mark_failure;
 use crate::io::host::host_error;
@@ -47,6 +47,8 @@ struct Active {
     narrowed_until: u64,
     /// Replicas on which the current unit is unreadable.
     unreadable: LegMask,
+    /// The unit was unreadable on every source, and is read again (see [`crate::integrity::outdated`]).
+    accepts: bool,
     /// No source can read the unit, so it is marked instead of written.
     is_lost: bool,
     tried: LegMask,
@@ -148,7 +150,9 @@ impl Mirror {
         let failed = self.host.get(slot).map_or(LegMask::EMPTY, |o| o.failed);
         let others = self.legs.mask(|l| !failed.contains(l.id));
         let local = self.options.prefer_local;
-        self.legs.choose_source(local, tried.or(others)).or_else(|| self.legs.choose_source(local, tried))
+        // In a dirty region, a replica that has reconnected may lack acknowledged writes (rule 24).
+        let avoided = tried.or(self.regions.reconnected);
+        [avoided.or(others), avoided, tried].into_iter().find_map(|not| self.legs.choose_source(local, not))
     }
 
     /// Returns the legs that must receive the range.
@@ -188,7 +192,7 @@ impl Mirror {
         }
         self.repairs.active = Some(Active { stage: Stage::Reading, range, ..active });
         let payload = Payload::Copy(CopySlot(self.copies.depth()));
-        self.send(active.source, Owner::Repair, Op::Read, range, payload, out);
+        self.send(active.source, Owner::Repair, self.unit_read(range, active.accepts), range, payload, out);
         false
     }
 
@@ -202,6 +206,10 @@ impl Mirror {
         }
         if !self.legs.mask(|l| stays(l) && !l.unequal).without(not).is_empty() {
             return false; // Lost replicas may still reconnect.
+        }
+        if !active.accepts && self.may_be_outdated(active.range) {
+            self.repairs.active = Some(Active { accepts: true, unreadable: LegMask::EMPTY, ..active });
+            return true;
         }
         self.report_blocks(active.unreadable, active.range, CorruptionOutcome::Lost, out);
         self.repairs.active = Some(Active { stage: Stage::Writing, is_lost: true, done: active.unreadable, ..active });
@@ -330,6 +338,9 @@ impl Mirror {
             if active.stage != Stage::Reading || leg != active.source {
                 return;
             }
+            if active.accepts {
+                self.report_acceptance(leg, active.range, result, out);
+            }
             active.stage = if result.is_ok() { Stage::Writing } else { Stage::Read };
             match result {
                 Err(LegError::Unreadable) if active.range.lba < active.narrowed_until => active.unreadable.insert(leg),
@@ -345,8 +356,9 @@ impl Mirror {
             match result {
                 Ok(()) => {
                     active.done.insert(leg);
-                    let repaired = active.unreadable.and(LegMask::of(leg));
-                    self.report_blocks(repaired, active.range, CorruptionOutcome::Repaired, out);
+                    if active.unreadable.contains(leg) && !self.may_be_outdated(active.range) {
+                        self.report_blocks(LegMask::of(leg), active.range, CorruptionOutcome::Repaired, out);
+                    }
                 }
                 Err(LegError::Gone) => {}
                 Err(error) if active.is_lost => {
@@ -385,6 +397,7 @@ fn fresh(slot: u32, source: LegId, tried: LegMask) -> Active {
         range: BlockRange::EMPTY,
         narrowed_until: 0,
         unreadable: none,
+        accepts: false,
         is_lost: false,
         tried,
         sent: none,

@@ -10,7 +10,7 @@
 //! replicas are a majority of every unsettled set. An opener that has fenced half of the newest set that it knows has
 //! therefore seen every commit.
 //!
-//! *Failures.* The ejection waits for the store if a remaining replica has no metadata area, was rolled back, or
+//! *Failures.* The ejection waits for the store if a remaining replica was rolled back, or
 //! ignores flushes (rule 28), because an opener could not rely on finding the ejection there.
 
 use std::collections::BTreeSet;
@@ -36,9 +36,7 @@ impl Mirror {
             self.rescan = true;
             return;
         };
-        let has_ejection = |leg: &&Leg| {
-            remaining.contains(&leg.replica) && leg.meta.as_deref().is_some_and(|meta| meta.has_superblock(version))
-        };
+        let has_ejection = |leg: &&Leg| remaining.contains(&leg.replica) && leg.meta.has_superblock(version);
         let stored = self.legs.iter().filter(|leg| leg.role != Role::Dropped).filter(has_ejection).count();
         if stored == remaining.len() || injected!(self.options, Rule33CommittedWhenSent) {
             if !self.gate.is_ahead_of_record() {
@@ -51,7 +49,7 @@ impl Mirror {
 
     /// Whether the superblocks of these replicas can commit the ejection of all others.
     fn may_commit_on(&self, remaining: &BTreeSet<ReplicaId>) -> bool {
-        let keeps_superblock = |leg: &Leg| leg.meta.is_some() && !leg.rolled_back && !ignores_flushes(&leg.instance);
+        let keeps_superblock = |leg: &Leg| !leg.rolled_back && !ignores_flushes(&leg.instance);
         let voters =
             self.legs.mask(|l| l.role != Role::Dropped && remaining.contains(&l.replica) && keeps_superblock(l));
         let is_half = |set: &BTreeSet<ReplicaId>| 2 * remaining.intersection(set).count() >= set.len();

@@ -67,7 +67,9 @@ impl Mirror {
     pub(crate) fn mark_lost(&mut self, now: Nanos, id: LegId, announced: bool, out: &mut Vec<Action>) {
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.verify_at = None;
+        self.tables.end_session(leg);
         self.stragglers.unresponsive.remove(id);
+        self.holes.forget_leg(id);
         if leg.is_up() {
             leg.link = Link::Lost { since: now, announced };
             self.rescan = true;
@@ -118,9 +120,6 @@ impl Mirror {
         if leg.eject == Some(DropReason::Lost) && !removal_sent {
             // The grace window expired, but no membership update was sent, so the ejection can be canceled.
             leg.eject = None;
-            if leg.unequal && !leg.changed {
-                self.copies.begin(id, true); // Its resync ended when it was ejected.
-            }
             // Acknowledgements must again wait until this replica has stored the record (rule 6).
             self.meta.carried = false;
             self.update_expected();
@@ -151,11 +150,11 @@ impl Mirror {
     /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see
     /// [`crate::rollback::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
-        let Some(geometry) = self.bitmap.as_ref().map(|w| w.geometry) else { return };
-        let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.meta.is_some() && l.eject.is_none();
+        let geometry = self.bitmap.geometry;
+        let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
         leg.role = Role::Announced;
-        leg.meta = Some(Box::new(LegMeta::new(&geometry)));
+        *leg.meta = LegMeta::new(&geometry);
         self.end_copy(id);
         // The target misses writes until its rebuild restarts, so those writes need a new generation (rule 9).
         self.advance_stamps();
@@ -231,21 +230,13 @@ impl Mirror {
             return false;
         }
         leg.eject = Some(reason);
+        self.record_missed_by(id, reason);
         self.update_expected();
         true
     }
 
-    pub(crate) fn apply_add_leg(
-        &mut self,
-        leg: LegId,
-        replica: ReplicaId,
-        (local, meta): (bool, bool),
-        out: &mut Vec<Action>,
-    ) {
-        let mut fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up);
-        if let Some(bitmap) = self.bitmap.as_ref().filter(|_| meta) {
-            fresh.meta = Some(Box::new(LegMeta::new(&bitmap.geometry)));
-        }
+    pub(crate) fn apply_add_leg(&mut self, leg: LegId, replica: ReplicaId, local: bool, out: &mut Vec<Action>) {
+        let fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up, LegMeta::new(&self.bitmap.geometry));
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
         // A replica that was prepared for the old size must not join an expanded volume (rule 10).
@@ -394,6 +385,7 @@ impl Mirror {
         lost.chain(update)
             .chain(later)
             .chain(self.pace.waits)
+            .chain([self.regions.resume_at, self.regions.retry_at])
             .chain(self.slowness_deadline())
             .chain(held)
             .chain(self.broken())
@@ -538,9 +530,7 @@ impl Mirror {
             let Some(leg) = self.legs.get_mut(id) else { continue };
             leg.role = Role::Copying;
             out.push(Action::Event(Event::RebuildStarted { leg: id, replica: leg.replica.clone() }));
-            // With a metadata area, the regions to copy are determined first.
-            let everything = leg.meta.is_none();
-            self.copies.begin(id, everything);
+            self.copies.begin(id);
             // The target must receive new writes before any region is copied, or it could miss a write to a copied
             // region (rule 10).
             self.update_expected();
@@ -552,11 +542,11 @@ impl Mirror {
         // The copy ends before the leg ID is freed, so that a new leg cannot inherit its windows.
         self.end_copy(id);
         let Some(leg) = self.legs.get_mut(id) else { return };
+        self.tables.drop_leg(leg);
         let was_member = leg.role == Role::Member;
         leg.role = Role::Dropped;
         let reason = leg.eject.unwrap_or(DropReason::Removed);
-        let was_mirrored = leg.meta.is_some() && !was_member;
-        if was_mirrored {
+        if !was_member {
             // The target misses writes from now on, regardless of when its membership update commits.
             self.advance_stamps();
         }
@@ -573,10 +563,10 @@ impl Mirror {
     fn forget_leg(&mut self, id: LegId) {
         self.host.forget_leg(id);
         self.copies.forget_leg(id);
+        self.holes.forget_leg(id);
         self.repairs.forget_leg(id);
         self.regions.forget_leg(id);
         self.forget_flushed(id);
-        self.forget_pages_of(id);
         self.forget_snapshot_flush(id);
         self.forget_expand_flush(id);
         self.legs.reap(id);

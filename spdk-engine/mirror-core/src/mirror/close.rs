@@ -15,7 +15,6 @@
 //! the mirror stops and the record stays unclean.
 
 use super::{Lifecycle, Mirror};
-use crate::bitmap::Bitmap;
 use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, UpdateReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -31,8 +30,6 @@ impl Mirror {
             && !self.regions.delays_close
             && self.marks.is_idle()
             && self.scrub.is_quiesced()
-            && self.pages_are_saved()
-            && self.barrier.is_none()
             && !self.expansion_is_deferred()
             // Evaluated last, because it starts a checkpoint and requires that no write is in flight.
             && self.cover_writes()
@@ -46,7 +43,7 @@ impl Mirror {
             // Dirty regions keep their bits, and the record stays unclean. The record also stays unclean until
             // previously attached hosts have detached (`hosts_must_detach`), because the next engine must reject those
             // hosts too.
-            if self.inherited_left() > 0 || self.hosts_must_detach || self.has_unsaved_pages() {
+            if self.inherited_left() > 0 || self.hosts_must_detach {
                 return self.closed(out);
             }
             // The record is marked clean last, after all replicas are flushed and their superblocks are durable.
@@ -60,13 +57,11 @@ impl Mirror {
             }
         }
         self.life = Lifecycle::ClosingFlush { sent, done };
-        // Bits must stay set while checksum pages are unsaved, because clearing a region's bit would make its outdated
-        // page on disk count as valid.
-        let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
+        let stuck = self.is_stuck_on_meta();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
             // The checkpoint was skipped if a metadata area was failing. Without it, a rollback to before the last
             // writes leaves no evidence, so neither may bits be cleared nor the record be marked clean (rule 24).
-            if self.bitmap.as_ref().is_some_and(Bitmap::has_uncovered) {
+            if self.bitmap.has_uncovered() {
                 if self.broken().next().is_some() {
                     return self.closed(out);
                 }
@@ -76,10 +71,10 @@ impl Mirror {
             }
             self.life = Lifecycle::ClosingMeta;
             // Bits may be cleared only if the region generations are durable on every replica.
-            if let Some(bitmap) = self.bitmap.as_mut().filter(|_| !stuck) {
-                bitmap.clear_all();
+            if !stuck {
+                self.bitmap.clear_all();
             }
-            self.meta.closing = self.inherited_left() == 0 && !self.hosts_must_detach && !self.has_unsaved_pages();
+            self.meta.closing = self.inherited_left() == 0 && !self.hosts_must_detach;
             self.meta.outdate();
             self.rescan = true;
         }

@@ -147,12 +147,12 @@ pub(crate) struct Leg {
     pub(crate) probe_after: Nanos,
     /// Latencies for the comparison with the other legs.
     pub(crate) gauge: Gauge,
-    /// The metadata area, if the replica has one and the volume uses it.
-    pub(crate) meta: Option<Box<LegMeta>>,
+    /// The metadata area.
+    pub(crate) meta: Box<LegMeta>,
 }
 
 impl Leg {
-    pub(crate) fn new(id: LegId, replica: ReplicaId, local: bool, role: Role, link: Link) -> Self {
+    pub(crate) fn new(id: LegId, replica: ReplicaId, local: bool, role: Role, link: Link, meta: LegMeta) -> Self {
         Self {
             id,
             replica,
@@ -178,7 +178,7 @@ impl Leg {
             failed_probes: 0,
             probe_after: 0,
             gauge: Gauge::default(),
-            meta: None,
+            meta: Box::new(meta),
         }
     }
 
@@ -357,18 +357,13 @@ impl Legs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// A host command.
-    Host {
-        slot: u32,
-        generation: u32,
-    },
+    Host { slot: u32, generation: u32 },
     /// A copy window.
-    Copy {
-        slot: CopySlot,
-    },
+    Copy { slot: CopySlot },
     /// Hashes for a copy window.
-    Hash {
-        slot: CopySlot,
-    },
+    Hash { slot: CopySlot },
+    /// A map of holes.
+    Holes { map: u32 },
     /// The range repair in progress.
     Repair,
     /// The flush of a rebuilt leg.
@@ -382,34 +377,21 @@ pub(crate) enum Owner {
     /// The flush before a snapshot.
     SnapshotFlush,
     /// The flush before a checkpoint, after which the bits of idle regions are cleared.
-    ClearFlush {
-        round: u32,
-    },
+    ClearFlush { round: u32 },
     /// The resync of a dirty region.
-    Region {
-        slot: u32,
-    },
+    Region { slot: u32 },
     /// I/O on the metadata area.
     Meta(MetaPart),
-    /// The read of a region's checksum page.
-    PageRead {
-        region: u32,
-    },
-    PageWrite {
-        region: u32,
-    },
-    /// A test of whether the metadata area has space for checksum pages.
-    PageRoom,
-    /// A read or write of a scrub repair.
+    /// An operation on the write table.
+    Table(crate::write_table::Purpose),
+    /// I/O of a scrub.
     Scrub,
-    /// A checksum request of a scrub.
-    ScrubChecksums,
 }
 
 impl Owner {
-    /// Whether the I/O targets a metadata area.
+    /// Whether the I/O targets a metadata area or a write table.
     pub(crate) fn is_meta(&self) -> bool {
-        matches!(self, Owner::Meta(_) | Owner::PageRead { .. } | Owner::PageWrite { .. } | Owner::PageRoom)
+        matches!(self, Owner::Meta(_) | Owner::Table(_))
     }
 }
 

@@ -24,11 +24,10 @@ use crate::events::{
     Action, BlockRange, DropReason, Event, ExpandError, HostError, Input, IoId, LegError, LegId, Nanos, Op, Payload,
     RevertError, SnapshotError, StopReason,
 };
-use crate::integrity::checksum_io::Pages;
 use crate::integrity::scrub::Scrub;
 use crate::io::ack_gate::Gate;
 use crate::io::host::HostOps;
-use crate::io::range_lock::{LockKey, LockKind, RangeLocks};
+use crate::io::range_lock::{LockKey, RangeLocks};
 use crate::io::read_lease::Lease;
 use crate::io::write_repair::Repairs;
 use crate::membership::partition::Gone;
@@ -42,9 +41,11 @@ use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
 use crate::ops::snapshot::Snapshot;
 use crate::rebuild::Copies;
+use crate::rebuild::holes::Holes;
 use crate::rebuild::throttle::Throttle;
 use crate::rollback::checkpoint::Checkpointer;
 use crate::slow::Slowness;
+use crate::write_table::Tables;
 
 /// Size and alignment of most I/O; see [`crate::io::range_filter`].
 const GRANULE_BYTES: u32 = 4096;
@@ -56,8 +57,6 @@ pub(crate) enum LockOwner {
     Copy(u32),
     Region(u32),
     Scrub,
-    /// Blocks host I/O during a full resync.
-    Barrier,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,15 +90,19 @@ pub struct Mirror {
     pub(crate) locks: RangeLocks<LockOwner>,
     pub(crate) host: HostOps,
     pub(crate) copies: Copies,
+    pub(crate) holes: Holes,
+    /// The blocks that absent replicas have missed, oldest record first.
+    pub(crate) missed: Vec<crate::rebuild::missed::Record>,
     pub(crate) pace: Throttle,
     pub(crate) repairs: Repairs,
     pub(crate) lease: Lease,
-    /// Write-intent bitmap, or `None` if the volume has no metadata areas.
-    pub(crate) bitmap: Option<Bitmap>,
+    /// Write-intent bitmap.
+    pub(crate) bitmap: Bitmap,
     pub(crate) meta: MetaState,
     /// Epoch of the most recent earlier engine that may have served I/O.
     pub(crate) served: Option<Epoch>,
     pub(crate) marks: Marks,
+    pub(crate) tables: Tables,
     pub(crate) checkpoints: Checkpointer,
     /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
     pub(crate) writes_wait: bool,
@@ -108,13 +111,10 @@ pub struct Mirror {
     /// replicas (rule 1).
     pub(crate) flushes_wait: bool,
     pub(crate) regions: Regions,
-    pub(crate) pages: Pages,
     pub(crate) scrub: Scrub,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) revert: Option<Revert>,
     pub(crate) expansion: Option<Expansion>,
-    /// `S` had a single replica at open, so all other replicas were rebuilt from it.
-    pub(crate) opened_single: bool,
     pub(crate) life: Lifecycle,
     /// No in-sync replica is certain to hold every acknowledged write, and hosts that may have seen the lost writes are
     /// still attached.
@@ -131,8 +131,6 @@ pub struct Mirror {
     pub(crate) found: Vec<IoId>,
     /// State has changed that may unblock any command.
     pub(crate) rescan: bool,
-    /// Range lock that blocks host I/O during a full resync.
-    pub(crate) barrier: Option<LockKey>,
     /// Replicas whose rebuild was abandoned but that are still in `R`.
     pub(crate) abandoned: Vec<ReplicaId>,
     /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are
@@ -174,33 +172,29 @@ impl Mirror {
         if params.num_blocks != params.config.size_blocks {
             return Err(CoreError::Size { num_blocks: params.num_blocks, recorded: params.config.size_blocks });
         }
-        // Read before `open_bitmap`, which takes `params.meta`.
-        let served = params.meta.as_ref().and_then(|m| m.served);
-        let reverted_and_outdated = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
-        let bitmap = open_bitmap(&mut params)?;
+        let served = params.meta.served;
+        let bitmap = open_bitmap(&params)?;
         let gate = open_gate(&params)?;
-        let legs = open_legs(&params, &gate, bitmap.as_ref())?;
+        let legs = open_legs(&params, &gate, &bitmap)?;
         let lacks_leg = |replica: &&ReplicaId| params.log.is_some() && legs.iter().all(|leg| leg.replica != **replica);
         let absent: BTreeSet<ReplicaId> = gate.unsettled().flatten().filter(lacks_leg).cloned().collect();
-        let mut meta = MetaState::new(reverted_and_outdated);
+        let mut meta = MetaState::new((params.meta.reverted, params.meta.outdated));
         meta.outdated |= !absent.is_empty();
         meta.shrunk = !absent.is_empty();
         let reopens = params.reopens();
         let options = params.options;
-        let opened_single = params.config.in_sync.len() == 1 && gate.is_caught_up();
-        let region_slots = if bitmap.is_some() { options.copy_queue_depth } else { 0 };
-        let regions = bitmap.as_ref().map_or(0, |w| w.geometry.regions());
-        let unit = bitmap.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
+        let unit = bitmap.geometry.region_blocks();
         // One range per command, rebuild window and resync slot, and one for the scrub. The lock table then does not
         // allocate while hosts wait.
         let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
-        let flushes_wait = bitmap.is_some() && legs.iter().any(|l| l.changed);
-        let writes_wait = bitmap.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
+        let flushes_wait = legs.iter().any(|l| l.changed);
+        let writes_wait = legs.iter().any(|l| l.rolled_back && l.changed);
         let mut core = Self {
             volume: params.volume,
             block_size: params.block_size,
             num_blocks: params.num_blocks,
             options,
+            tables: Tables::new(&options, &params.config, reopens),
             checkpoints: Checkpointer::new(&params.config, reopens),
             writes_wait,
             flushes_wait,
@@ -214,19 +208,19 @@ impl Mirror {
             host: HostOps::new(options.max_inflight),
             copies: Copies::new(&options, params.num_blocks, unit),
             pace: Throttle::new(options.paced),
+            holes: Holes::default(),
+            missed: Vec::new(),
             repairs: Repairs::default(),
             lease: Lease::default(),
             bitmap,
             meta,
             served,
             marks: Marks::default(),
-            regions: Regions::new(region_slots, regions),
-            pages: Pages::default(),
+            regions: Regions::new(options.copy_queue_depth),
             scrub: Scrub::default(),
             snapshot: None,
             revert: None,
             expansion: None,
-            opened_single,
             life: Lifecycle::Running,
             hosts_must_detach: params.hosts_must_detach,
             replica_count: None,
@@ -236,7 +230,6 @@ impl Mirror {
             granted: Vec::new(),
             found: Vec::new(),
             rescan: true,
-            barrier: None,
             abandoned: Vec::new(),
             absent,
             verdicts: Verdicts::new(reopens),
@@ -259,26 +252,9 @@ impl Mirror {
             writes_vs_writes: options.bug == Some(crate::InjectedBug::Rule02NoOverlapOrder),
             reads_vs_writes: options.bug == Some(crate::InjectedBug::Rule03ReadsDoNotWait),
         });
-        core.start_full_resync(params.resync_from)?;
+        core.record_missed_since_open();
         core.update_expected();
         Ok(core)
-    }
-
-    /// In strict mode after an unclean shutdown, copies one in-sync replica to all others before hosts are served.
-    fn start_full_resync(&mut self, from: Option<LegId>) -> Result<(), CoreError> {
-        let Some(source) = from else { return Ok(()) };
-        if self.legs.get(source).is_none_or(|l| l.role != Role::Member) {
-            return Err(CoreError::ResyncFrom(source.0));
-        }
-        for leg in self.legs.iter_mut().filter(|l| l.role == Role::Member && l.id != source) {
-            leg.unequal = true;
-            self.copies.begin(leg.id, true);
-        }
-        let (key, _) = self.locks.acquire(0, self.num_blocks, LockKind::Write, LockOwner::Barrier);
-        // A settled lock still blocks hosts, but lets the resync read the range.
-        self.locks.settle(key, &mut self.granted);
-        self.barrier = Some(key);
-        Ok(())
     }
 
     /// Processes one input and appends the resulting actions in the order in which they must be performed.
@@ -295,9 +271,8 @@ impl Mirror {
             Input::Host { id, op, lba, blocks } => self.apply_host(id, op, lba, blocks, out),
             Input::LegDone { leg, io, result } => self.apply_leg_done(now, leg, io, result, out),
             Input::MetaRead { leg, io, data } => self.apply_meta_read(leg, io, data, out),
+            Input::Holes { leg, io, map } => self.apply_holes(leg, io, &map, out),
             Input::Hashes { leg, io, data } => self.apply_hashes(leg, io, data, out),
-            Input::ReadDone { leg, io, sums } => self.apply_read_done(leg, io, sums, out),
-            Input::Sums { leg, io, sums } => self.apply_sums(leg, io, sums, out),
             Input::ScrubBegin { from, bytes_per_s } => self.begin_scrub(from, bytes_per_s),
             Input::ScrubEnd => self.scrub.end(),
             Input::LegLost { leg, announced } => self.apply_leg_lost(now, leg, announced, out),
@@ -312,7 +287,7 @@ impl Mirror {
             Input::Verdict { round, verdict } => self.apply_verdict(round, verdict),
             Input::UpdateLogged { update } => self.gate.logged(update),
             Input::UpdateAnswer { update, outcome } => self.apply_update_answer(now, update, outcome, out),
-            Input::AddLeg { leg, replica, local, meta } => self.apply_add_leg(leg, replica, (local, meta), out),
+            Input::AddLeg { leg, replica, local } => self.apply_add_leg(leg, replica, local, out),
             Input::RemoveLeg { leg } => self.apply_remove_leg(leg, out),
             Input::Abandon { replica } => self.apply_abandon(replica),
             Input::SnapshotBegin { id, hold_ns } => self.apply_snapshot_begin(id, hold_ns, out),
@@ -383,7 +358,6 @@ impl Mirror {
                     LockOwner::Copy(slot) => self.start_copy(slot, out),
                     LockOwner::Region(slot) => self.start_region(slot, out),
                     LockOwner::Scrub => self.start_scrub(out),
-                    LockOwner::Barrier => {}
                 }
             }
             // Ejections come before the rescan, so that waiting commands are evaluated against the new set of legs.
@@ -400,6 +374,8 @@ impl Mirror {
                 self.rescan_hosts(out);
                 self.rescan_copies(out);
             }
+            // Runs before any copy, whose writes would invalidate the tables that are to be compared.
+            self.pump_tables(out);
             self.pump_lease(out);
             self.pump_repair(out);
             self.pump_copies(out);
@@ -418,18 +394,15 @@ impl Mirror {
         }
     }
 
-    /// Advances all work on the write-intent bitmap and the metadata areas, if the volume has them.
+    /// Advances all work on the write-intent bitmap and the metadata areas.
     fn pump_bits(&mut self, out: &mut Vec<Action>) {
-        if self.bitmap.is_some() {
-            self.retry_meta();
-            self.retry_verifications(out);
-            self.pump_pages(out);
-            self.pump_regions(out);
-            self.pump_marks();
-            self.pump_clear(out);
-            self.pump_marks(); // Uses the slots that `pump_clear` freed, so one metadata write has both changes.
-            self.arm_checkpoint();
-        }
+        self.retry_meta();
+        self.retry_verifications(out);
+        self.pump_regions(out);
+        self.pump_marks();
+        self.pump_clear(out);
+        self.pump_marks(); // Uses the slots that `pump_clear` freed, so one metadata write has both changes.
+        self.arm_checkpoint();
         // Runs after the bitmap steps, so that one metadata write carries all their changes.
         self.pump_meta(out);
         self.pump_space(out);
@@ -462,7 +435,8 @@ impl Mirror {
         let Some(leg) = self.legs.get(target) else { return };
         // A flush is only known to cover the leg's changes if none of them is still in flight.
         let covers = (op == Op::Flush && leg.changing == 0).then_some(leg.changes);
-        let ids = self.record_sent(LegMask::of(target), owner, op, covers);
+        let counted = if matches!(op, Op::ComputeChecksums | Op::AcceptAndRead) { Op::Read } else { op };
+        let ids = self.record_sent(LegMask::of(target), owner, counted, covers);
         let BlockRange { lba, blocks } = range;
         out.push(Action::LegIo { leg: target, io: ids.on(target), op, lba, blocks, payload });
     }
@@ -473,6 +447,9 @@ impl Mirror {
         self.legs.record_sent(legs, op);
         let reads = op == Op::Read;
         let changes = op.changes_blocks();
+        if changes && !matches!(owner, Owner::Host { .. }) {
+            self.tables.unseal(legs);
+        }
         self.io.insert(IoEntry { legs, owner, reads, changes, covers, sent: self.now })
     }
 
@@ -536,6 +513,7 @@ impl Mirror {
             Owner::Host { slot, generation } => self.host_io_done(slot, generation, id, result, out),
             Owner::Copy { slot } => self.copy_io_done(slot, id, result, out),
             Owner::Hash { slot } => self.hash_io_done(slot, id, result, out),
+            Owner::Holes { map } => self.hole_io_done(map, id, &[]),
             Owner::Repair => self.repair_io_done(id, entry.reads, result, out),
             Owner::JoinFlush => self.join_flush_done(id, result, out),
             Owner::CloseFlush => self.close_flush_done(id, result, out),
@@ -544,13 +522,10 @@ impl Mirror {
             Owner::SnapshotFlush => self.snapshot_flush_done(id, result, out),
             Owner::ClearFlush { round } => self.clear_flush_done(round, id, result),
             Owner::Region { slot } => self.region_io_done(slot, id, result, out),
+            Owner::Table(purpose) => self.table_op_done(id, purpose, result, out),
             Owner::Meta(MetaPart::Verify) => self.verification_done(id, result, out),
             Owner::Meta(part) => self.meta_io_done(id, part, entry.sent, result, out),
-            Owner::PageRead { region } => self.page_read(id, region, result),
-            Owner::PageWrite { region } => self.page_written(id, region, result, out),
-            Owner::PageRoom => self.page_space_probed(id, result),
-            Owner::Scrub => self.scrub_io_done(id, entry.reads, result, out),
-            Owner::ScrubChecksums => self.scrub_checksums_done(id, result, out),
+            Owner::Scrub => self.scrub_io_done(id, result, out),
         }
         // The leg is freed last, because the handlers above still look it up.
         self.legs.reap(id);

@@ -6,12 +6,11 @@ use crate::LEGS_MAX;
 use crate::bitmap::Bitmap;
 use crate::bitmap::persist::LegMeta;
 use crate::events::Nanos;
-use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, STAMPS_PER_BLOCK, page_tag};
-use crate::integrity::checksums::Sums;
+use crate::format::{Geometry, INSTANCE_BYTES_MAX, MetaError, RegionBits, STAMPS_PER_BLOCK};
 use crate::io::ack_gate::Gate;
-use crate::membership::record::{ConfigError, Lineage, ReplicaId, VolumeId};
+use crate::membership::record::{ConfigError, ReplicaId};
 use crate::mirror::legs::{Leg, Legs, Link, Role};
-use crate::mirror::params::{LegInit, OpenParams, Options};
+use crate::mirror::params::{LegInit, OpenParams};
 
 /// Maximum size of a copy window (16 MiB), which bounds buffer memory.
 const COPY_WINDOW_BYTES_MAX: u64 = 16 << 20;
@@ -57,9 +56,6 @@ pub enum CoreError {
     /// The owner cannot reopen the volume from its log.
     #[error("the volume cannot be reopened from the update log, because {0}: open it through the membership store")]
     Log(&'static str),
-    /// The resync source is not in sync.
-    #[error("the resync source is leg {0}, whose replica is not in in_sync")]
-    ResyncFrom(u32),
     /// The metadata layout is invalid.
     #[error("meta: {0}")]
     Meta(#[from] MetaError),
@@ -73,9 +69,6 @@ pub enum CoreError {
         /// Number of regions in the layout.
         regions: u32,
     },
-    /// Both a full resync and a write-intent bitmap were specified.
-    #[error("a full resync from leg {0} cannot be combined with metadata areas")]
-    ResyncWithBitmap(u32),
     /// An extent would span several metadata blocks.
     #[error("extent_regions is {0}: it must be a divisor of {STAMPS_PER_BLOCK}")]
     ExtentRegions(u32),
@@ -119,12 +112,9 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
     bound("max_inflight", options.max_inflight, u64::from(INFLIGHT_MAX))
 }
 
-/// Creates the initial write-intent bitmap, if the volume has metadata areas.
-pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, CoreError> {
-    let Some(meta) = params.meta.take() else { return Ok(None) };
-    if let Some(leg) = params.resync_from {
-        return Err(CoreError::ResyncWithBitmap(leg.0));
-    }
+/// Creates the initial write-intent bitmap.
+pub(crate) fn open_bitmap(params: &OpenParams) -> Result<Bitmap, CoreError> {
+    let meta = params.meta.clone();
     let options = &params.options;
     let geometry = geometry(params.num_blocks, params.block_size, options.region_blocks)?;
     let reverted = meta.reverted_regions.unwrap_or_else(|| RegionBits::full(geometry.regions()));
@@ -139,7 +129,6 @@ pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, Cor
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
     let mut bitmap = Bitmap::new(geometry, inherited, options, params.config.epoch);
     bitmap.stamps.skip_reopens(params.reopens());
-    bitmap.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
     #[cfg(feature = "injected-bugs")]
     {
         bitmap.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
@@ -154,13 +143,7 @@ pub(crate) fn open_bitmap(params: &mut OpenParams) -> Result<Option<Bitmap>, Cor
     if meta.reverted && !injected!(options, Rule09RevertKeepsStamps) {
         reverted.iter().for_each(|region| bitmap.stamps.stamp(region));
     }
-    Ok(Some(bitmap))
-}
-
-/// Creates the checksum table, if checksums are enabled and the layout supports them.
-pub(crate) fn open_sums(options: &Options, volume: &VolumeId, lineage: &Lineage, geometry: &Geometry) -> Option<Sums> {
-    let sums = options.sums.filter(|sums| sums.kept)?;
-    Sums::new(geometry, sums, page_tag(volume, lineage, geometry, sums.blocks))
+    Ok(bitmap)
 }
 
 /// Returns the layout of a volume's metadata areas. A `region_blocks` of 0 selects the default for the volume's size.
@@ -203,9 +186,9 @@ pub(crate) fn open_gate(params: &OpenParams) -> Result<Gate, CoreError> {
     Ok(gate)
 }
 
-pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: Option<&Bitmap>) -> Result<Legs, CoreError> {
+pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: &Bitmap) -> Result<Legs, CoreError> {
     let mut legs = Legs::new();
-    for LegInit { leg, replica, local, up, meta, instance, changed, rolled_back } in &params.legs {
+    for LegInit { leg, replica, local, up, instance, changed, rolled_back } in &params.legs {
         let role = match params.config.in_sync.contains(replica) {
             true if gate.config.in_sync.contains(replica) => Role::Member,
             true => Role::Admitted,
@@ -214,7 +197,7 @@ pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: Option<&Bitmap
         // The grace window of a leg that is down starts with the first input, which provides the time.
         let link = if *up { Link::Up } else { Link::Lost { since: Nanos::MAX, announced: false } };
         let known = role != Role::Announced || params.config.rebuilding.contains(replica);
-        let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link);
+        let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link, LegMeta::new(&bitmap.geometry));
         fresh.instance = known_instance(instance);
         // The leg is not read until all regions are resynchronized.
         let changed = *changed || (*rolled_back && role == Role::Member);
@@ -223,7 +206,6 @@ pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: Option<&Bitmap
         fresh.rolled_back = *rolled_back;
         // Writes of an earlier engine may not have been flushed yet.
         fresh.changes = u64::from(!params.flushed);
-        fresh.meta = bitmap.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));
         if !known || !legs.insert(fresh) {
             return Err(CoreError::Leg { leg: leg.0, replica: replica.clone() });
         }

@@ -2,7 +2,6 @@
 
 use crate::events::{LegId, Nanos};
 use crate::format::{RegionBits, STAMPS_PER_BLOCK};
-use crate::integrity::checksums::SumOptions;
 use crate::membership::log::UpdateLog;
 use crate::membership::record::{Config, Epoch, ReplicaId};
 
@@ -17,8 +16,6 @@ pub struct LegInit {
     pub local: bool,
     /// Whether the leg is connected. If not, its grace window starts at the first input.
     pub up: bool,
-    /// Whether the replica has a metadata area.
-    pub meta: bool,
     /// Boot ID of the replica (see [`crate::ReplicaFacts`]), or empty if it has none.
     pub instance: String,
     /// The replica may lack acknowledged writes (rule 1), and is not a source until it is resynchronized.
@@ -28,7 +25,7 @@ pub struct LegInit {
     pub rolled_back: bool,
 }
 
-/// Region state at open, for a volume with metadata areas.
+/// Region state at open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetaInit {
     /// Dirty regions, in which in-sync replicas may differ. Has one bit for each region of the volume.
@@ -69,12 +66,15 @@ pub struct Options {
     /// Maximum number of concurrent copies across all rebuild targets.
     pub copy_queue_depth: u32,
     /// Number of blocks per hash. A returning replica receives only the blocks whose hashes differ. 0 copies whole
-    /// regions.
+    /// regions and disables scrubs. It is also the unit in which unreadable blocks are located.
     pub hash_blocks: u32,
-    /// Block checksum options. Checksums are stored only with metadata areas. `None` disables all verification,
-    /// including scrubs.
-    pub sums: Option<SumOptions>,
-    /// Throttles rebuilds to protect host latency (see [`crate::rebuild::throttle`]).
+    /// Whether replicas remember the writes in flight. `max_inflight` must not exceed [`crate::write_table::SLOTS`].
+    pub write_tables: bool,
+    /// Number of blocks per bit in a map of holes, a multiple of `hash_blocks`. With 0, holes are read like data.
+    pub hole_blocks: u32,
+    /// Maximum number of bits that record which blocks an absent replica misses. 0 records none.
+    pub missed_bits_max: u32,
+    /// Throttles rebuilds and resyncs to protect host latency (see [`crate::rebuild::throttle`]).
     pub paced: bool,
     /// Prefers an in-sync replica on this node for reads, unless it is slower than the others.
     pub prefer_local: bool,
@@ -88,7 +88,7 @@ pub struct Options {
     /// Maximum number of entries in the table of active regions. While no extent is active, it bounds the resync after
     /// a crash, not counting regions that were already dirty.
     pub live_regions_max: u32,
-    /// Number of neighboring regions that are activated together when scattered writes overrun the table. It must
+    /// Number of neighboring regions that are activated together under scattered writes. It must
     /// divide [`STAMPS_PER_BLOCK`]. 1 disables extents, and with them the comparison of hashes in a resync.
     pub extent_regions: u32,
     /// Number of scattered writes to inactive regions that is tolerated per four times `clear_idle_ns`, and again as a
@@ -120,7 +120,10 @@ impl Default for Options {
             copy_window_blocks: 0,
             copy_queue_depth: 4,
             hash_blocks: 0,
-            sums: None,
+            write_tables: false,
+            hole_blocks: 0,
+            // 8 MiB, which is one bit per 4 KiB for a volume of 256 GiB.
+            missed_bits_max: 1 << 26,
             paced: false,
             prefer_local: true,
             // A failover waits for the lease, which runs out while the failure is being detected.
@@ -132,8 +135,8 @@ impl Default for Options {
             live_regions_max: 8192,
             // The largest volume has 2081 such extents, which take a quarter of the table.
             extent_regions: STAMPS_PER_BLOCK,
-            // Filling the table once does not activate an extent.
-            misses_max: 8192,
+            // About 25 writes per second may wait for metadata.
+            misses_max: 512,
             clear_idle_ns: 5_000_000_000,
             // A rollback by up to 10 s may go undetected. This interval takes half of that time, and leaves the other
             // half for the flush and the write to the membership store.
@@ -162,12 +165,8 @@ pub struct OpenParams {
     pub log: Option<UpdateLog>,
     /// One leg for every replica in `S`, and one for each connected replica in `R`.
     pub legs: Vec<LegInit>,
-    /// Source of a full resync, which is copied to the other in-sync replicas before any host command is served. Used
-    /// in strict mode after an unclean shutdown.
-    pub resync_from: Option<LegId>,
-    /// If set, legs with a metadata area store a write-intent bitmap and superblocks. Mutually exclusive with
-    /// `resync_from`.
-    pub meta: Option<MetaInit>,
+    /// The state of the regions.
+    pub meta: MetaInit,
     /// The volume was closed cleanly, so the in-sync replicas hold no unflushed data.
     pub flushed: bool,
     /// No in-sync replica is certain to hold every acknowledged write (rule 1). The driver rejects previously attached
@@ -182,9 +181,8 @@ impl OpenParams {
     /// serves with the head that its superblock names, and any one response is sufficient. Returns none if no revert
     /// needs new generations, or if every region is dirty and gets one anyway.
     pub fn revert_witnesses(&self) -> impl Iterator<Item = &ReplicaId> {
-        let is_useful = |meta: &MetaInit| meta.reverted && meta.inherited.count() < meta.inherited.len();
-        let is_needed = self.meta.as_ref().is_some_and(is_useful);
-        let trusted = self.legs.iter().filter(move |leg| is_needed && leg.meta && !leg.changed && !leg.rolled_back);
+        let is_needed = self.meta.reverted && self.meta.inherited.count() < self.meta.inherited.len();
+        let trusted = self.legs.iter().filter(move |leg| is_needed && !leg.changed && !leg.rolled_back);
         trusted.map(|leg| &leg.replica).filter(move |replica| self.config.in_sync.contains(*replica))
     }
 

@@ -1,9 +1,7 @@
 //! Read-only status of a mirror.
 
 use super::{Lifecycle, Mirror};
-use crate::bitmap::Bitmap;
 use crate::events::{HostId, IoId, LegId, Nanos};
-use crate::integrity::checksum_io::PageSpace;
 use crate::integrity::scrub::ScrubStatus;
 use crate::membership::record::{Config, ReplicaId};
 use crate::membership::verdict::VerdictWait;
@@ -50,10 +48,6 @@ pub struct Status {
     pub live_regions: u32,
     /// Scrub status and results.
     pub scrub: ScrubStatus,
-    /// Whether checksums are stored.
-    pub keeps_sums: bool,
-    /// Legs whose metadata area has no space for checksums.
-    pub without_sums: Vec<LegId>,
     /// Total number of metadata writes on all legs.
     pub meta_writes: u64,
     /// Number of inputs that required a full pass, which is a call of `Mirror::run`.
@@ -84,17 +78,12 @@ pub struct Rebuild {
 pub struct Healed {
     /// Blocks written to legs.
     pub copied: u64,
-    /// Blocks skipped because their region generations matched.
+    /// Blocks skipped without being read, because they were unchanged or unallocated.
     pub skipped: u64,
     /// Blocks that a rebuild or a resync skipped because their hashes matched.
     pub equal: u64,
     /// Bytes of hashes received from other nodes.
     pub hash_bytes: u64,
-}
-
-/// Whether a leg's metadata area is too small for checksum pages.
-fn lacks_room(leg: &Leg) -> bool {
-    leg.role != Role::Dropped && leg.meta.as_deref().is_none_or(|m| m.room == PageSpace::No)
 }
 
 impl Mirror {
@@ -117,7 +106,7 @@ impl Mirror {
     }
 
     pub(crate) fn inherited_left(&self) -> u32 {
-        self.bitmap.as_ref().map_or(0, |w| w.inherited_left)
+        self.bitmap.inherited_left
     }
 
     /// Whether one more host command would be accepted.
@@ -167,7 +156,7 @@ impl Mirror {
             movable: self.verdicts.movable,
             verdict_wait: self.verdicts.wait.clone(),
             frozen: self.frozen,
-            resyncing: self.barrier.is_some() || self.writes_wait,
+            resyncing: self.writes_wait,
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             replica_count: self.replica_count,
@@ -177,10 +166,8 @@ impl Mirror {
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),
             leaving: self.legs.iter().filter(|l| l.role == Role::Member && l.is_failed()).map(|l| l.id).collect(),
             inherited_regions: self.inherited_left(),
-            live_regions: self.bitmap.as_ref().map_or(0, Bitmap::active_regions),
+            live_regions: self.bitmap.active_regions(),
             scrub: self.scrub.status(),
-            keeps_sums: self.keeps_sums(),
-            without_sums: self.legs.iter().filter(|l| lacks_room(l)).map(|l| l.id).collect(),
             meta_writes: self.meta.writes,
             full_passes: self.full_passes,
             finished: self.is_finished(),

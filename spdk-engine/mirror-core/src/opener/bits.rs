@@ -12,15 +12,14 @@
 //! | enough for `minInSync` | any | those | union of their bitmaps; the others are rebuilt in full |
 //! | some, not enough | strict | all activated | every region |
 //! | none | available, or strict with a single source | one | every region; the others are rebuilt in full |
-//! | none, but some have metadata areas | strict | all activated | every region |
-//! | none has a metadata area | strict | all activated | the mirror runs a full resync first |
+//! | none | strict | all activated | every region |
 //! | too few unchanged (see [`power`]) | strict | all activated | every region, copied from the unchanged ones |
 //!
 //! The mirror writes superblocks to every metadata area, so that they store this decision (rule 6).
 //!
 //! [`power`]: super::power
 //!
-//! A single replica needs no resync, but its bitmap is kept because it also shows what may be unflushed.
+//! The bitmap of a single replica is used too, because it shows which data and checksums may be unflushed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +44,7 @@ pub(super) enum MemberBits {
     Again { reads: u32, at: Option<Nanos> },
     /// The regions in which the replica may differ.
     Known(RegionBits),
-    /// The replica has no metadata area, or it cannot be read.
+    /// The metadata area cannot be read.
     Unreadable,
 }
 
@@ -63,7 +62,7 @@ impl Opener {
             .legs
             .iter()
             .filter(|l| config.in_sync.contains(&l.replica) && !self.bits.contains_key(&l.replica))
-            .map(|l| (l.leg, l.replica.clone(), l.up && l.meta))
+            .map(|l| (l.leg, l.replica.clone(), l.up))
             .collect();
         for (leg, replica, readable) in members {
             if readable {
@@ -168,8 +167,7 @@ impl Opener {
             && superblock.region_blocks == geometry.region_blocks()
     }
 
-    /// Returns the new in-sync set according to the table in the module documentation, and sets the dirty regions or
-    /// the resync source.
+    /// Returns the new in-sync set according to the table in the module documentation, and sets the dirty regions.
     pub(super) fn choose_sources(
         &mut self,
         base: &Config,
@@ -202,15 +200,10 @@ impl Opener {
             return promoted.clone();
         }
         let Some(source) = self.best_source(promoted) else { return promoted.clone() };
-        let some_have_meta = self.legs.iter().any(|l| l.meta);
-        if base.members_min() > 1 && promoted.len() > 1 && some_have_meta {
+        if base.members_min() > 1 && promoted.len() > 1 {
             // No metadata area could be read, but the mirror must still write to them, because the superblocks must
             // store the new record (rule 6).
             self.inherited = Some(RegionBits::full(regions));
-            return promoted.clone();
-        }
-        if base.members_min() > 1 && promoted.len() > 1 {
-            self.resync_from = self.legs.iter().find(|l| l.replica == source).map(|l| l.leg);
             return promoted.clone();
         }
         self.inherited = Some(RegionBits::full(regions));
@@ -231,7 +224,7 @@ impl Opener {
             let nothing = Recorded::default();
             let unread = !matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
             let recorded = self.recorded.get(replica).or(unread.then_some(&nothing));
-            facts.is_some_and(|f| is_changed(f, recorded.filter(|_| f.meta))) && !self.trusts_all()
+            facts.is_some_and(|f| is_changed(f, recorded)) && !self.trusts_all()
         };
         let members = promoted.iter().map(|r| (r.clone(), changed(r))).collect();
         let Sources { usable, hosts_must_detach } = sources(&members);
@@ -266,26 +259,21 @@ impl Opener {
         }
     }
 
-    /// Returns the initial region state for the mirror, or `None` if no replica has a metadata area.
-    pub(super) fn meta_init(
-        &mut self,
-        geometry: Option<Geometry>,
-        config: &Config,
-        legs: &[LegInit],
-    ) -> Option<MetaInit> {
-        let regions = geometry?.regions();
-        let used = self.resync_from.is_none() && legs.iter().any(|l| l.meta);
+    /// Returns the initial region state for the mirror.
+    pub(super) fn meta_init(&mut self, geometry: Option<Geometry>, config: &Config, legs: &[LegInit]) -> MetaInit {
+        // Without a valid geometry, the mirror rejects the parameters.
+        let regions = geometry.map_or(0, |geometry| geometry.regions());
         let inherited = self.inherited.take();
         let served = self.served;
         // Whether the record in the superblock of every in-sync replica satisfies `what`. This is assumed after a clean
         // close, because all of them stored the final record then.
         let all_carry = |what: &dyn Fn(&Config) -> bool| {
-            let mut members = legs.iter().filter(|l| l.meta && config.in_sync.contains(&l.replica));
+            let mut members = legs.iter().filter(|l| config.in_sync.contains(&l.replica));
             self.was_clean || members.all(|l| self.superblocks.get(&l.replica).is_some_and(|s| what(&s.record)))
         };
         let reverted = config.tree.head.is_some() && !all_carry(&|record| record.tree.head == config.tree.head);
         let outdated = !all_carry(&|record| record.in_sync.is_subset(&config.in_sync));
         let inherited = inherited.unwrap_or_else(|| RegionBits::empty(regions));
-        used.then_some(MetaInit { inherited, served, reverted, reverted_regions: None, outdated })
+        MetaInit { inherited, served, reverted, reverted_regions: None, outdated }
     }
 }

@@ -17,8 +17,8 @@
 //! these regions (rule 18), and are read only after the activations (see [`bits`], and [`reread`] for retries). The
 //! union of the bitmaps gives the mirror's dirty regions, and a region whose state is unknown counts as dirty. Replicas
 //! with an unreadable bitmap move to `R` for a full rebuild, if `S` may shrink that far. Without any bitmap, available
-//! mode keeps one activated replica in `S` and moves the others to `R`. Strict mode keeps them all in `S` and has the
-//! mirror run a full resync before it serves I/O ([`OpenParams::resync_from`]). All of them have every acknowledged
+//! mode keeps one activated replica in `S` and moves the others to `R`. Strict mode keeps them all in `S` and treats
+//! every region as dirty. All of them have every acknowledged
 //! write, so each remains a valid source if the engine crashes meanwhile. After a clean close, the replicas are
 //! identical and their bitmaps are ignored.
 //!
@@ -140,7 +140,6 @@ pub struct Opener {
     candidates: BTreeMap<ReplicaId, Candidate>,
     /// The wait for the old engine's lease has been reported.
     lease_wait_reported: bool,
-    resync_from: Option<LegId>,
     legs: Vec<LegInit>,
     connected: u32,
     /// Epoch of the last engine that may have served I/O.
@@ -174,7 +173,6 @@ impl Opener {
             follows_dead: false,
             candidates: BTreeMap::new(),
             lease_wait_reported: false,
-            resync_from: None,
             legs: Vec::new(),
             connected: 0,
             served: None,
@@ -554,7 +552,6 @@ impl Opener {
                 replica: replica.clone(),
                 local: self.params.local.contains(replica),
                 up: false,
-                meta: candidate.facts.meta,
                 instance: candidate.facts.instance.clone(),
                 changed: false,
                 rolled_back: false,
@@ -571,8 +568,6 @@ impl Opener {
         // A disconnected rebuild target is filtered out below, and the driver adds it later. A disconnected in-sync
         // replica is kept, because every in-sync replica needs a leg.
         let legs = std::mem::take(&mut self.legs);
-        // This runs before disconnected legs are filtered out, because the mirror must keep a bitmap if any replica has
-        // a metadata area, even a disconnected one.
         let meta = self.meta_init(geometry, &config, &legs);
         let is_used =
             |l: &LegInit| config.in_sync.contains(&l.replica) || (l.up && config.rebuilding.contains(&l.replica));
@@ -584,7 +579,6 @@ impl Opener {
             config,
             log: self.params.log.take(),
             legs,
-            resync_from: self.resync_from,
             meta,
             flushed: self.was_clean,
             hosts_must_detach: self.hosts_must_detach,

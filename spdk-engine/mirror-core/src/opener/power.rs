@@ -23,8 +23,7 @@
 //! by the `raid1` device of upstream SPDK, which gives no guarantee about power loss. A superblock that has vanished is
 //! a rollback (see [`super::verify`]).
 //!
-//! *Failures.* A replica with an unreadable superblock counts as changed. A replica without a metadata area cannot
-//! store a boot ID and counts as unchanged.
+//! *Failures.* A replica with an unreadable superblock counts as changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -114,7 +114,7 @@ impl Opener {
     /// Whether a replica's metadata area was read and is behind `confirmed`, and a lost cache does not explain that.
     fn is_rolled_back(&self, replica: &ReplicaId, confirmed: &Checkpoints) -> bool {
         let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else { return false };
-        let is_read = facts.meta && matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
+        let is_read = matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
         let superblock = self.superblocks.get(replica);
         // Such a replica gives no guarantee about power loss (rule 28). Excluding it would keep the volume closed
         // whenever all nodes reboot.
@@ -127,10 +127,9 @@ impl Opener {
     fn counted(&self, record: &Config) -> BTreeSet<ReplicaId> {
         let confirmed = self.confirmed_checkpoints(record);
         let counts = |replica: &ReplicaId, bits: &MemberBits| {
-            let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else { return false };
             let is_trusted =
                 !self.is_rolled_back(replica, &confirmed) || injected!(self.params.options, Rule33RolledBackCounts);
-            !facts.meta || (matches!(bits, MemberBits::Known(_)) && is_trusted)
+            matches!(bits, MemberBits::Known(_)) && is_trusted
         };
         self.bits.iter().filter(|(replica, bits)| counts(replica, bits)).map(|(replica, _)| replica.clone()).collect()
     }

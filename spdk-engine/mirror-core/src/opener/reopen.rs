@@ -8,8 +8,7 @@
 //! *Invariant.* An ejection cannot be withdrawn. The opener therefore waits until the replicas that stay can commit it
 //! by themselves, or until none has to leave.
 //!
-//! *Failures.* A log that only the membership store can settle results in [`OpenError::LogNeedsStore`]. So do
-//! replicas of which none has a metadata area.
+//! *Failures.* A log that only the membership store can settle results in [`OpenError::LogNeedsStore`].
 
 use std::collections::BTreeSet;
 
@@ -54,11 +53,6 @@ impl Opener {
         // A replica whose join is unsettled must not be recorded as in sync if it may lack acknowledged writes.
         for leg in self.legs.iter().filter(|leg| leg.changed && !log.recorded.in_sync.contains(&leg.replica)) {
             staying.remove(&leg.replica);
-        }
-        // A mirror without a bitmap could rebuild a replica and leave its metadata area as it is. The epoch in that area
-        // would still be current, so the next opener would trust it.
-        if !self.legs.iter().any(|leg| leg.meta && staying.contains(&leg.replica)) {
-            return self.fail(OpenError::LogNeedsStore, out);
         }
         if let Some(shortfall) = self.lacks_majority(&staying) {
             return self.fail(OpenError::NoQuorum(shortfall), out);

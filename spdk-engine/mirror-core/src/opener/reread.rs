@@ -78,7 +78,6 @@ impl Opener {
         let Some(candidate) = self.candidates.get_mut(replica) else { return };
         match result {
             Ok(facts) => {
-                leg.meta = facts.meta;
                 leg.instance = facts.instance.clone();
                 candidate.facts = facts;
                 candidate.reconnects = true;
@@ -119,7 +118,6 @@ impl Opener {
             Ok(facts) => {
                 // The new facts replace the old ones before the read, because the replica may have rebooted in between
                 // (rule 1).
-                leg.meta = facts.meta;
                 leg.instance = facts.instance.clone();
                 out.push(OpenAction::Connect { leg: leg.leg, replica: replica.clone() });
                 if let Some(candidate) = self.candidates.get_mut(replica) {
@@ -139,10 +137,8 @@ impl Opener {
         init.up = up;
         if !up {
             self.read_failed(now, &replica, reads + 1);
-        } else if init.meta {
-            self.request_bitmap(leg, &replica, reads + 1, out);
         } else {
-            self.bits.insert(replica, MemberBits::Unreadable);
+            self.request_bitmap(leg, &replica, reads + 1, out);
         }
     }
 

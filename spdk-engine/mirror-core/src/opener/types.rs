@@ -147,8 +147,6 @@ pub enum PromoteError {
 /// Properties that a replica reports when it is activated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaFacts {
-    /// Whether the replica has a metadata area.
-    pub meta: bool,
     /// Whether its disk has a volatile cache, so that unflushed writes are lost with power (rule 1).
     pub volatile: bool,
     /// Boot ID, which changes whenever unflushed writes may have been lost. It identifies the boot of the node and, for
@@ -194,11 +192,8 @@ pub enum OpenError {
     /// Too few replicas of the newest in-sync set can be used.
     #[error(transparent)]
     NoQuorum(Shortfall),
-    /// The owner's log ends with an update that only the membership store can settle, or no replica has a metadata area.
-    #[error(
-        "the volume cannot be reopened without the membership store: a close, revert or expansion is unsettled, or \
-         its replicas have no metadata areas"
-    )]
+    /// The owner's log ends with an update that only the membership store can settle.
+    #[error("the volume cannot be reopened without the membership store: a close, revert or expansion is unsettled")]
     LogNeedsStore,
     /// Activated replicas could not be read, so it is unknown whether they lost acknowledged writes.
     #[error("in-sync replicas {0:?} could not be read, so it is unknown whether they hold every acknowledged write")]

@@ -46,7 +46,7 @@ impl Opener {
         let mut unverified = BTreeSet::new();
         let mut rollbacks = Vec::new();
         for replica in promoted {
-            let Some(facts) = self.candidates.get(replica).map(|c| &c.facts).filter(|facts| facts.meta) else {
+            let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else {
                 continue;
             };
             if !matches!(self.bits.get(replica), Some(MemberBits::Known(_))) {

@@ -12,9 +12,6 @@
 //! have stored the record in the new layout. Earlier writes need no write-intent bit, because they are flushed and
 //! covered by a checkpoint (rule 24).
 //!
-//! Checksums stay valid unless the region size changes. The regions then keep their generations, and the few pages that
-//! move are loaded before the layout changes, and saved afterwards together with those of the active regions.
-//!
 //! Writes are not paused for a membership store that is late (rule 33). The expansion is then *deferred*: hosts
 //! continue in the old layout, and the stages start again when the store has responded. If the new size is recorded by
 //! then, `Recording` is skipped.
@@ -39,12 +36,12 @@ use crate::bitmap::Bitmap;
 use crate::bitmap::persist::LegMeta;
 use crate::bitmap::resync::Regions;
 use crate::events::{Action, BlockRange, DropReason, ExpandError, LegError, LegId, Nanos, Op, Payload, UpdateReason};
-use crate::format::{Geometry, RegionBits, SumsArea};
+use crate::format::{Geometry, RegionBits};
 use crate::invariants::{Violation, ensure};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
-use crate::mirror::new::{geometry, open_sums};
+use crate::mirror::new::geometry;
 use crate::mirror::{Lifecycle, Mirror};
 use crate::rollback::Checkpoint;
 
@@ -68,7 +65,7 @@ enum Stage {
 #[derive(Debug)]
 pub(crate) struct Expansion {
     num_blocks: u64,
-    geometry: Option<Geometry>,
+    geometry: Geometry,
     stage: Stage,
     /// Deadline of the expansion.
     until: Nanos,
@@ -147,7 +144,7 @@ impl Mirror {
     }
 
     /// Validates an expansion and returns the new metadata layout, if the volume has metadata areas.
-    fn check_expand(&self, num_blocks: u64, grown: &BTreeSet<ReplicaId>) -> Result<Option<Geometry>, ExpandError> {
+    fn check_expand(&self, num_blocks: u64, grown: &BTreeSet<ReplicaId>) -> Result<Geometry, ExpandError> {
         if self.life != Lifecycle::Running {
             return Err(ExpandError::Closing);
         }
@@ -157,7 +154,7 @@ impl Mirror {
         if num_blocks <= self.num_blocks {
             return Err(ExpandError::NotLarger { size_blocks: self.num_blocks });
         }
-        if self.inherited_left() > 0 || self.barrier.is_some() || self.legs.iter().any(|l| l.unequal) {
+        if self.inherited_left() > 0 || self.legs.iter().any(|l| l.unequal) {
             return Err(ExpandError::Unequal { regions: self.inherited_left() });
         }
         // After a reopen, the log may hold the join of a replica that has no leg.
@@ -165,12 +162,8 @@ impl Mirror {
             return Err(ExpandError::Rebuilding);
         }
         self.check_expanded(grown)?;
-        match &self.bitmap {
-            Some(_) => geometry(num_blocks, self.block_size, self.options.region_blocks)
-                .map(Some)
-                .map_err(|_| ExpandError::Layout { num_blocks }),
-            None => Ok(None),
-        }
+        geometry(num_blocks, self.block_size, self.options.region_blocks)
+            .map_err(|_| ExpandError::Layout { num_blocks })
     }
 
     fn has_rebuild_targets(&self) -> bool {
@@ -242,27 +235,9 @@ impl Mirror {
         let drained = self.host.changes_are_drained();
         let idle = self.repairs.is_idle() && self.regions.is_idle() && self.inherited_left() == 0;
         let is_settled = self.gate.is_caught_up() || self.is_new_size_recorded();
-        if self.load_moving_pages() && drained && idle && is_settled && self.cover_writes() {
+        if drained && idle && is_settled && self.cover_writes() {
             self.set_expansion(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
-    }
-
-    /// Requests the checksum pages that move in the new layout, and keeps them in memory. Returns whether all are loaded.
-    fn load_moving_pages(&mut self) -> bool {
-        let Some((bitmap, geometry)) = self.bitmap.as_mut().zip(self.expansion.as_ref().and_then(|e| e.geometry))
-        else {
-            return true;
-        };
-        let Some(sums) = bitmap.sums.as_mut() else { return true };
-        if !bitmap.stamps.is_known() {
-            return false;
-        }
-        let moving = SumsArea::new(&geometry, sums.options.blocks).displaced().min(bitmap.geometry.regions());
-        if std::mem::replace(&mut sums.pinned, moving) != moving {
-            (0..moving).for_each(|region| sums.want(region, bitmap.stamps.get(region)));
-            self.rescan = true;
-        }
-        (0..moving).all(|region| sums.is_read(region))
     }
 
     /// Flushes all in-sync replicas, because the new layout starts with an empty bitmap.
@@ -333,28 +308,19 @@ impl Mirror {
         let Some(expansion) = self.expansion.as_mut().filter(|e| e.stage == Stage::Recording) else { return };
         expansion.stage = Stage::Publishing;
         self.num_blocks = expansion.num_blocks;
-        if let (Some(bitmap), Some(geometry)) = (&mut self.bitmap, expansion.geometry) {
-            let mut fresh =
-                Bitmap::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
-            fresh.copy_injected_bugs(bitmap);
-            fresh.stamps.continue_after(&bitmap.stamps);
-            if geometry.region_blocks() == bitmap.geometry.region_blocks() {
-                fresh.keep_checksums(bitmap, self.now);
-                self.marks.check_at.get_or_insert(self.now.saturating_add(self.options.clear_idle_ns));
-            } else {
-                fresh.sums = open_sums(&self.options, &self.volume, &self.gate.config.lineage, &geometry);
-                self.pages.restart();
-            }
-            *bitmap = fresh;
-            for leg in self.legs.iter_mut().filter(|l| l.meta.is_some()) {
-                leg.meta = Some(Box::new(LegMeta::new(&geometry)));
-            }
-            self.regions = Regions::new(self.options.copy_queue_depth, geometry.regions());
-            self.copies.resize(self.num_blocks, geometry.region_blocks());
-            self.meta.pump = true;
-        } else {
-            self.copies.resize(self.num_blocks, u64::from(self.options.copy_window_blocks));
+        let geometry = expansion.geometry;
+        let bitmap = &mut self.bitmap;
+        let mut fresh =
+            Bitmap::new(geometry, RegionBits::empty(geometry.regions()), &self.options, self.gate.config.epoch);
+        fresh.copy_injected_bugs(bitmap);
+        fresh.stamps.continue_after(&bitmap.stamps);
+        *bitmap = fresh;
+        for leg in self.legs.iter_mut() {
+            *leg.meta = LegMeta::new(&geometry);
         }
+        self.regions = Regions::new(self.options.copy_queue_depth);
+        self.copies.resize(self.num_blocks, geometry.region_blocks());
+        self.meta.pump = true;
         // Paused writes resume only now, so that they set their bits in the new bitmap.
         self.release_for_expansion();
     }
@@ -363,9 +329,6 @@ impl Mirror {
     pub(crate) fn end_expansion(&mut self, result: Result<(), ExpandError>, out: &mut Vec<Action>) {
         // The queue of paused commands is part of the expansion, so release it before the expansion is dropped.
         self.release_for_expansion();
-        if let Some(sums) = self.sums_mut() {
-            sums.pinned = 0;
-        }
         if let Some(expansion) = self.expansion.take() {
             self.rescan = true;
             self.meta.pump = true;

@@ -10,9 +10,6 @@
 //! Reads continue. So do rebuilds: a rebuild target misses the snapshot and stores its writes only in its head. No
 //! replica joins between `Held` and the membership update, so `S` can only shrink.
 //!
-//! With checksums, `Flushing` also clears all active regions, so that the metadata areas hold the checksums of the
-//! snapshot (ADR 56). The regions that are still active after [`SAVE_MAX_NS`] have none there.
-//!
 //! *Invariants.*
 //! - A snapshot starts only while no region is dirty and no resync is in progress.
 //! - No host write reaches an in-sync replica between `SnapshotHeld` and the end of the pause.
@@ -36,9 +33,6 @@ use crate::membership::record::{Config, LastSnapshot, ReplicaId, SnapshotId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
 
-/// Maximum time for which a snapshot waits for checksum pages. It also waits for at most a quarter of its remaining time.
-const SAVE_MAX_NS: Nanos = 1_000_000_000;
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
     /// Waits for in-flight writes.
@@ -58,8 +52,6 @@ pub(crate) struct Snapshot {
     stage: Stage,
     /// Time at which writes resume unconditionally.
     until: Nanos,
-    /// End of the wait for checksum pages, or 0 if there is no such wait.
-    save_until: Nanos,
     /// Whether writes are paused.
     holds: bool,
     /// Paused commands, in arrival order.
@@ -91,21 +83,11 @@ impl Mirror {
         }
     }
 
-    /// Returns the time at which the snapshot times out, its pause may end, or it stops waiting for checksum pages.
+    /// Returns the time at which the snapshot times out or its pause may end.
     pub(crate) fn snapshot_deadline(&self) -> Option<Nanos> {
         let snapshot = self.snapshot.as_ref().filter(|s| s.holds || !self.is_recording())?;
         let late_at = self.store_late_at().filter(|at| snapshot.holds && *at > self.now);
-        let save_until = Some(snapshot.save_until).filter(|at| *at > self.now);
-        late_at.into_iter().chain(save_until).chain([snapshot.until]).min()
-    }
-
-    /// Whether a snapshot waits for the checksum pages of the active regions. It does not wait for a failed metadata
-    /// area, an absent replica or the membership store, any of which blocks a round.
-    pub(crate) fn snapshot_awaits_pages(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|s| s.save_until > self.now)
-            && self.broken().next().is_none()
-            && self.absent.is_empty()
-            && self.gate.is_caught_up()
+        late_at.into_iter().chain([snapshot.until]).min()
     }
 
     /// Whether a snapshot, a revert or an expansion currently blocks joins.
@@ -125,7 +107,7 @@ impl Mirror {
             Some(SnapshotError::Reverting { head: revert.id().clone() })
         } else if self.expansion.is_some() {
             Some(SnapshotError::Expanding)
-        } else if unequal || self.barrier.is_some() || self.legs.iter().any(|l| l.unequal) {
+        } else if unequal || self.legs.iter().any(|l| l.unequal) {
             Some(SnapshotError::Unequal { regions: self.inherited_left() })
         } else {
             None
@@ -137,7 +119,7 @@ impl Mirror {
         let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
         let holds = !self.injects_no_pause();
         let waiting = VecDeque::new();
-        self.snapshot = Some(Snapshot { id, stage: Stage::Draining, until, save_until: 0, holds, waiting });
+        self.snapshot = Some(Snapshot { id, stage: Stage::Draining, until, holds, waiting });
     }
 
     /// Handles the driver's report of which replicas have taken the snapshot.
@@ -237,11 +219,6 @@ impl Mirror {
         // A pending membership update may still change the in-sync set.
         if drained && equal && self.repairs.is_idle() && self.gate.is_caught_up() {
             self.set_stage(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
-            let keeps_sums = self.keeps_sums();
-            if let Some(snapshot) = self.snapshot.as_mut().filter(|_| keeps_sums) {
-                snapshot.save_until = self.now + SAVE_MAX_NS.min(snapshot.until.saturating_sub(self.now) / 4);
-                self.rescan = true; // The next iteration starts the round.
-            }
         }
     }
 
@@ -267,13 +244,9 @@ impl Mirror {
         if !need.without(done).is_empty() {
             return;
         }
-        if self.snapshot_awaits_pages() && (self.has_unsaved_pages() || !self.members_have_current_bitmap()) {
-            return;
-        }
         // The driver is notified only after every flush has completed, so the snapshot contains only durable data.
         self.set_stage(Stage::Held);
-        if let Some(snapshot) = &mut self.snapshot {
-            snapshot.save_until = 0;
+        if let Some(snapshot) = &self.snapshot {
             let members = staying.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
             out.push(Action::SnapshotHeld { id: snapshot.id.clone(), members });
         }

@@ -88,9 +88,9 @@ impl Mirror {
 
     /// Handles the expiry of the checkpoint timer, and returns whether a round must begin. Called between rounds.
     pub(crate) fn checkpoint_is_due(&mut self, out: &mut Vec<Action>) -> bool {
-        let (Some(bitmap), state) = (&self.bitmap, &mut self.checkpoints) else { return false };
+        let state = &mut self.checkpoints;
         if state.due.take_if(|due| *due <= self.now).is_some() {
-            state.wanted |= bitmap.has_uncovered();
+            state.wanted |= self.bitmap.has_uncovered() || self.regions.has_written;
             if !state.wanted && std::mem::take(&mut state.unreported) {
                 out.push(Action::Event(Event::Checkpointed));
             }
@@ -101,7 +101,7 @@ impl Mirror {
     /// Arms the checkpoint timer if any region is active or an `Event::Checkpointed` is outstanding. Writes to active
     /// regions take the fast path, which cannot arm the timer itself.
     pub(crate) fn arm_checkpoint(&mut self) {
-        if self.checkpoints.unreported || self.bitmap.as_ref().is_some_and(|bitmap| bitmap.live_len() > 0) {
+        if self.checkpoints.unreported || self.regions.has_written || self.bitmap.live_len() > 0 {
             self.checkpoints.due.get_or_insert(self.now.saturating_add(self.options.checkpoint_interval_ns));
         }
     }
@@ -117,7 +117,8 @@ impl Mirror {
     pub(crate) fn begin_checkpoint(&mut self) {
         let state = &mut self.checkpoints;
         state.reports |= std::mem::take(&mut state.wanted);
-        state.unreported |= self.bitmap.as_mut().is_some_and(crate::bitmap::Bitmap::begin_covering);
+        state.unreported |= std::mem::take(&mut self.regions.has_written);
+        state.unreported |= self.bitmap.begin_covering();
     }
 
     /// Advances the checkpoint after the flush of a round. Returns the phase that is still in progress, or `None` once
@@ -139,9 +140,7 @@ impl Mirror {
 
     /// The checkpoint of a round is confirmed everywhere.
     pub(crate) fn end_checkpoint(&mut self, out: &mut Vec<Action>) {
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            bitmap.end_covering();
-        }
+        self.bitmap.end_covering();
         if std::mem::take(&mut self.checkpoints.reports) {
             self.checkpoints.unreported = false;
             out.push(Action::Event(Event::Checkpointed));
@@ -156,8 +155,10 @@ impl Mirror {
     /// Requests a round if any write is uncovered. Returns `true` if there is no round to wait for. Call it only while
     /// no write is in flight.
     pub(crate) fn cover_writes(&mut self) -> bool {
-        let Some(bitmap) = self.bitmap.as_ref().filter(|_| self.broken().next().is_none()) else { return true };
-        if self.marks.is_idle() && !self.checkpoints.wanted && bitmap.has_uncovered() {
+        if self.broken().next().is_some() {
+            return true;
+        }
+        if self.marks.is_idle() && !self.checkpoints.wanted && self.bitmap.has_uncovered() {
             self.checkpoints.wanted = true;
             self.rescan = true;
         }

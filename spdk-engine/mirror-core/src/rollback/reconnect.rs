@@ -11,6 +11,7 @@
 //! The resync in the last row is needed because a rollback to a disk image taken after the confirmed checkpoint cannot
 //! be detected. The resync prefers a source that stayed connected, and the bitmap and the region generations of the
 //! replica are compared again.
+//! A valid write table narrows the resync to the writes in flight ([`crate::write_table`]). Even the only replica needs it, because a power loss may have left checksums outdated.
 //!
 //! *A rebuild target* that reconnects restarts its rebuild from the progress recorded in its metadata area, because no
 //! checkpoint would reveal the loss of copied data.
@@ -76,8 +77,8 @@ impl Mirror {
     pub(crate) fn begin_verification(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let may_stay = |l: &Leg| matches!(l.eject, None | Some(DropReason::Lost | DropReason::Removed));
         let counts = |l: &&Leg| l.role != Role::Dropped && self.gate.requires(&l.replica) && may_stay(l);
-        let verifies = self.legs.get(id).filter(counts).is_some_and(|l| l.meta.is_some());
-        if verifies {
+        let verifies = self.legs.get(id).filter(counts).is_some();
+        if verifies && !self.begin_table_check(id, out) {
             self.send_meta(id, MetaPart::Verify, MetaOp::Read { block: 0, blocks: SUPERBLOCK_SLOTS as u32 }, out);
         }
         verifies
@@ -118,6 +119,7 @@ impl Mirror {
             Some(event) if !injected!(self.options, Rule24ReconnectUnchecked) => self.reject(id, event, out),
             _ => {
                 if self.resume_leg(id, out) {
+                    self.missed.clear();
                     // Regions are marked dirty before the replay, so that no read returns stale data from this replica.
                     self.resync_uncovered(id, out);
                     self.announce_back(id, out);
@@ -162,22 +164,25 @@ impl Mirror {
         self.interrupt_snapshot(out);
         self.interrupt_revert(out);
         let was_equal = self.inherited_left() == 0;
-        let has_peers = self.expected.len() > 1 && !injected!(self.options, Rule24ReconnectWithoutResync);
-        if !has_peers || !self.bitmap.as_mut().is_some_and(crate::bitmap::Bitmap::inherit_uncovered) {
+        if !was_equal {
+            self.restart_resync();
+            self.regions.reconnected.insert(id);
+        }
+        let noted = self.end_table_check(id);
+        if injected!(self.options, Rule24ReconnectWithoutResync) || !self.bitmap.inherit_uncovered(noted.as_ref()) {
             return;
         }
-        self.opened_single = false;
         // With extents, the resync can take too long for a close to wait for it.
         let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
         self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
         self.regions.reconnected.insert(id);
-        // The checksums of these regions are now unknown, and a new generation invalidates those on disk.
+        // The resync may change these regions, so they need a new generation (rule 9).
         self.advance_stamps();
     }
 
     /// Whether the region generations of a rebuild target describe its data. Reports a rollback if it finds one.
     pub(crate) fn trusts_generations(&self, id: LegId, out: &mut Vec<Action>) -> bool {
-        let Some((leg, meta)) = self.legs.get(id).and_then(|l| Some((l, l.meta.as_deref()?))) else { return false };
+        let Some((leg, meta)) = self.legs.get(id).map(|l| (l, &*l.meta)) else { return false };
         let found = &meta.found;
         let confirmed = &self.checkpoints.confirmed;
         if injected!(self.options, Rule24GenerationsTrusted) {

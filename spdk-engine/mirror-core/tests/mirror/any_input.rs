@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::common::{self, MS, Meta, config, geometry, params, regions, replica, with_bits};
+use crate::common::{self, MS, Meta, config, geometry, regions, replica, with_bits};
 use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
     Action, Config, ConfigVersion, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp,
@@ -66,7 +66,7 @@ struct Any {
     ios: Vec<(LegId, IoId)>,
     metas: Vec<Meta>,
     /// On-disk bitmap of each replica, if the volume has metadata areas.
-    disks: Option<BTreeMap<ReplicaId, RegionBits>>,
+    disks: BTreeMap<ReplicaId, RegionBits>,
     legs: BTreeMap<LegId, ReplicaId>,
     /// Replicas that are in sync although their metadata area has failed.
     without: BTreeSet<ReplicaId>,
@@ -182,20 +182,19 @@ impl Any {
     }
 
     fn execute(&mut self, meta: &Meta) {
-        let (Some(disks), Some(replica)) = (&mut self.disks, self.legs.get(&meta.leg)) else { return };
+        let Some(replica) = self.legs.get(&meta.leg) else { return };
         if let MetaOp::Write { block: 2, data } = &meta.op {
-            disks.insert(replica.clone(), decode_bits(&geometry(), data).0);
+            self.disks.insert(replica.clone(), decode_bits(&geometry(), data).0);
         }
     }
 
     /// Checks that the on-disk bitmap of every in-sync replica marks the range (rules 9 and 18).
     fn check_bits(&self, lba: u64, blocks: u32) {
-        let Some(disks) = &self.disks else { return };
         let (first, last) = geometry().regions_of(lba, blocks);
         // An ejection may be committed on the superblocks before the record has it (rule 33).
         let members = self.record.in_sync.intersection(&self.core.config().in_sync);
         for member in members.filter(|m| !self.without.contains(*m)) {
-            let set = (first..=last).all(|region| disks.get(member).is_some_and(|bits| bits.contains(region)));
+            let set = (first..=last).all(|region| self.disks.get(member).is_some_and(|bits| bits.contains(region)));
             assert!(set, "{lba}+{blocks} is written but its bits are not set on {member}");
         }
     }
@@ -289,7 +288,7 @@ impl Any {
                 if !self.legs.values().any(|r| *r == replica) && leg.0 < 16 {
                     self.legs.entry(leg).or_insert_with(|| replica.clone());
                 }
-                Input::AddLeg { leg, replica, local: false, meta: self.disks.is_some() }
+                Input::AddLeg { leg, replica, local: false }
             }
             Step::Remove(leg) => Input::RemoveLeg { leg: LegId(leg) },
             Step::Pass(ms) => {
@@ -351,21 +350,16 @@ proptest! {
     #[test]
     fn any_input_in_any_order_keeps_the_contract(
         min in 1u32..3,
-        equalise in any::<bool>(),
-        inherited in proptest::option::of(proptest::collection::vec(0u32..16, 0..4)),
+        inherited in proptest::collection::vec(0u32..16, 0..4),
         steps in proptest::collection::vec(step(), 1..400),
     ) {
         let members = ["a", "b", "c"];
         let rebuild_targets = ["d"];
-        let mut p = match &inherited {
-            Some(inherited) => with_bits(&members, &rebuild_targets, min, inherited),
-            None => params(&members, &rebuild_targets, min),
-        };
-        p.resync_from = (equalise && min == 2 && inherited.is_none()).then_some(LegId(1));
+        let mut p = with_bits(&members, &rebuild_targets, min, &inherited);
         p.options = Options { max_inflight: 16, live_regions_max: 4, ..p.options };
         let legs = p.legs.iter().map(|l| (l.leg, l.replica.clone())).collect();
         // State left by an earlier engine, which this one must not rely on.
-        let disks = inherited.map(|_| members.iter().map(|m| (replica(m), regions(&[]))).collect());
+        let disks = members.iter().map(|m| (replica(m), regions(&[]))).collect();
         let core = Mirror::open(p).unwrap();
         let record = config(&["a", "b", "c"], &["d"], min);
         let mut any = Any {

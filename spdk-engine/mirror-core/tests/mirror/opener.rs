@@ -29,7 +29,6 @@ fn after_a_clean_close_all_promoted_members_stay() {
     let params = b.connect();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
     assert!(params.legs.iter().all(|l| l.up) && params.legs[1].local);
-    assert_eq!(params.resync_from, None);
     assert!(b.opener.is_finished());
     mirror_core::Mirror::open(params).unwrap();
 }
@@ -43,7 +42,7 @@ fn rule_15_members_not_promoted_leave_by_cas_before_anything_is_served() {
     b.advance(1_999 * MS);
     assert!(b.asked().is_none() && b.ready().is_none());
     b.advance(MS);
-    let ready = b.connect_all();
+    let ready = b.connect_and_read();
     assert!(ready.is_none(), "the update comes first");
     let (_, next) = b.asked().unwrap();
     assert_eq!((next.in_sync, next.config_number), (set(&["a", "c"]), ConfigNumber(11)));
@@ -64,26 +63,7 @@ fn rule_15_a_replica_outside_the_set_is_never_a_source() {
 }
 
 #[test]
-fn after_an_unclean_stop_one_member_is_the_source_and_the_others_are_rebuilt() {
-    let mut b = Bench::raised(&config(&["a", "b", "c"], &["d"], 1));
-    for name in ["d", "a", "b", "c"] {
-        b.promoted(name, Ok(()));
-    }
-    assert!(b.connect_all().is_none());
-    let (_, next) = b.asked().unwrap();
-    assert_eq!(
-        (&next.in_sync, &next.rebuilding),
-        (&set(&["b"]), &set(&["a", "c", "d"])),
-        "the local one is the source"
-    );
-    b.cas(UpdateOutcome::Committed);
-    let params = b.ready().unwrap();
-    assert_eq!(params.legs.len(), 4);
-    mirror_core::Mirror::open(params).unwrap();
-}
-
-#[test]
-fn strict_mode_keeps_its_replicas_and_resyncs_first() {
+fn strict_mode_keeps_its_replicas_and_resyncs_them() {
     let mut b = Bench::raised(&config(&["a", "b"], &[], 2));
     b.promoted("a", Ok(()));
     b.advance(10_000 * MS);
@@ -91,8 +71,7 @@ fn strict_mode_keeps_its_replicas_and_resyncs_first() {
     b.promoted("b", Ok(()));
     let params = b.connect();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
-    let source = params.legs.iter().find(|l| Some(l.leg) == params.resync_from).unwrap();
-    assert_eq!(source.replica, replica("b"));
+    assert_eq!(params.meta.inherited.count(), 16);
     mirror_core::Mirror::open(params).unwrap();
 }
 
@@ -148,7 +127,7 @@ fn rule_16_the_old_engines_lease_is_waited_for_when_a_member_was_not_promoted() 
     b.advance(10_999 * MS);
     assert!(!b.goes_on(), "the sets are not even updated: the next engine would not wait for the oldest");
     b.advance(MS);
-    assert!(b.connect_all().is_none());
+    assert!(b.connect_and_read().is_none());
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
 }
 
@@ -264,7 +243,7 @@ fn a_replica_without_usable_data_is_not_waited_for() {
     let mut b = Bench::raised(&clean(&["a", "b"], &[], 1));
     b.promoted("b", Err(PromoteError::Unusable));
     b.promoted("a", Ok(()));
-    assert!(b.connect_all().is_none());
+    assert!(b.connect_and_read().is_none());
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
 }
 
@@ -286,7 +265,7 @@ fn a_member_that_was_promoted_but_does_not_connect_is_given_to_the_core_as_lost(
     }
     b.input(OpenInput::Connected { leg: LegId(0), up: true });
     b.advance(2_000 * MS);
-    let params = b.ready().unwrap();
+    let params = b.read_empty().unwrap();
     let legs: Vec<_> = params.legs.iter().map(|l| (l.replica.as_str(), l.up)).collect();
     assert_eq!(legs, [("a", true), ("b", false)], "a replica of R is added later");
     mirror_core::Mirror::open(params).unwrap();

@@ -21,28 +21,20 @@ fn area(name: &str, epoch: u64, dirty: &[u32]) -> Arc<[u8]> {
 
 /// Runs an unclean open with metadata areas until the bitmaps are requested.
 fn asked_for_bits(members: &[&str], min: u32) -> Bench {
-    asked_but(members, min, &[])
-}
-
-/// Like `asked_for_bits`, but the replicas in `without` have no metadata area.
-fn asked_but(members: &[&str], min: u32, without: &[&'static str]) -> Bench {
     let mut b = Bench::raised(&config(members, &[], min));
-    b.meta = true;
-    b.without_meta = without.to_vec();
     members.iter().for_each(|name| b.promoted(name, Ok(())));
     assert!(b.connect_all().is_none() && b.asked().is_none());
-    assert_eq!(b.bits_asked(), members.len() - without.len());
+    assert_eq!(b.bits_asked(), members.len());
     b
 }
 
 fn inherited(params: &OpenParams) -> Vec<u32> {
-    params.meta.as_ref().unwrap().inherited.iter().collect()
+    params.meta.inherited.iter().collect()
 }
 
 #[test]
 fn rule_15_bits_are_read_only_after_every_promote_and_connect() {
     let mut b = Bench::raised(&config(&["a", "b"], &[], 1));
-    b.meta = true;
     b.promoted("a", Ok(()));
     assert_eq!(b.bits_asked(), 0);
     b.promoted("b", Ok(()));
@@ -63,7 +55,6 @@ fn rule_18_union_of_bitmaps_is_dirty_and_no_replica_leaves() {
     b.bits(2, Ok(area("c", 5, &[])));
     let params = b.ready().unwrap();
     assert_eq!((inherited(&params), params.config.in_sync.len()), (vec![1, 4], 3));
-    assert!(params.resync_from.is_none() && params.legs.iter().all(|l| l.meta));
     mirror_core::Mirror::open(params).unwrap();
 }
 
@@ -122,18 +113,7 @@ fn rule_18_without_any_readable_bits_one_is_copied_to_the_others() {
     let mut b = asked_for_bits(&["a", "b"], 2);
     b.unreadable(&[(0, "a"), (1, "b")]);
     let params = b.ready().unwrap();
-    assert!(params.resync_from.is_none(), "superblocks have to carry the record (rule 6)");
     assert_eq!((inherited(&params).len(), params.config.in_sync.len()), (16, 2));
-}
-
-#[test]
-fn rule_06_strict_mode_keeps_superblocks_where_there_are_meta_areas() {
-    let mut b = asked_but(&["a", "b"], 2, &["b"]);
-    b.unreadable(&[(0, "a")]);
-    let params = b.ready().unwrap();
-    assert!(params.resync_from.is_none() && params.legs.iter().any(|l| !l.meta));
-    assert_eq!((inherited(&params).len(), params.config.in_sync.len()), (16, 2));
-    mirror_core::Mirror::open(params).unwrap();
 }
 
 /// Returns a metadata area whose superblock has configuration number `k` in `lineage`.
@@ -177,7 +157,6 @@ fn rule_21_a_record_that_went_back_while_it_was_raised_ends_the_attempt() {
 #[test]
 fn rule_18_after_a_clean_close_nothing_is_inherited() {
     let mut b = Bench::raised(&clean(&["a", "b"], &[], 1));
-    b.meta = true;
     b.promoted("a", Ok(()));
     b.promoted("b", Ok(()));
     b.connect_all();
@@ -197,7 +176,6 @@ fn rule_18_attempts_that_never_served_do_not_make_bits_untrusted() {
         let mut b = Bench::told(&[], told);
         b.record(record.clone());
         b.cas(UpdateOutcome::Committed);
-        b.meta = true;
         ["a", "b"].iter().for_each(|name| b.promoted(name, Ok(())));
         b.connect_all();
         b.bits(0, Ok(area("a", 5, &[3])));
@@ -218,6 +196,6 @@ fn rule_06_a_member_whose_superblock_names_one_that_has_left_does_not_carry_the_
     for (members, outdated) in [(vec!["a"], false), (vec!["a", "b"], true)] {
         let mut b = asked_for_bits(&["a"], 1);
         b.bits(0, Ok(names(&members)));
-        assert_eq!(b.ready().unwrap().meta.unwrap().outdated, outdated, "{members:?}");
+        assert_eq!(b.ready().unwrap().meta.outdated, outdated, "{members:?}");
     }
 }

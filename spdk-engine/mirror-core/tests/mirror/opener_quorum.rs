@@ -23,7 +23,7 @@ fn stored(name: &str, updates: u32, in_sync: &[&str]) -> Superblock {
 
 /// Activates a replica that has been idle for longer than any lease.
 fn activate(b: &mut Bench, name: &str) {
-    let facts = ReplicaFacts { meta: true, idle_ns: u64::MAX, ..ReplicaFacts::default() };
+    let facts = ReplicaFacts { idle_ns: u64::MAX, ..ReplicaFacts::default() };
     b.input(OpenInput::Promoted { replica: replica(name), result: Ok(facts) });
 }
 
@@ -192,7 +192,6 @@ fn rule_21_an_update_that_the_store_once_had_shows_that_the_record_is_stale() {
 fn rule_16_the_fence_of_an_ejected_replica_does_not_start_the_wait() {
     let mut b = open(&after(0, ALL), &[stored("c", 0, ALL)]);
     b.advance(10_000 * MS);
-    b.meta = true;
     b.promoted("a", Ok(()));
     b.connect_all();
     read(&mut b, 1, &stored("a", 1, &["a", "b"]));
@@ -245,12 +244,4 @@ fn rule_33_the_owner_does_not_reopen_after_its_close_or_from_an_outdated_log() {
     let mut b = reopening(Vec::new());
     reach(&mut b, &[stored("a", 1, &["a", "b"])]);
     assert!(matches!(b.failed(), Some(OpenError::StaleRecord { .. })));
-}
-
-#[test]
-fn rule_33_the_owner_does_not_reopen_without_any_metadata_area() {
-    let mut b = reopening(Vec::new());
-    ALL.iter().for_each(|name| b.promoted(name, Ok(())));
-    b.connect_all();
-    assert_eq!(b.failed(), Some(OpenError::LogNeedsStore));
 }

@@ -11,7 +11,7 @@ const US: Nanos = 1000;
 fn mirror() -> Bench {
     let mut p = params(&["a", "b"], &[], 1);
     p.legs[0].local = true;
-    Bench::new(p)
+    Bench::automatic(p)
 }
 
 /// Returns the percentage of reads that the local leg serves. Each leg serves one read at a time, in `service`.

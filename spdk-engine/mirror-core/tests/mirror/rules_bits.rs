@@ -213,7 +213,7 @@ fn rule_18_dirty_region_is_resynced_before_it_is_read() {
     assert!(b.copies().is_empty(), "not before the bits are durable everywhere");
     b.start();
     let read = b.copies()[0];
-    assert_eq!((b.copies().len(), read.op, read.lba, read.blocks), (1, Op::Read, 8, 4));
+    assert_eq!((b.copies().len(), read.op, read.lba, read.blocks), (1, Op::Read, 8, 1));
     b.finish(read, Ok(()));
     let writes = b.copies();
     assert_eq!(writes.len(), 2);
@@ -222,6 +222,9 @@ fn rule_18_dirty_region_is_resynced_before_it_is_read() {
     b.finish(writes[0], Ok(()));
     assert!(b.ios_of(touches).is_empty(), "one is not equal yet");
     b.finish(writes[1], Ok(()));
+    while let Some(copy) = b.copies().first().copied() {
+        b.finish(copy, Ok(()));
+    }
     assert_eq!(b.legs_of(touches).len(), 1);
     assert!(b.has_event(|e| *e == Event::Resynced) && b.bit_writes().is_empty(), "the bit stays until the flush");
     b.reply_all(touches);
@@ -233,7 +236,7 @@ fn rule_18_dirty_region_is_resynced_before_it_is_read() {
 }
 
 #[test]
-fn rule_18_a_write_to_an_inherited_region_waits_too_and_needs_no_new_bit() {
+fn rule_36_a_write_waits_for_an_overlapping_window_and_needs_no_new_bit() {
     let mut b = opened(&["a", "b"], &[0]);
     let w = b.write(0, 1);
     assert!(b.ios_of(w).is_empty());
@@ -263,16 +266,15 @@ fn rule_18_large_regions_are_copied_window_by_window() {
     let mut p = with_bits(&["a", "b"], &[], 1, &[]);
     p.options.region_blocks = 64;
     p.options.copy_window_blocks = 24;
-    p.meta = Some(mirror_core::MetaInit {
+    p.meta = mirror_core::MetaInit {
         inherited: mirror_core::format::RegionBits::full(1),
         served: None,
         reverted: false,
         reverted_regions: None,
         outdated: false,
-    });
+    };
     let mut b = Bench::new(p);
     b.settle_meta();
-    let r = b.read(63, 1);
     let mut windows = Vec::new();
     while let Some(copy) = b.copies().first().copied() {
         if copy.op == Op::Read {
@@ -280,7 +282,7 @@ fn rule_18_large_regions_are_copied_window_by_window() {
         }
         b.finish(copy, Ok(()));
     }
-    assert_eq!((windows, b.legs_of(r).len()), (vec![(0, 24), (24, 24), (48, 16)], 1));
+    assert_eq!(windows, [(0, 24), (24, 24), (48, 16)]);
 }
 
 #[test]
@@ -326,7 +328,7 @@ fn rule_18_unreadable_region_leaves_one_replica() {
     }
     assert_eq!(b.asked().next.in_sync.len(), 1);
     b.commit();
-    b.settle_meta();
+    b.settle();
     assert_eq!(b.core.status().inherited_regions, 0);
 }
 
@@ -376,11 +378,11 @@ fn rule_18_close_with_inherited_regions_left_keeps_their_bits_and_the_record_unc
     }
     assert!(b.closed && b.updates.is_empty());
     assert!(!b.core.config().clean);
-    assert_eq!(b.core.dirty_regions().unwrap().iter().collect::<Vec<_>>(), [3, 9]);
+    assert_eq!(b.core.dirty_regions().iter().collect::<Vec<_>>(), [3, 9]);
 }
 
 #[test]
-fn rule_18_a_single_member_only_flushes_what_it_inherits() {
+fn rule_18_a_single_replica_reads_and_flushes_its_dirty_regions() {
     let mut b = Bench::new(with_bits(&["a"], &["b"], 1, &[2, 3]));
     b.settle_meta();
     let mut read = 0;
@@ -388,8 +390,8 @@ fn rule_18_a_single_member_only_flushes_what_it_inherits() {
         read += if copy.op == Op::Read { copy.blocks } else { 0 };
         b.finish(copy, Ok(()));
     }
-    assert_eq!((read, b.core.status().inherited_regions), (64, 0), "only the rebuild copies");
-    assert_eq!(b.core.dirty_regions().unwrap().iter().collect::<Vec<_>>(), [2, 3]);
+    assert_eq!((read, b.core.status().inherited_regions), (72, 0), "the rebuild and the two dirty regions");
+    assert_eq!(b.core.dirty_regions().iter().collect::<Vec<_>>(), [2, 3]);
     b.settle();
     b.advance(5_000 * MS);
     assert_eq!(flushes(&b), [0, 1]);
@@ -407,7 +409,7 @@ fn a_stopped_core_answers_those_that_wait_for_bits() {
 #[test]
 fn rule_06_after_an_open_reads_wait_until_no_member_names_one_that_has_left() {
     let mut p = with_bits(&["a"], &[], 1, &[]);
-    p.meta.as_mut().unwrap().outdated = true;
+    p.meta.outdated = true;
     let mut b = Bench::new(p);
     let r = b.read(9, 1);
     b.reply_all(r);

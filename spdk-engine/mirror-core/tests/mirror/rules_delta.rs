@@ -32,7 +32,7 @@ fn without_b(b: &mut Bench) {
 
 fn add(b: &mut Bench, leg: u32, name: &str, disk: Vec<u8>) {
     b.disks.insert(LegId(leg), disk);
-    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false });
 }
 
 /// Runs the rebuild of a leg to completion and returns the copied regions.
@@ -64,7 +64,7 @@ fn rebuild(b: &mut Bench, leg: u32) -> Vec<u64> {
 fn next_engine(members: &[&str], rebuilding: &[&str], disks: &[Vec<u8>], inherited: &[u32]) -> Bench {
     let mut p: OpenParams = with_bits(members, rebuilding, 1, inherited);
     p.config.epoch.0 = 6;
-    p.meta.as_mut().unwrap().served = Some(mirror_core::Epoch(5));
+    p.meta.served = Some(mirror_core::Epoch(5));
     let disks = (0u32..).map(LegId).zip(disks.iter().cloned()).collect();
     let b = Bench::with_disks(p, disks);
     assert!(!b.metas.is_empty());

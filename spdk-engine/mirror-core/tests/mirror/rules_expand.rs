@@ -64,14 +64,14 @@ fn rule_20_expansion_excludes_resyncs_and_joins() {
     let mut b = opened(&["a", "b"], &[3]);
     b.lose(1); // Prevents the resync of the region.
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Unequal { regions: 1 });
-    let mut b = Bench::new(params(&["a", "b"], &["c"], 1));
-    b.input(Input::AddLeg { leg: LegId(2), replica: replica("c"), local: false, meta: false });
+    let mut b = Bench::automatic(params(&["a", "b"], &["c"], 1));
+    b.input(Input::AddLeg { leg: LegId(2), replica: replica("c"), local: false });
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Rebuilding);
     // A replica added in the meantime was prepared for the old size (rule 10).
     let mut b = Bench::of(&["a", "b"]);
     b.write(0, 1);
     expand(&mut b, MORE, &["a", "b"]);
-    b.input(Input::AddLeg { leg: LegId(2), replica: replica("c"), local: false, meta: false });
+    b.input(Input::AddLeg { leg: LegId(2), replica: replica("c"), local: false });
     assert_eq!(b.drops.len(), 1);
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Busy);
 }
@@ -115,8 +115,9 @@ fn rule_20_a_replica_that_reconnects_with_an_earlier_checkpoint_ends_the_expansi
 
 #[test]
 fn rule_20_a_member_that_cannot_flush_ends_it() {
-    let mut b = Bench::of(&["a", "b"]);
+    let mut b = crate::common::opened(&["a", "b"], &[]);
     expand(&mut b, MORE, &["a", "b"]);
+    b.start(); // The checkpoint.
     let flush = b.ios.iter().find(|io| io.leg == LegId(1)).cloned().unwrap();
     b.finish(flush, Err(LegError::Media));
     assert_eq!(b.expansions, [(MORE, Err(ExpandError::Flush(LegError::Media)))]);

@@ -18,9 +18,9 @@ impl Volume {
         let mut p = with_bits(&["a", "b"], &[], 1, &[]);
         p.num_blocks = u64::from(REGIONS) * REGION;
         p.config.size_blocks = p.num_blocks;
-        p.meta.as_mut().unwrap().inherited = RegionBits::empty(REGIONS);
+        p.meta.inherited = RegionBits::empty(REGIONS);
         p.options.live_regions_max = TABLE;
-        p.options.misses_max = TABLE;
+        p.options.misses_max /= 8;
         let mut b = Bench::with_disks(p, [0, 1].map(|leg| (LegId(leg), vec![0; 2 << 20])).into());
         b.settle();
         Self { b, random: 1 }
@@ -54,7 +54,7 @@ impl Volume {
     }
 
     fn active(&self) -> u32 {
-        self.b.core.dirty_regions().unwrap().count()
+        self.b.core.dirty_regions().count()
     }
 }
 
@@ -71,7 +71,7 @@ fn sustained_random_writes_stop_waiting_for_metadata_and_idle_extents_are_cleare
 #[test]
 fn slow_and_sequential_writes_activate_no_extent() {
     let mut volume = Volume::new();
-    volume.scatter(2 * TABLE, 20 * MS);
+    volume.scatter(TABLE / 4, 400 * MS);
     assert!(volume.active() <= TABLE);
     for region in 0..2 * TABLE {
         volume.write(region, MS / 10);
@@ -82,7 +82,7 @@ fn slow_and_sequential_writes_activate_no_extent() {
 #[test]
 fn extents_shrink_to_the_regions_that_are_still_written() {
     let mut volume = Volume::grown();
-    for number in 0..2500 {
+    for number in 0..3000 {
         assert!(!volume.write(number % 100 * 1000, 10 * MS));
     }
     assert_eq!(volume.active(), 100);
@@ -117,4 +117,12 @@ fn rule_18_a_resync_copies_unless_all_hashes_match() {
         b.settle();
         assert_eq!((b.result_of(write), b.core.status().inherited_regions), (Some(Ok(())), 0));
     }
+}
+
+/// The rate corresponds to 200 writes per second over 1 TiB.
+#[test]
+fn slow_random_writes_stop_waiting_for_metadata() {
+    let mut volume = Volume::new();
+    assert!(volume.scatter(500, 40 * MS) < 160);
+    assert!(volume.scatter(5000, 40 * MS) < 10);
 }

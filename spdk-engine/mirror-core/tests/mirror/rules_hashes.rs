@@ -26,7 +26,7 @@ fn returned() -> Bench {
     warm(&mut b, 4);
     let disk = b.disks[&LegId(1)].clone();
     b.disks.insert(LegId(2), disk);
-    b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false });
     assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
     b.commit();
     b.settle_meta();
@@ -94,7 +94,7 @@ fn a_new_replica_is_not_asked() {
     p.options.hash_blocks = 1;
     let mut b = Bench::new(p);
     b.settle_meta();
-    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
     b.commit();
     b.settle_meta();
     assert!(b.hashes.is_empty());
@@ -107,7 +107,7 @@ fn a_new_replica_that_is_a_clone_is_compared_by_hash() {
     p.options.hash_blocks = 1;
     let mut b = Bench::new(p);
     b.settle_meta();
-    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
     b.input(Input::LegCloned { leg: LegId(1) });
     b.commit();
     b.settle_meta();
@@ -233,7 +233,7 @@ proptest! {
         }
         let disk = b.disks[&LegId(1)].clone();
         b.disks.insert(LegId(2), disk);
-        b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false, meta: true });
+        b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false });
         b.commit();
         let differing = source.iter().zip(&target).filter(|(a, b)| a != b).count() as u64;
         let disks = [(LegId(0), source), (LegId(2), target)].into();

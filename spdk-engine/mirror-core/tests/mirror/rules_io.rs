@@ -47,7 +47,7 @@ fn rule_01_a_member_whose_cache_lost_unflushed_writes_leaves() {
     b.lose(1);
     b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
     assert_eq!(b.asked().next.in_sync, set(&["a"]));
-    let r = b.read(0, 1);
+    let r = b.read(40, 1);
     assert_eq!(b.legs_of(r), [0]);
 }
 
@@ -169,7 +169,7 @@ fn a_read_that_fails_is_tried_on_every_other_member() {
 #[test]
 fn a_read_on_a_lost_connection_goes_to_another_member_or_waits() {
     let mut b = Bench::of(&["a", "b"]);
-    let w = b.write(8, 1);
+    let w = b.write(40, 1);
     b.reply_all(w); // Both have confirmed (rule 16).
     let r = b.read(0, 1);
     let first = b.ios_of(r)[0].leg.0;
@@ -185,7 +185,7 @@ fn a_read_on_a_lost_connection_goes_to_another_member_or_waits() {
 
 #[test]
 fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_equal_again() {
-    let mut b = Bench::new(params(&["a", "b", "c"], &[], 3));
+    let mut b = Bench::automatic(params(&["a", "b", "c"], &[], 3));
     let w = b.write(0, 20);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::NoSpace));
@@ -243,7 +243,7 @@ fn full_replicas_are_resynced_from_the_one_with_least_space() {
 /// Repairs a range of 20 blocks without a lost replica, whose removal is delayed by a pending membership update.
 fn repaired_without_b() -> (Bench, HostId) {
     let mut b = Bench::of(&["a", "b"]);
-    b.input(Input::AddLeg { leg: LegId(2), replica: common::replica("c"), local: false, meta: false });
+    b.input(Input::AddLeg { leg: LegId(2), replica: common::replica("c"), local: false });
     assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
     let w = b.write(0, 20);
     b.reply(w, 0, Err(LegError::NoSpace));
@@ -278,7 +278,7 @@ fn rule_18_a_member_that_leaves_does_not_get_what_was_repaired_without_it() {
 
 #[test]
 fn no_space_on_a_rebuild_target_ends_its_rebuild_and_the_host_hears_nothing_of_it() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     b.reply(w, 1, Err(LegError::NoSpace));
     b.reply(w, 0, Ok(()));
@@ -388,7 +388,7 @@ fn a_leg_number_used_again_inherits_nothing() {
     b.commit();
     assert_eq!(b.drops, [(LegId(1), DropReason::WriteFailed(LegError::Media))]);
     let open = b.write(4, 1);
-    b.input(Input::AddLeg { leg: LegId(1), replica: common::replica("b"), local: false, meta: false });
+    b.input(Input::AddLeg { leg: LegId(1), replica: common::replica("b"), local: false });
     b.commit();
     b.reply_all(open);
     b.settle_io();
@@ -402,6 +402,7 @@ fn close_drains_flushes_every_member_and_records_it() {
     b.input(Input::Close);
     let late = b.write(1, 1);
     assert_eq!(b.result_of(late), Some(Err(HostError::Closing)));
+    b.start(); // A checkpoint does not wait for the write.
     assert!(b.ios.iter().all(|io| io.op != Op::Flush));
     b.reply_all(w);
     let flushes: Vec<_> = b.ios.clone();
@@ -432,8 +433,9 @@ fn close_waits_for_a_lost_member_and_goes_on_without_it() {
 
 #[test]
 fn close_with_a_last_member_that_cannot_flush_is_not_clean() {
-    let mut b = Bench::of(&["a"]);
+    let mut b = common::opened(&["a"], &[]);
     b.input(Input::Close);
+    b.start(); // The checkpoint.
     let flush = b.ios[0];
     b.finish(flush, Err(LegError::Media));
     assert_eq!(b.stopped, Some(StopReason::CloseFailed { leg: LegId(0) }));
@@ -462,5 +464,4 @@ fn parameters_that_contradict_each_other_are_refused() {
     assert!(matches!(refused(&|p| p.config.in_sync.clear()), Some(CoreError::Config(_))));
     assert!(matches!(refused(&|p| p.options.max_inflight = 0), Some(CoreError::Bound { .. })));
     assert!(matches!(refused(&|p| p.options.copy_queue_depth = 65), Some(CoreError::Bound { .. })));
-    assert!(matches!(refused(&|p| p.resync_from = Some(LegId(2))), Some(CoreError::ResyncFrom(2))));
 }

@@ -1,7 +1,7 @@
 //! Tests of the read lease (rule 16).
 
 use crate::common::{Bench, MS, params, set};
-use mirror_core::{HostError, Input, LegError, LegId, Op, StopReason, UpdateReason};
+use mirror_core::{HostError, Input, LegError, LegId, StopReason, UpdateReason};
 
 const LEASE: u64 = 2_000 * MS;
 
@@ -27,6 +27,7 @@ fn answer_probe(b: &mut Bench, leg: u32, result: Result<(), LegError>) {
 #[test]
 fn rule_16_the_first_read_waits_until_every_member_has_confirmed() {
     let mut b = Bench::of(&["a", "b", "c"]);
+    b.advance(LEASE);
     b.hold_probes = true;
     let r = b.read(0, 1);
     assert!(probed(&b).is_empty(), "nothing is asked before there is something to answer");
@@ -148,14 +149,10 @@ fn rule_16_a_member_that_is_back_is_asked() {
     b.advance(LEASE);
     b.lose(1);
     answer_probe(&mut b, 0, Ok(())); // The probe that rule 12 requires.
-    let r = b.read(0, 1);
+    let r = b.read(40, 1);
     b.reply_all(r);
-    b.back(1);
-    assert_eq!((b.result_of(r), probed(&b)), (None, vec![1]));
-    b.lose(1);
-    b.back(1);
-    assert_eq!(probed(&b), [1], "the question that was lost is asked again");
-    answer_probe(&mut b, 1, Ok(()));
+    assert_eq!(b.result_of(r), None);
+    b.back(1); // The read of its superblock confirms the lease.
     assert_eq!(b.result_of(r), Some(Ok(())));
 }
 
@@ -186,7 +183,7 @@ fn rule_16_a_read_is_not_held_for_ever() {
 
 #[test]
 fn rule_16_a_rebuild_target_confirms_from_when_its_update_is_sent() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     b.settle_io();
     assert_eq!(b.asked().reason, UpdateReason::Join);
     b.hold_probes = true;
@@ -201,7 +198,7 @@ fn rule_16_a_rebuild_target_confirms_from_when_its_update_is_sent() {
 
 #[test]
 fn rule_16_a_rebuild_target_outside_the_set_confirms_nothing_and_holds_up_nothing() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     b.hold_probes = true;
     let r = b.read(60, 1);
     b.reply_all(r);
@@ -215,7 +212,7 @@ fn rule_16_closing_waits_for_reads_that_are_held() {
     let r = b.read(0, 1);
     b.reply_all(r);
     b.input(Input::Close);
-    assert!(b.ios.iter().all(|io| io.op != Op::Flush));
+    assert_eq!(b.result_of(r), None);
     let leg = probed(&b)[0];
     answer_probe(&mut b, leg, Ok(()));
     assert_eq!((b.result_of(r), b.ios.len()), (Some(Ok(())), 2));

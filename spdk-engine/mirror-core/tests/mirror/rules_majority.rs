@@ -53,7 +53,7 @@ fn stored(b: &Bench, leg: u32) -> Superblock {
 }
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
-    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false });
 }
 
 /// Rebuilds a replica until its join is sent.
@@ -68,7 +68,7 @@ fn send_join(b: &mut Bench, leg: u32, name: &str) {
 fn reopening(b: &Bench, members: &[&str]) -> OpenParams {
     let log = UpdateLog { reopens: b.log.reopens + 1, ..b.log.clone() };
     let mut params = with_bits(members, &[], 1, &[]);
-    params.meta.as_mut().unwrap().served = Some(Epoch(5));
+    params.meta.served = Some(Epoch(5));
     OpenParams { config: log.latest().clone(), log: Some(log), flushed: false, ..params }
 }
 
@@ -325,7 +325,8 @@ fn rule_33_the_owner_does_not_reopen_after_a_close_or_during_an_expansion() {
         let mut b = serving(&THREE);
         assert!(b.log.append(&base.version(), base.config_number, &next));
         assert!(!b.log.append(&base.version(), base.config_number, &next), "a retry changes nothing");
-        let params = OpenParams { num_blocks: next.size_blocks, meta: None, ..reopening(&b, &THREE) };
+        let mut params = OpenParams { num_blocks: next.size_blocks, ..reopening(&b, &THREE) };
+        params.options.region_blocks *= next.size_blocks / BLOCKS;
         assert!(matches!(Mirror::open(params), Err(CoreError::Log(_))));
     }
 }

@@ -1,13 +1,13 @@
 //! Rules about membership and sessions, by number.
 
-use crate::common::{Bench, MS, config, params, replica, set};
+use crate::common::{Bench, MS, config, params, replica, set, warm};
 use mirror_core::{
     ConfigNumber, DropReason, EngineIncarnation, Epoch, Event, HostError, Input, LegError, LegId, Op, StopReason,
     UpdateOutcome, UpdateReason,
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
-    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false, meta: false });
+    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false });
 }
 
 #[test]
@@ -48,7 +48,8 @@ fn rule_06_the_set_never_becomes_empty() {
 
 #[test]
 fn rule_06_strict_mode_freezes_at_its_minimum_and_thaws() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
+    warm(&mut b, 0);
     b.lose(1);
     let w = b.write(0, 1);
     b.reply_all(w);
@@ -64,7 +65,7 @@ fn rule_06_strict_mode_freezes_at_its_minimum_and_thaws() {
 
 #[test]
 fn rule_06_a_frozen_volume_is_healed_by_a_new_replica_under_its_frozen_writes() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
     let frozen = b.write(0, 20);
     b.reply(frozen, 0, Ok(()));
     b.reply(frozen, 1, Err(LegError::Media));
@@ -85,7 +86,8 @@ fn rule_06_a_frozen_volume_is_healed_by_a_new_replica_under_its_frozen_writes() 
 
 #[test]
 fn rule_06_a_copy_under_a_frozen_write_comes_from_a_member_that_has_it() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
+    warm(&mut b, 0);
     b.lose(1);
     let w = b.write(0, 1);
     b.reply_all(w);
@@ -106,7 +108,7 @@ fn rule_06_a_copy_under_a_frozen_write_comes_from_a_member_that_has_it() {
 #[test]
 fn rule_06_a_lost_member_is_taken_back_until_its_update_is_sent() {
     // Two replicas fail together in strict mode. Only one may leave, and the other reconnects.
-    let mut b = Bench::new(params(&["a", "b", "c"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b", "c"], &[], 2));
     let w = b.write(0, 1);
     b.lose(2);
     b.reply(w, 0, Ok(()));
@@ -160,11 +162,12 @@ fn rule_07_a_record_that_did_not_move_is_tried_again() {
 
 #[test]
 fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     b.settle_io();
     assert_eq!(b.asked().reason, UpdateReason::Join);
     b.answer(UpdateOutcome::Unknown);
     // The rebuild target fails now. The queued request may still commit {a, b}.
+    warm(&mut b, 0);
     b.lose(1);
     let w = b.write(0, 1);
     b.reply_all(w);
@@ -198,7 +201,7 @@ fn rule_08_k_rises_with_every_change_of_a_set() {
 
 #[test]
 fn rule_08_an_abandoned_rebuild_leaves_the_record() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let copy_write = loop {
         let io = b.copies()[0];
         if io.leg == LegId(1) {
@@ -231,7 +234,7 @@ fn rule_08_a_replica_that_is_being_rebuilt_and_never_came_can_leave_the_record()
 
 #[test]
 fn rule_10_the_rebuild_target_gets_writes_and_is_waited_for_before_it_is_added() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     assert_eq!(b.legs_of(w), [0, 1]);
     b.reply(w, 0, Ok(()));
@@ -242,7 +245,7 @@ fn rule_10_the_rebuild_target_gets_writes_and_is_waited_for_before_it_is_added()
 
 #[test]
 fn rule_10_the_rebuild_target_is_never_a_source_until_added() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let all_from_a = |b: &mut Bench| {
         (0..4).all(|i| {
             let r = b.read(i, 1);
@@ -263,7 +266,7 @@ fn rule_10_the_rebuild_target_is_never_a_source_until_added() {
 
 #[test]
 fn rule_10_a_window_is_copied_under_a_lock_and_flushed_before_joining() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let first = b.copies()[0];
     assert_eq!((first.leg.0, first.op, first.lba, first.blocks), (0, Op::Read, 0, 16));
     let inside = b.write(15, 1);
@@ -289,7 +292,7 @@ fn rule_10_a_window_is_copied_under_a_lock_and_flushed_before_joining() {
 
 #[test]
 fn rule_10_a_rebuild_target_lost_within_grace_goes_on_and_is_dropped_after_it() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     b.reply(w, 0, Ok(()));
     b.lose(1);
@@ -298,7 +301,7 @@ fn rule_10_a_rebuild_target_lost_within_grace_goes_on_and_is_dropped_after_it() 
     b.settle_io();
     assert_eq!((b.result_of(w), b.asked().reason), (Some(Ok(())), UpdateReason::Join));
 
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     b.reply(w, 0, Ok(()));
     b.lose(1);
@@ -310,7 +313,7 @@ fn rule_10_a_rebuild_target_lost_within_grace_goes_on_and_is_dropped_after_it() 
 #[test]
 fn rule_12_a_stalled_rebuild_target_gets_the_long_window_until_a_write_waits_for_it() {
     let stalled = |lost: bool| {
-        let mut b = Bench::new(params(&["a"], &["b"], 1));
+        let mut b = Bench::automatic(params(&["a"], &["b"], 1));
         if lost {
             b.lose(1);
         }
@@ -347,7 +350,7 @@ fn pass(b: &mut Bench, seconds: u64) {
 
 #[test]
 fn rule_10_copying_asks_another_member_and_gives_up_when_none_can_read() {
-    let mut b = Bench::new(params(&["a", "b"], &["c"], 1));
+    let mut b = Bench::automatic(params(&["a", "b"], &["c"], 1));
     let first = b.copies()[0];
     b.finish(first, Err(LegError::Media));
     let retry = b.copies().into_iter().find(|c| c.lba == first.lba).unwrap();
@@ -531,6 +534,7 @@ fn rule_12_a_lost_member_of_two_is_a_single_loss() {
 #[test]
 fn rule_12_a_latecomer_is_not_taken_back_once_its_update_is_sent() {
     let mut b = Bench::of(&["a", "b"]);
+    warm(&mut b, 0);
     b.lose(1);
     b.advance(1000 * MS);
     b.agree();
@@ -607,92 +611,11 @@ fn legs_that_may_not_be_added_are_dropped() {
 }
 
 #[test]
-fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
-    let mut p = params(&["a", "b"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    let w = b.write(0, 1);
-    let r = b.read(5, 1);
-    assert!(b.ios_of(w).is_empty() && b.ios_of(r).is_empty());
-    while let Some(io) = b.ios.first().copied() {
-        let served = b.has_event(|e| *e == Event::Resynced);
-        assert!(served || io.op != Op::Read || io.leg == LegId(0), "only the source is read");
-        b.finish(io, Ok(()));
-    }
-    assert_eq!((b.result_of(w), b.result_of(r)), (Some(Ok(())), Some(Ok(()))));
-    assert!(b.has_event(|e| *e == Event::Resynced) && b.updates.is_empty());
-}
-
-#[test]
-fn equalising_takes_another_source_when_the_first_leaves() {
-    let mut p = params(&["a", "b", "c"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    let r = b.read(5, 1);
-    b.lose(0);
-    b.advance(1000 * MS);
-    b.commit();
-    b.settle_io();
-    assert_eq!((b.result_of(r), &b.core.config().in_sync), (Some(Ok(())), &set(&["b", "c"])));
-}
-
-#[test]
-fn equalising_takes_another_source_when_the_first_cannot_be_read() {
-    let mut p = params(&["a", "b", "c"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    let r = b.read(5, 1);
-    let copy = b.copies()[0];
-    b.finish(copy, Err(LegError::Media));
-    assert_eq!(b.asked().next.in_sync, set(&["b", "c"]));
-    b.commit();
-    b.settle_io();
-    assert_eq!(b.result_of(r), Some(Ok(())));
-    assert!(b.updates.is_empty());
-}
-
-#[test]
-fn equalising_waits_for_copies_in_flight_before_it_takes_another_source() {
-    let mut p = params(&["a", "b", "c"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    // The first window was read from a and is being written to both targets. The next one cannot be read.
-    let reads = b.copies();
-    b.finish(reads[0], Ok(()));
-    let late: Vec<_> = b.copies().into_iter().filter(|io| io.op != Op::Read).collect();
-    assert_eq!(late.iter().map(|io| io.leg.0).collect::<Vec<_>>(), [1, 2], "one read feeds both");
-    b.finish(reads[1], Err(LegError::Media));
-    b.commit();
-    assert_eq!(b.core.config().in_sync, set(&["b", "c"]));
-    assert_eq!(b.copies(), late, "nothing is read or written beside it");
-    b.finish(late[0], Ok(()));
-    assert_eq!(b.copies(), late[1..]);
-    b.finish(late[1], Ok(()));
-    assert!(b.copies().iter().all(|io| io.lba < 32 && io.op == Op::Read), "from the first block on");
-    let r = b.read(5, 1);
-    b.settle_io();
-    assert_eq!(b.result_of(r), Some(Ok(())));
-}
-
-#[test]
-fn equalising_goes_on_with_a_member_that_comes_back_late() {
-    let mut p = params(&["a", "b"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    let r = b.read(5, 1);
-    b.lose(1);
-    b.advance(60_000 * MS);
-    b.settle_io();
-    assert_eq!(b.result_of(r), None);
-    b.back(1);
-    b.settle_io();
-    assert_eq!(b.result_of(r), Some(Ok(())));
-}
-
-#[test]
 fn a_frozen_volume_is_healed_under_several_writes_that_failed() {
     // b fails a write but may not leave. Then a runs out of space for two concurrent writes.
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
+    warm(&mut b, 5);
+    warm(&mut b, 10);
     let first = b.write(0, 1);
     b.reply(first, 0, Ok(()));
     b.reply(first, 1, Err(LegError::Media));

@@ -7,7 +7,7 @@ use mirror_core::{
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
-    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false });
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn rule_09_new_bits_wait_for_a_rebuild_target_too() {
     assert!(b.ios_of(w).is_empty());
     b.finish_meta(&metas[1], Ok(()));
     assert_eq!(b.legs_of(w), [0, 1]);
-    assert_eq!(b.core.dirty_regions().unwrap().iter().collect::<Vec<_>>(), [15], "to be stamped when k changes");
+    assert_eq!(b.core.dirty_regions().iter().collect::<Vec<_>>(), [15], "to be stamped when k changes");
 }
 
 #[test]
@@ -190,13 +190,15 @@ fn rule_06_a_last_member_that_cannot_carry_the_record_acknowledges_nothing_until
 }
 
 #[test]
-fn rule_06_a_last_member_without_its_bits_goes_on_as_long_as_it_carries_the_record() {
+fn rule_18_a_write_waits_for_its_bit_even_on_the_last_replica() {
     let mut b = opened(&["a"], &[]);
     let w = b.write(0, 1);
     let bits = b.metas[0].clone();
     b.finish_meta(&bits, Err(LegError::Media));
-    b.reply_all(w);
-    assert_eq!(b.result_of(w), Some(Ok(())), "there is nobody it could differ from");
+    assert!(b.ios_of(w).is_empty(), "the bit shows where checksums may be outdated");
+    b.advance(1000 * MS);
+    b.settle();
+    assert_eq!(b.result_of(w), Some(Ok(())));
 }
 
 #[test]
@@ -294,23 +296,6 @@ fn close_clears_the_bits_and_tells_the_superblocks_before_the_update() {
 }
 
 #[test]
-fn legs_without_a_meta_area_are_left_alone() {
-    let mut p = with_bits(&["a", "b"], &[], 1, &[]);
-    p.legs[1].meta = false;
-    let mut b = Bench::new(p);
-    b.settle_meta();
-    let w = b.write(0, 1);
-    assert_eq!(b.bit_writes(), [(0, vec![0])]);
-    b.settle_meta();
-    assert_eq!(b.legs_of(w), [0, 1]);
-    let mut b = Bench::of(&["a", "b"]);
-    add(&mut b, 2, "c");
-    b.commit();
-    b.settle_io();
-    assert!(b.metas.is_empty() && b.asked().reason == UpdateReason::Join, "opened without any");
-}
-
-#[test]
 fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     let mut p = with_bits(&["a"], &[], 1, &[]);
     p.options.region_blocks = 3;
@@ -318,9 +303,6 @@ fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     let mut p = with_bits(&["a"], &[], 1, &[]);
     p.options.region_blocks = 8;
     assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { name: "inherited", given: 16, regions: 8 }));
-    let mut p = with_bits(&["a", "b"], &[], 2, &[]);
-    p.resync_from = Some(LegId(0));
-    assert_eq!(Mirror::open(p).err(), Some(CoreError::ResyncWithBitmap(0)));
     let mut p = params(&["a"], &[], 1);
     p.options.live_regions_max = 0;
     assert!(matches!(Mirror::open(p).err(), Some(CoreError::Bound { name: "live_regions_max", .. })));

@@ -38,7 +38,7 @@ impl Opening {
         b.input(OpenInput::RecordRead { result: Ok(record.clone()) });
         b.commit();
         for (name, instance) in instances {
-            let facts = ReplicaFacts { meta: true, volatile, instance: (*instance).to_owned(), idle_ns: 0 };
+            let facts = ReplicaFacts { volatile, instance: (*instance).to_owned(), idle_ns: 0 };
             b.input(OpenInput::Promoted { replica: replica(name), result: Ok(facts) });
         }
         b
@@ -177,7 +177,7 @@ fn rule_01_strict_mode_resyncs_a_changed_replica_before_serving() {
     let mut b = Opening::new(&config(&["a", "b"], &[], 2), &[("a", "a2"), ("b", "b1")], true);
     b.connect(&[("a", Some("a1")), ("b", Some("b1"))]);
     let params = b.ready().unwrap();
-    assert_eq!((params.resync_from, params.config.in_sync.len()), (None, 2));
+    assert_eq!(params.config.in_sync.len(), 2);
     let changed: Vec<_> = params.legs.iter().filter(|l| l.changed).map(|l| l.replica.clone()).collect();
     assert_eq!(changed, [replica("a")]);
     let options = Options { region_blocks: REGION, ..common::params(&["a"], &[], 1).options };
@@ -221,7 +221,7 @@ fn rule_01_when_the_only_unchanged_member_goes_the_changed_ones_serve_nothing() 
 
 #[test]
 fn rule_01_a_lost_cache_stops_the_mirror_if_the_in_sync_set_is_at_its_minimum() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
     let w = b.write(0, 1);
     b.reply_all(w);
     b.lose(1);
@@ -235,6 +235,7 @@ fn rule_01_what_an_older_engine_wrote_is_lost_with_the_cache_too() {
         let mut b = Bench::new(OpenParams { flushed, ..params(&["a", "b"], &[], 1) });
         b.lose(1);
         b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
+        b.settle_meta();
         b.updates.len()
     };
     assert_eq!((back_without_cache(false), back_without_cache(true)), (1, 0));
@@ -325,7 +326,7 @@ impl Opening {
         self.now += 250 * MS;
         self.input(OpenInput::Tick);
         let asked = self.out.iter().any(|a| matches!(a, OpenAction::Promote { .. }));
-        let facts = ReplicaFacts { meta: true, volatile: true, instance: instance.to_owned(), idle_ns: 0 };
+        let facts = ReplicaFacts { volatile: true, instance: instance.to_owned(), idle_ns: 0 };
         self.input(OpenInput::Promoted { replica: replica("a"), result: Ok(facts) });
         asked
     }

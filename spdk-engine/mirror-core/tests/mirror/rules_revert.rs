@@ -74,8 +74,8 @@ fn rule_19_a_member_that_cannot_hold_it_leaves_before_the_record_names_it() {
 
 #[test]
 fn rule_19_no_replica_joins_between_request_and_record() {
-    let mut b = Bench::new(params(&["a"], &[], 1));
-    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: false });
+    let mut b = Bench::automatic(params(&["a"], &[], 1));
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
     b.commit();
     while b.updates.is_empty() {
         b.settle_io();
@@ -86,9 +86,9 @@ fn rule_19_no_replica_joins_between_request_and_record() {
     b.commit();
     assert_eq!(b.ready.last().unwrap().1.len(), 2);
 
-    let mut b = Bench::new(params(&["a"], &[], 1));
+    let mut b = Bench::automatic(params(&["a"], &[], 1));
     begin(&mut b, "h");
-    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: false });
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
     b.commit();
     b.settle_io();
     assert!(b.updates.is_empty(), "it has all blocks and waits");
@@ -126,7 +126,7 @@ fn revert_is_rejected_or_aborted() {
 
 #[test]
 fn strict_mode_does_not_shrink_for_it() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
     begin(&mut b, "h");
     prepared(&mut b, "h", &["b"]);
     assert_eq!(ended(&b), Some(Err(RevertError::MayNotShrink { missed: vec![replica("a")] })));
@@ -166,9 +166,9 @@ fn a_core_that_stops_or_closes_says_what_became_of_it() {
 fn rule_09_after_a_revert_changed_regions_have_a_new_generation_before_the_superblock_names_the_head() {
     let run = |reverted_before: bool, changed: Option<RegionBits>| {
         let mut p = with_bits(&["a", "b"], &[], 1, &[]);
-        p.meta.as_mut().unwrap().reverted_regions = changed;
+        p.meta.reverted_regions = changed;
         p.config = reverted(p.config);
-        p.meta.as_mut().unwrap().reverted = reverted_before;
+        p.meta.reverted = reverted_before;
         let blocks = common::geometry().blocks() as usize;
         let mut disks = BTreeMap::new();
         for (leg, name) in [(0, "a"), (1, "b")] {
@@ -222,12 +222,12 @@ fn rule_09_after_a_revert_changed_regions_have_a_new_generation_before_the_super
 fn rule_09_only_trusted_in_sync_replicas_report_what_a_revert_changed() {
     let mut p = with_bits(&["a", "b", "c", "d"], &[], 1, &[]);
     assert_eq!(p.revert_witnesses().count(), 0, "there was no revert");
-    p.meta.as_mut().unwrap().reverted = true;
+    p.meta.reverted = true;
     p.legs[0].rolled_back = true;
     p.legs[1].changed = true;
     p.config.in_sync.remove(&replica("c"));
     assert_eq!(p.revert_witnesses().collect::<Vec<_>>(), [&replica("d")]);
-    p.meta.as_mut().unwrap().inherited = RegionBits::full(common::geometry().regions());
+    p.meta.inherited = RegionBits::full(common::geometry().regions());
     assert_eq!(p.revert_witnesses().count(), 0, "every region gets a new generation anyway");
 }
 
@@ -235,7 +235,7 @@ fn rule_09_only_trusted_in_sync_replicas_report_what_a_revert_changed() {
 fn hosts_are_kept_out_only_until_the_head_is_carried_once() {
     let mut p = with_bits(&["a", "b", "c"], &[], 1, &[]);
     p.config = reverted(p.config);
-    p.meta.as_mut().unwrap().reverted = true;
+    p.meta.reverted = true;
     let mut b = Bench::new(p);
     b.settle_meta();
     warm(&mut b, 0);
@@ -251,7 +251,7 @@ fn hosts_are_kept_out_only_until_the_head_is_carried_once() {
 fn rule_34_a_host_that_is_rejected_after_a_revert_counts_as_waiting() {
     let mut p = with_bits(&["a", "b"], &[], 1, &[]);
     p.config = reverted(p.config);
-    p.meta.as_mut().unwrap().reverted = true;
+    p.meta.reverted = true;
     let mut b = Bench::new(p);
     b.lose(1);
     b.settle_meta();
@@ -299,7 +299,7 @@ fn rule_15_a_member_that_does_not_have_the_head_leaves() {
     b.promoted("a", Ok(()));
     b.promoted("b", Err(PromoteError::Unusable));
     b.advance(11_000 * MS);
-    assert!(b.connect_all().is_none());
+    assert!(b.connect_and_read().is_none());
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a"]));
 }
 
@@ -315,19 +315,17 @@ fn rule_09_regions_get_new_generations_unless_every_replica_stores_the_head() {
         (new.clone(), new, false),
     ] {
         let mut b = Opening::raised(&reverted(config(&["a", "b"], &[], 1)));
-        b.meta = true;
         ["a", "b"].iter().for_each(|name| b.promoted(name, Ok(())));
         assert!(b.connect_all().is_none());
         b.bits(0, Ok(area("a", a)));
         b.bits(1, Ok(area("b", b_holds)));
-        assert_eq!(b.ready().unwrap().meta.unwrap().reverted, afresh);
+        assert_eq!(b.ready().unwrap().meta.reverted, afresh);
     }
     let mut b = Opening::raised(&config(&["a"], &[], 1));
-    b.meta = true;
     b.promoted("a", Ok(()));
     assert!(b.connect_all().is_none());
     b.bits(0, Ok(Arc::from(vec![0; 3 * META_BLOCK_BYTES])));
-    assert!(!b.ready().unwrap().meta.unwrap().reverted, "it never was");
+    assert!(!b.ready().unwrap().meta.reverted, "it never was");
 }
 
 #[test]

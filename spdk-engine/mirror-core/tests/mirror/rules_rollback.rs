@@ -104,7 +104,7 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
 }
 
 fn facts() -> ReplicaFacts {
-    ReplicaFacts { meta: true, ..ReplicaFacts::default() }
+    ReplicaFacts::default()
 }
 
 fn blank() -> Vec<u8> {
@@ -255,7 +255,7 @@ fn rule_28_a_replica_that_ignores_flushes_leaves_after_a_reboot_and_is_copied_in
     assert_eq!(b.drops, [(LegId(1), DropReason::CacheLost)]);
 
     b.disks.insert(LegId(2), image(&b, 1));
-    b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false });
     b.input(rebooted(2));
     b.commit();
     b.settle_meta();
@@ -345,7 +345,7 @@ fn rule_24_the_generations_of_a_rolled_back_rebuild_target_are_not_trusted() {
         if rolled_back {
             b.disks.insert(LegId(1), old);
         }
-        b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
+        b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
         b.commit();
         b.start();
         assert_eq!(b.has_event(|event| matches!(event, Event::RolledBack { .. })), rolled_back);

@@ -156,6 +156,13 @@ impl Load {
                     let at = self.serve(index, op);
                     self.schedule(at, Input::LegDone { leg, io, result: Ok(()) });
                 }
+                Action::MetaIo { leg, io, op: mirror_core::MetaOp::Read { blocks, .. } } => {
+                    let data = vec![0; blocks as usize * mirror_core::format::META_BLOCK_BYTES].into();
+                    self.schedule(self.now, Input::MetaRead { leg, io, data });
+                }
+                Action::MetaIo { leg, io, .. } => {
+                    self.schedule(self.now, Input::LegDone { leg, io, result: Ok(()) });
+                }
                 Action::HostDone { result, .. } => {
                     assert_eq!(result, Ok(()));
                     self.in_flight -= 1;
@@ -209,7 +216,7 @@ impl Load {
 
     fn add(&mut self, leg: u32) {
         let replica = replica(NAMES[leg as usize]);
-        self.apply(Input::AddLeg { leg: LegId(leg), replica, local: leg == 0, meta: false });
+        self.apply(Input::AddLeg { leg: LegId(leg), replica, local: leg == 0 });
     }
 
     fn in_sync(&self) -> usize {
@@ -338,6 +345,7 @@ fn rule_34_bursts_and_rare_writes_eject_nothing() {
         load.run(1);
     }
     assert_eq!(load.reported(), []);
+    load.run(20); // The bits are cleared.
     assert!(load.agenda.is_empty(), "an idle volume has no timer");
 }
 

@@ -1,6 +1,6 @@
 //! Tests of snapshots (rule 19).
 
-use crate::common::{self, Bench, MS, opened, params, replica, set, warm};
+use crate::common::{self, Bench, MS, opened, replica, set, warm};
 use mirror_core::{
     DropReason, HostError, Input, LegError, LegId, Op, Options, SnapshotError, SnapshotId, TreeVersion, UpdateOutcome,
     UpdateReason,
@@ -95,15 +95,6 @@ fn rule_19_none_while_regions_are_inherited() {
     begin(&mut b, "t");
     b.settle_io();
     assert_eq!(b.held.len(), 1, "they are equal by now");
-}
-
-#[test]
-fn rule_19_none_while_members_are_copied_in_full() {
-    let mut p = params(&["a", "b"], &[], 2);
-    p.resync_from = Some(LegId(0));
-    let mut b = Bench::new(p);
-    begin(&mut b, "s");
-    assert_eq!(ended(&b), Some(Err(SnapshotError::Unequal { regions: 0 })));
 }
 
 #[test]
@@ -231,7 +222,7 @@ fn given_up_closed_or_stopped_it_ends_and_nothing_is_left_waiting() {
 #[test]
 fn rule_19_no_replica_joins_between_request_and_record() {
     let mut b = opened(&["a"], &[]);
-    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
+    b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
     b.commit();
     held(&mut b, "s");
     b.settle_io();

@@ -21,7 +21,7 @@ fn rule_27_a_full_replica_leaves_if_min_in_sync_and_half_of_the_requested_count_
         (2, 1, 1, 0, false),
     ] {
         let case = format!("{holders} of {members} take it, minInSync {min}, {count} requested");
-        let mut b = Bench::new(params(&names[..members], &[], min));
+        let mut b = Bench::automatic(params(&names[..members], &[], min));
         b.input(Input::ReplicaCount { count });
         let w = b.write(0, 4);
         (0..members).for_each(|leg| b.reply(w, leg as u32, if leg < holders { Ok(()) } else { FULL }));

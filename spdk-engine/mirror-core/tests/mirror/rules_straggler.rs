@@ -103,7 +103,7 @@ fn rule_12_peers_that_were_asked_nothing_are_asked_first() {
 
 #[test]
 fn rule_12_strict_mode_waits_for_a_slow_member() {
-    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let mut b = Bench::automatic(params(&["a", "b"], &[], 2));
     let write = write_outstanding_on(&mut b, 1);
     pass(&mut b, 60_000);
     assert!(b.resets.is_empty() && b.updates.is_empty());
@@ -142,5 +142,5 @@ fn idle_volume_schedules_no_straggler_check() {
     pass(&mut b, 1000);
     b.wake = None;
     pass(&mut b, 10_000);
-    assert_eq!(b.wake, None);
+    assert!(b.wake.is_none_or(|at| at >= u64::MAX / 4), "only the disabled checkpoint timer remains");
 }

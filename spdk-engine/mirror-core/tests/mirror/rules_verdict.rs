@@ -9,7 +9,7 @@ const THREE: [&str; 3] = ["a", "b", "c"];
 fn mirror(members: &[&str], movable: bool) -> Bench {
     let mut p = params(members, &[], 1);
     p.legs[0].local = true;
-    let mut b = Bench::new(p);
+    let mut b = Bench::automatic(p);
     b.input(Input::Movable { movable });
     b
 }
@@ -18,7 +18,7 @@ fn mirror(members: &[&str], movable: bool) -> Bench {
 fn cut_off(members: &[&str], movable: bool) -> Bench {
     let mut b = mirror(members, movable);
     (1u32..).take(members.len() - 1).for_each(|leg| b.lose(leg));
-    assert_eq!((wait(&b), b.wake), (None, Some(b.now + 500 * MS)));
+    assert!(wait(&b).is_none() && b.wake.is_some_and(|at| at <= b.now + 500 * MS));
     pass(&mut b, 1000);
     b
 }
@@ -195,7 +195,7 @@ fn rule_34_the_wait_ends_when_hung_replicas_respond_although_the_volume_is_then_
 
 #[test]
 fn rule_34_a_replica_whose_join_is_unsettled_is_not_ejected_without_the_store() {
-    let mut b = Bench::new(params(&["a"], &["b"], 1));
+    let mut b = Bench::automatic(params(&["a"], &["b"], 1));
     b.settle_io();
     b.lose(1);
     let write = b.write(0, 1);

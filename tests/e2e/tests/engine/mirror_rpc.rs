@@ -14,12 +14,24 @@ fn config(in_sync: &[&str], rebuilding: &[&str]) -> Value {
         "rebuilding": rebuilding, "min_in_sync": 1, "size": SIZE})
 }
 
+/// Creates the metadata area of a replica. It is large enough for any volume.
+fn create_metadata(engine: &Engine, replica: &str) {
+    engine
+        .rpc("bdev_malloc_create", json!({"name": format!("T{replica}"), "num_blocks": 2304, "block_size": 4096}))
+        .unwrap();
+}
+
+fn leg_on(replica: &str, bdev: &str) -> Value {
+    json!({"replica": replica, "bdev_name": bdev, "meta_bdev_name": format!("T{replica}"), "local": true})
+}
+
 fn open(engine: &Engine, in_sync: &[&str], rebuilding: &[&str]) {
     for name in ["a", "b", "c"] {
         let device = json!({"name": format!("M{name}"), "num_blocks": SIZE / 4096, "block_size": 4096});
         engine.rpc("bdev_malloc_create", device).unwrap();
+        create_metadata(engine, name);
     }
-    let leg = |name: &&str| json!({"replica": name, "bdev_name": format!("M{name}"), "local": true});
+    let leg = |name: &&str| leg_on(name, &format!("M{name}"));
     let legs: Vec<Value> = in_sync.iter().chain(rebuilding).map(leg).collect();
     let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
         "size_bytes": SIZE, "config": config(in_sync, rebuilding), "legs": legs});
@@ -57,7 +69,7 @@ fn a_rebuilt_replica_joins_by_an_update_and_a_close_is_recorded() {
     assert_eq!(waiting["config"]["in_sync"], json!(["a"]), "nothing joins before the arbiter says so");
     commit(&engine, &join);
 
-    let add = json!({"name": "V", "replica": "c", "bdev_name": "Mc", "local": true});
+    let add = json!({"name": "V", "replica": "c", "bdev_name": "Mc", "meta_bdev_name": "Tc", "local": true});
     engine.rpc("addax_mirror_add_leg", add).unwrap();
     let start = next(&engine, &mut seen, "membership_update");
     assert_eq!(start["next"]["rebuilding"], json!(["c"]));
@@ -89,8 +101,9 @@ fn commands_for_which_a_mirror_has_no_room_wait_until_it_has() {
     let slow = json!({"name": "Ma", "base_bdev_name": "Mx", "avg_read_latency": 0, "p99_read_latency": 0,
         "avg_write_latency": 3_000_000, "p99_write_latency": 3_000_000});
     engine.rpc("bdev_delay_create", slow).unwrap();
+    create_metadata(&engine, "a");
     let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
-        "size_bytes": SIZE, "config": config(&["a"], &[]), "legs": [{"replica": "a", "bdev_name": "Ma"}]});
+        "size_bytes": SIZE, "config": config(&["a"], &[]), "legs": [leg_on("a", "Ma")]});
     engine.rpc("addax_mirror_create", request).unwrap();
     let port = free_port().unwrap();
     engine.export("V", NQN, port).unwrap();
@@ -106,8 +119,9 @@ fn a_volume_of_more_blocks_than_a_command_counts_is_flushed() {
     engine.rpc("bdev_null_create", json!({"name": "Ma", "num_blocks": 1_u64 << 32, "block_size": 4096})).unwrap();
     let mut config = config(&["a"], &[]);
     config["size"] = json!(16_u64 << 40);
+    create_metadata(&engine, "a");
     let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
-        "size_bytes": config["size"], "config": config, "legs": [{"replica": "a", "bdev_name": "Ma"}]});
+        "size_bytes": config["size"], "config": config, "legs": [leg_on("a", "Ma")]});
     engine.rpc("addax_mirror_create", request).unwrap();
     let port = engine.export("V", NQN, free_port().unwrap()).unwrap().port();
     e2e::nvme_tcp::Namespace::connect(port, NQN, 1).unwrap().flush().unwrap();
@@ -118,19 +132,20 @@ fn bad_parameters_are_refused_and_leave_nothing() {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "Ma", "num_blocks": SIZE / 4096, "block_size": 4096})).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "M8", "num_blocks": SIZE / 8192, "block_size": 8192})).unwrap();
+    create_metadata(&engine, "a");
     let good = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
-        "size_bytes": SIZE, "config": config(&["a"], &[]), "legs": [{"replica": "a", "bdev_name": "Ma"}]});
+        "size_bytes": SIZE, "config": config(&["a"], &[]), "legs": [leg_on("a", "Ma")]});
     let cases = [
         ("block_size", json!(0), "-22"),
         ("block_size", json!(1000), "-22"),
         ("size_bytes", json!(SIZE + 4096), "size_bytes"),
         ("legs", json!([]), "leg"),
-        ("legs", json!([{"replica": "a", "bdev_name": "nothing"}]), "-19"),
-        ("legs", json!([{"replica": "a", "bdev_name": "M8"}]), "8192"),
+        ("legs", json!([leg_on("a", "nothing")]), "-19"),
+        ("legs", json!([leg_on("a", "M8")]), "8192"),
         ("options", json!({"sector_size": 1024}), "sector_size"),
-        ("legs", json!([{"replica": "b c", "bdev_name": "Ma"}]), "b c"),
+        ("legs", json!([leg_on("b c", "Ma")]), "b c"),
         ("volume", json!(""), "volume"),
-        ("resync_from", json!("z"), "resync_from"),
+        ("legs", json!([{"replica": "a", "bdev_name": "Ma"}]), "Invalid parameters"),
         ("colour", json!(1), "Invalid parameters"),
     ];
     for (field, value, expected) in cases {
@@ -166,7 +181,6 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
         ("legs", json!([small, leg("b")]), "small"),
         ("dirty_regions", json!(""), "dirty_regions"),
         ("dirty_regions", json!("%"), "base64"),
-        ("resync_from", json!("a"), "resync_from"),
     ];
     for (field, value, expected) in bad {
         let mut request = good.clone();

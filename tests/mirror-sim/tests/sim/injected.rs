@@ -8,6 +8,8 @@ const SEEDS: u64 = 20_000;
 /// Seeds that last revealed the rarer bugs. They are tried first, which saves minutes. An outdated entry only makes its
 /// test slower; `--nocapture` prints the new seed.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
+    ("OutdatedChecksumIsLost", 128),
+    ("SingleReplicaNotScanned", 365),
     ("Rule01AnySource", 202),
     ("Rule01CacheLossIgnored", 263),
     ("Rule01HostsStay", 208),
@@ -97,6 +99,11 @@ fn is_found_with(bug: impl Switch, faults: &[Vec<Fault>], by: &[&str]) {
     search(bug, |seed| Scenario { faults: faults.clone(), focus: None, check_bits: false, ..Scenario::new(seed) }, by);
 }
 
+/// Like [`is_found_with`], for runs whose faults depend on the seed.
+fn is_found_during(bug: impl Switch, scenario: fn(u64) -> Scenario, by: &str) {
+    search(bug, scenario, &[by]);
+}
+
 fn search(bug: impl Switch, scenario: impl Fn(u64) -> Scenario, by: &[&str]) {
     let reveals = |seed: &u64| {
         let scenario = bug.inject(Scenario { check_invariants: false, ..scenario(*seed) });
@@ -110,6 +117,11 @@ fn search(bug: impl Switch, scenario: impl Fn(u64) -> Scenario, by: &[&str]) {
 /// Returns a fault that starts at each of these times. All times are in milliseconds.
 fn at(starts: impl IntoIterator<Item = u64>, duration: u64, kind: FaultKind) -> Vec<Fault> {
     starts.into_iter().map(|start| Fault { at: start * 1_000_000, for_ns: duration * 1_000_000, kind }).collect()
+}
+
+/// Returns faults that often leave a write on only some replicas.
+fn crashes_with_a_slow_replica() -> [Vec<Fault>; 2] {
+    [at((150..2400).step_by(150), 0, FaultKind::EngineCrash), at([0], 2400, FaultKind::Slow { replicas: 2 })]
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -137,6 +149,47 @@ fn rule_01_a_lost_cache_that_nobody_notices_is_found() {
 #[test]
 fn rule_01_hosts_that_are_served_on_though_their_writes_are_lost_are_found() {
     is_found(ModelBug::Rule01HostsStay, HISTORY);
+}
+
+/// Returns a run in which a replica fails repeatedly, and the engine crashes during the recovery from that.
+fn interrupted_recoveries(seed: u64) -> Scenario {
+    let restore = |shutdown| FaultKind::Restore(Restore { replicas: 1, reboots: false, shutdown });
+    let kinds =
+        [restore(Shutdown::None), restore(Shutdown::Crash), FaultKind::ReplicaCrash(0), FaultKind::PowerLoss(0)];
+    let mut rng = mirror_sim::Rng::salted(seed);
+    let mut faults = Vec::new();
+    for start in (60..1500).step_by(160) {
+        faults.extend(at([start], rng.range(3, 25), kinds[rng.index(kinds.len())]));
+        faults.extend(at([start + rng.range(5, 45), start + rng.range(45, 80)], 0, FaultKind::EngineCrash));
+    }
+    Scenario { faults: Some(faults), focus: None, ..Scenario::new(seed) }
+}
+
+#[test]
+fn rule_36_write_tables_hide_no_difference_in_interrupted_recoveries() {
+    for seed in 0..std::env::var("N").map_or(30, |n| n.parse().unwrap()) {
+        assert_eq!(run(&interrupted_recoveries(seed)).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn rule_36_a_short_note_in_a_write_table_is_found() {
+    is_found_during(InjectedBug::Rule36NoteTooShort, interrupted_recoveries, "but is not dirty");
+}
+
+#[test]
+fn rule_36_a_write_table_that_is_sealed_during_a_resync_is_found() {
+    is_found_during(InjectedBug::Rule36SealedWhileDirty, interrupted_recoveries, "but is not dirty");
+}
+
+#[test]
+fn rule_36_an_outdated_write_table_is_found() {
+    is_found_during(InjectedBug::Rule36TablesNotCompared, interrupted_recoveries, "but is not dirty");
+}
+
+#[test]
+fn rule_36_a_write_table_that_outlives_its_data_is_found() {
+    is_found_during(ModelBug::Rule36TableOutlivesData, interrupted_recoveries, "but is not dirty");
 }
 
 #[test]
@@ -312,6 +365,21 @@ fn rule_18_reading_an_inherited_region_as_it_is_is_found() {
 }
 
 #[test]
+fn rule_36_a_read_that_cleans_its_whole_region_is_found() {
+    is_found_with(InjectedBug::Rule36ReadCleansRegion, &crashes_with_a_slow_replica(), HISTORY);
+}
+
+#[test]
+fn rule_36_a_write_that_cleans_its_whole_region_is_found() {
+    is_found_with(InjectedBug::Rule36WriteCleansRegion, &crashes_with_a_slow_replica(), HISTORY);
+}
+
+#[test]
+fn rule_36_a_repair_that_does_not_exclude_writes_is_found() {
+    is_found(InjectedBug::Rule36RepairUnlocked, HISTORY);
+}
+
+#[test]
 fn rule_18_clearing_before_the_flush_is_found() {
     is_found_on_disk(InjectedBug::Rule18ClearBeforeFlush, "was flushed");
 }
@@ -397,7 +465,7 @@ fn rule_23_updates_by_a_manager_are_found() {
 fn every_bug_is_injected() {
     let source: String = include_str!("injected.rs").split_whitespace().collect();
     let is_injected = |bug: &str| {
-        ["is_found(", "is_found_on_disk(", "is_found_in(", "is_found_with(", "finds("]
+        ["is_found(", "is_found_on_disk(", "is_found_during(", "is_found_in(", "is_found_with(", "finds("]
             .iter()
             .any(|finds| source.contains(&format!("{finds}{bug},")))
     };
@@ -493,18 +561,18 @@ fn rule_21_reads_of_a_revert_that_an_old_record_takes_back_are_found() {
 }
 
 #[test]
-fn an_old_page_of_checksums_under_a_clear_bit_is_found() {
-    is_found(InjectedBug::SumsClearedBeforeSaved, &["is refused although it holds what was written"]);
+fn intact_data_that_counts_as_lost_after_a_power_loss_is_found() {
+    is_found(InjectedBug::OutdatedChecksumIsLost, &["an outdated checksum"]);
 }
 
 #[test]
-fn a_void_page_of_checksums_that_is_believed_is_found() {
-    is_found(InjectedBug::SumsVoidPageBelieved, &["is refused although it holds what was written"]);
+fn a_single_replica_that_is_not_read_after_a_power_loss_is_found() {
+    is_found(InjectedBug::SingleReplicaNotScanned, &["an outdated checksum"]);
 }
 
 #[test]
-fn rot_that_is_read_because_nobody_compares_is_found() {
-    is_found(InjectedBug::SumsNotCompared, &["has rotten and is answered"]);
+fn corrupt_data_that_is_accepted_is_found() {
+    is_found(InjectedBug::AcceptedOutsideDirtyRegion, &["is accepted outside a dirty region"]);
 }
 
 #[test]
@@ -658,4 +726,13 @@ fn rule_34_a_slow_replica_that_rejoins_is_found() {
 #[test]
 fn rule_34_a_slow_replica_that_stays_is_found() {
     is_found_in(InjectedBug::Rule34SlowStays, Focus::SomeSlow, "slow and not needed");
+}
+
+#[test]
+fn rule_36_a_rebuild_that_skips_too_much_is_found() {
+    is_found(InjectedBug::Rule36HoleOfSourceSuffices, HISTORY);
+    is_found(InjectedBug::Rule36MissedFirstBlockOnly, HISTORY);
+    // Busy hosts would overwrite the blocks that the power loss has changed.
+    let faults = [at([200], 300, FaultKind::PowerLoss(1)), at([200], 1000, FaultKind::HostsIdle)];
+    is_found_with(InjectedBug::Rule36MissedWithoutContinuity, &faults, HISTORY);
 }

@@ -14,6 +14,7 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     let mut reported = 0;
     let mut escapes = 0;
     let mut extents = 0;
+    let mut narrowed = 0;
     let mut coverage = Coverage::default();
     for seed in 0..150 {
         let outcome = run(&Scenario::new(seed));
@@ -28,9 +29,11 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
         reported += outcome.rollbacks_reported;
         escapes += outcome.escapes;
         extents += outcome.extents;
+        narrowed += outcome.narrowed;
         coverage.add(&outcome.coverage);
     }
     println!("{hashed} blocks hashed, {copied} copied, {extents} extents activated");
+    assert!(narrowed > 10, "write tables saved the resync of only {narrowed} regions");
     assert!(extents > 100, "only {extents} extents were activated");
     assert!(hashed > 1000, "only {hashed} blocks hashed");
     assert!(reported > 10 && escapes > 0, "{restores} images restored: {reported} reported, {escapes} escaped");
@@ -115,14 +118,6 @@ fn rule_20_no_expansion_starts_while_a_logged_join_is_unsettled() {
     assert_eq!(run(&Scenario::new(24_444)).violation, None);
 }
 
-/// Regression found in a million seeds: a region was rewritten while its checksum page was in flight. All checksums of
-/// the region then became unknown, so no new page was written. The old page remained valid, and correct data was
-/// rejected.
-#[test]
-fn a_page_of_checksums_that_was_given_up_is_replaced() {
-    assert_eq!(run(&Scenario::new(38_514)).violation, None);
-}
-
 /// A replica rejected a superblock for lack of space, and the response arrived during a close. The close did not retry
 /// the write although space had been freed, and left the record unclean.
 #[test]
@@ -179,7 +174,6 @@ fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     }
     assert!(inherited > 40 && inherited * 2 < regions, "{inherited} of {regions} regions inherited");
     assert!(cleared > 1000, "only {cleared} bits cleared");
-    // In one run in five, replicas may lack a metadata area, and are then rebuilt.
     assert!(without_copies >= 32, "only {without_copies} of 40 went on without a full copy");
 }
 

@@ -11,12 +11,10 @@
 //! - Each attempt has a unique ID. The record is authoritative for the outcome, and a repeated request reads it.
 //! - If a connected in-sync replica has the snapshot but cannot prepare the head, the attempt fails and the replica is
 //!   not ejected. A replica that lacks the snapshot or is disconnected is excluded from the revert.
-//! - If the volume has checksums, the replicas verify the snapshot first. One on which it is corrupt is excluded too.
 //! - A prepared head is deleted only if the revert has definitely failed.
 //!
-//! *Failures.* [`AgentError::Forbidden`] gives the reason why the volume is unchanged, and [`AgentError::Damaged`] means
-//! that the snapshot is corrupt on every in-sync replica. After [`AgentError::Unavailable`], only the record shows the
-//! outcome.
+//! *Failures.* [`AgentError::Forbidden`] gives the reason why the volume is unchanged. After
+//! [`AgentError::Unavailable`], only the record shows the outcome.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,10 +62,9 @@ impl Owner {
         if let Some(binding) = &request.accepted {
             self.record_facts(|facts| facts.begin_revert(binding)).await?;
         }
-        let intact = self.intact_holders(&record, request).await?;
         let of = request.snapshot.to_string();
         let members = client.addax_mirror_revert_begin(&mirror, &id, &of, WITHIN).await.map_err(none)?;
-        let holders: Vec<String> = members.into_iter().filter(|member| intact.contains(member)).collect();
+        let holders: Vec<String> = members.into_iter().filter(|member| request.holders.contains(member)).collect();
         let answers = self.prepare_on(&holders, request).await;
         let lost =
             if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_replicas().await };
@@ -98,35 +95,6 @@ impl Owner {
         found.ok_or_else(|| {
             AgentError::Unavailable("the revert was committed, but the membership record cannot be read now".to_owned())
         })
-    }
-
-    /// Returns the holders of the snapshot that may prepare the head. Fails while a verification is still running.
-    async fn intact_holders(&mut self, record: &Config, request: &RevertRequest) -> Result<Vec<String>, AgentError> {
-        if !self.desired.options.checksums {
-            return Ok(request.holders.iter().cloned().collect());
-        }
-        let in_sync = record.in_sync.iter().map(ToString::to_string).filter(|name| request.holders.contains(name));
-        let members: Vec<DesiredMember> = in_sync.filter_map(|name| self.desired.members.get(&name).cloned()).collect();
-        let peers = &self.context.peers;
-        let checks = members.iter().map(|member| peers.verify_for_revert(member, request.snapshot, request.head));
-        let results = join_all(checks).await;
-        let mut answers = Vec::new();
-        let mut corruption = None;
-        for (DesiredMember { replica, .. }, result) in members.into_iter().zip(results) {
-            match result {
-                Ok(false) => {
-                    return Err(AgentError::Unavailable(format!("replica '{replica}' is verifying the snapshot")));
-                }
-                Err(error @ AgentError::Damaged(_)) => corruption = Some(error),
-                result => answers.push((replica, result.map(drop))),
-            }
-        }
-        if let Some(error) = corruption.filter(|_| answers.is_empty()) {
-            return Err(error);
-        }
-        let lost =
-            if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_replicas().await };
-        check_responses(answers, &lost).map_err(AgentError::Forbidden)
     }
 
     /// Prepares the head concurrently on all replicas that have the snapshot.

@@ -241,7 +241,7 @@ impl Owner {
             return;
         }
         let head = Some(open.head_desired(&member.replica));
-        let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion() };
+        let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion_on(&open.plane) };
         match self.context.peers.promote(member, promotion).await {
             Ok(promoted) => {
                 open.planes.insert(member.replica.clone(), promoted.data_plane_incarnation);
@@ -296,7 +296,8 @@ impl Owner {
         let Phase::Open(open) = &mut self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let promotion = Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion() };
+        let promotion =
+            Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion_on(&open.plane) };
         let promoted = self.context.peers.promote(member, promotion).await;
         let promoted = promoted.map_err(|error| {
             let text = format!("replica '{}' cannot be fenced: {error}", member.replica);
@@ -307,11 +308,11 @@ impl Owner {
         let client = &open.plane.client;
         let replica_boot_id = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;
-        let has_meta = build::attach(&open.plane, &open.identity, member, &self.context.peers).await?;
+        build::attach(&open.plane, &open.identity, member, &self.context.peers, self.desired.options.checksums).await?;
         let leg = LegParams {
             replica: member.replica.clone(),
             bdev_name: build::leg_bdev(&open.identity, &member.replica),
-            meta_bdev_name: has_meta.then(|| build::meta_bdev(&open.identity, &member.replica)),
+            meta_bdev_name: build::meta_bdev(&open.identity, &member.replica),
             local: self.context.peers.is_local(&member.replica),
             boot_id: replica_boot_id,
             changed: false,

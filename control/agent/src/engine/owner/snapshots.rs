@@ -100,10 +100,9 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let epoch = open.identity.epoch;
         let instance = &open.identity.instance;
-        let checksums = self.desired.options.checksums;
         let ask = |name: &String| {
             let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
-            let request = SnapshotRequest { snapshot, epoch, instance: instance.clone(), checksums };
+            let request = SnapshotRequest { snapshot, epoch, instance: instance.clone() };
             async move {
                 let Some(member) = member else {
                     return (name, Err(AgentError::Internal("the replica's agent is unknown".to_owned())));

@@ -152,6 +152,7 @@ fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
         CorruptionOutcome::Repaired => pb::CorruptionOutcome::Repaired,
         CorruptionOutcome::Lost => pb::CorruptionOutcome::Lost,
         CorruptionOutcome::Undecided => pb::CorruptionOutcome::Undecided,
+        CorruptionOutcome::Accepted => pb::CorruptionOutcome::Accepted,
         CorruptionOutcome::Unknown => pb::CorruptionOutcome::Unspecified,
     };
     let place = |place: &CorruptedRange| pb::Corruption {

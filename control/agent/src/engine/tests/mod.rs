@@ -429,23 +429,6 @@ async fn a_restarted_data_plane_reopens_by_itself_with_a_new_epoch() {
     assert_eq!(controllers, ["m.v.v-r-0.2", "m.v.v-r-1.2", "m.v.v-r-2.2"]);
 }
 
-#[tokio::test]
-async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
-    let mut cluster = cluster(3).await;
-    for node in &cluster.nodes {
-        let mut state = node.plane.state.lock().unwrap();
-        state.subsystems.values_mut().for_each(|subsystem| subsystem.namespaces.retain(|ns| ns["nsid"] == 1));
-    }
-    cluster.open(0).await;
-    assert!(cluster.nodes[0].created().get("dirty_regions").is_none(), "there was nothing to keep bits in");
-    // The new data plane exports the local replica with its metadata area, as recorded.
-    cluster.nodes[0].restart_plane().await;
-    cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
-    let record = cluster.membership_store.get("v").unwrap();
-    assert_eq!((record.in_sync.len(), record.rebuilding.len()), (1, 2));
-    assert!(record.in_sync.iter().any(|replica| replica.as_str() == "v-r-0"));
-}
-
 const HOST: &str = "nqn.2014-08.org.example:host-1";
 
 /// Rule 1: a replica whose machine lost power is not a source while an unaffected one exists. A process crash alone
@@ -579,6 +562,7 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
     record.engine_incarnation = mirror_core::EngineIncarnation::new("dead-opener").unwrap();
     cluster.membership_store.put("v", record);
     let promotion = crate::replica::Promotion {
+        legacy_engine: false,
         volume: "v".to_owned(),
         epoch: 2,
         instance: "dead-opener".to_owned(),
@@ -605,6 +589,7 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
 async fn rule_01_a_promote_that_expects_another_instance_changes_nothing() {
     let cluster = cluster(1).await;
     let promotion = |expected: &str| crate::replica::Promotion {
+        legacy_engine: false,
         volume: "v".to_owned(),
         epoch: 1,
         instance: "e1".to_owned(),
@@ -866,6 +851,7 @@ async fn a_volume_opens_whichever_replicas_an_interrupted_first_open_has_fenced(
         cluster.membership_store.put("v", raised);
         for (node, name) in cluster.nodes.iter().zip(NAMES).take(fenced) {
             let promotion = crate::replica::Promotion {
+                legacy_engine: false,
                 volume: "v".to_owned(),
                 epoch: 1,
                 instance: "e1".to_owned(),

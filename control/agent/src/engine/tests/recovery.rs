@@ -317,6 +317,7 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
         let name = node.services.replicas.list()[0].name.clone();
         let lineage = "l".to_owned();
         let promotion = crate::replica::Promotion {
+            legacy_engine: false,
             volume: "v".to_owned(),
             epoch: 9,
             instance: "later".to_owned(),

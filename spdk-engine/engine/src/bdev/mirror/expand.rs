@@ -50,8 +50,7 @@ fn check_devices(mirror: &Mirror, grown: &BTreeSet<ReplicaId>, size_bytes: u64) 
     let meta_bytes = geometry.map_err(|e| refuse(e.to_string()))?.blocks().saturating_mul(META_BLOCK_BYTES as u64);
     let claims = mirror.claims.borrow();
     for (replica, claim) in claims.iter().filter(|(replica, _)| grown.iter().any(|g| g.as_str() == replica.as_str())) {
-        let meta = claim.meta.iter().map(|meta| (meta, meta_bytes));
-        for (device, needed) in std::iter::once((&claim.data, size_bytes)).chain(meta) {
+        for (device, needed) in [(&claim.data, size_bytes), (&claim.meta, meta_bytes)] {
             let info = device.entry().bdev.info();
             let has = bytes_of(&device.entry().bdev.info());
             if has < needed {

@@ -42,7 +42,7 @@ const READ_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;
 /// The mirror's claims on the bdevs of a leg.
 pub(super) struct Claims {
     pub(super) data: Desc,
-    pub(super) meta: Option<Desc>,
+    pub(super) meta: Desc,
     local: bool,
     /// Block size of the mirror.
     block_size: u32,
@@ -50,7 +50,7 @@ pub(super) struct Claims {
 
 impl Claims {
     pub(super) fn entries(&self) -> Entries {
-        let meta = self.meta.as_ref().map(|meta| Arc::clone(meta.entry()));
+        let meta = Arc::clone(self.meta.entry());
         Entries { data: Arc::clone(self.data.entry()), meta, local: self.local, block_size: self.block_size }
     }
 }
@@ -58,7 +58,7 @@ impl Claims {
 /// A leg's devices, to be opened on the mirror's core.
 pub(super) struct Entries {
     data: Arc<Entry>,
-    meta: Option<Arc<Entry>>,
+    meta: Arc<Entry>,
     local: bool,
     /// Block size of the mirror.
     block_size: u32,
@@ -67,7 +67,7 @@ pub(super) struct Entries {
 impl Entries {
     pub(super) fn open(&self, core: &Core) -> Result<LegChans, BdevError> {
         let data = self.data.open(core)?.with_block_size(self.block_size);
-        let meta = match self.meta.as_ref().map(|meta| meta.open(core)).transpose() {
+        let meta = match self.meta.open(core) {
             Ok(meta) => meta,
             Err(error) => {
                 data.close(core);
@@ -75,7 +75,7 @@ impl Entries {
             }
         };
         if self.local {
-            meta.iter().chain([&data]).for_each(Chan::allow_direct_io);
+            [&meta, &data].into_iter().for_each(Chan::allow_direct_io);
         }
         Ok(LegChans { data, meta })
     }
@@ -100,7 +100,7 @@ pub(super) fn claim(
             info.block_size
         )));
     }
-    let Some(name) = &leg.meta_bdev_name else { return Ok(Claims { data, meta: None, local: leg.local, block_size }) };
+    let name = &leg.meta_bdev_name;
     let meta = claim_device(app, leg, mirror, name)?;
     let geometry = Geometry::for_volume(size_bytes / u64::from(block_size), block_size);
     let needed = geometry.map_err(|e| refuse(e.to_string()))?.blocks().saturating_mul(META_BLOCK_BYTES as u64);
@@ -114,7 +114,7 @@ pub(super) fn claim(
             info.block_size
         )));
     }
-    Ok(Claims { data, meta: Some(meta), local: leg.local, block_size })
+    Ok(Claims { data, meta, local: leg.local, block_size })
 }
 
 pub(super) fn bytes_of(info: &BdevInfo) -> u64 {

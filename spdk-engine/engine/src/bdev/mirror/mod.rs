@@ -302,7 +302,8 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
     let hash_blocks = device::hash::hash_blocks(request.block_size);
     let mut options =
         mirror_core::Options { grace_ns: GRACE_NS, hash_blocks, paced: true, ..mirror_core::Options::default() };
-    options.sums = device::sums::checksum_options(request.block_size, request.options.checksums);
+    options.hole_blocks = nvme_wire::holes::HOLE_UNIT / request.block_size;
+    options.write_tables = true;
     if let Some(hung_ms) = request.options.hung_ms {
         options.hung_ns = hung_ms.saturating_mul(NANOS_PER_MS);
     }
@@ -313,17 +314,9 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
     for (index, leg) in request.legs.iter().enumerate() {
         let replica = ReplicaId::new(&leg.replica).map_err(|e| refuse(e.to_string()))?;
         let LegParams { local, boot_id: ref instance, changed, rolled_back, .. } = *leg;
-        let meta = leg.meta_bdev_name.is_some();
         let instance = instance.clone();
-        legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed, rolled_back });
+        legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, instance, changed, rolled_back });
     }
-    let resync_from = match &request.resync_from {
-        None => None,
-        Some(name) => {
-            let found = legs.iter().find(|l| l.replica.as_str() == name).map(|l| l.leg);
-            Some(found.ok_or_else(|| refuse(format!("resync_from is {name:?}; it must be the replica of a leg")))?)
-        }
-    };
     let log = request.log.as_ref().map(|log| log.parse(request.block_size));
     Ok(OpenParams {
         log: log.transpose().map_err(|e| refuse(e.to_string()))?,
@@ -332,7 +325,6 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
         num_blocks: request.size_bytes / u64::from(request.block_size),
         config: request.config.0.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
         legs,
-        resync_from,
         meta: meta_init(request)?,
         flushed: request.flushed,
         hosts_must_detach: request.hosts_must_detach,
@@ -341,11 +333,7 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
 }
 
 /// Decodes the region bitmaps according to the geometry for the volume's size.
-fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
-    let Some(text) = &request.dirty_regions else { return Ok(None) };
-    if request.resync_from.is_some() {
-        return Err(refuse("resync_from cannot be combined with dirty_regions; pass only one of them"));
-    }
+fn meta_init(request: &CreateMirror) -> Result<MetaInit, RpcError> {
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
     let parse = |name: &str, text: &str| -> Result<RegionBits, RpcError> {
@@ -353,13 +341,16 @@ fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
         let allowed = || refuse(format!("{name} has {} bytes: one bit for each of {regions} regions", bytes.len()));
         RegionBits::from_bytes(regions, &bytes).ok_or_else(allowed)
     };
-    let inherited = parse("dirty_regions", text)?;
+    let inherited = match &request.dirty_regions {
+        Some(text) => parse("dirty_regions", text)?,
+        None => RegionBits::empty(regions),
+    };
     let reverted_regions =
         request.reverted_regions.as_deref().map(|text| parse("reverted_regions", text)).transpose()?;
     let served = request.served_epoch.map(Epoch);
     let reverted = request.reverted;
     let outdated = request.outdated;
-    Ok(Some(MetaInit { inherited, served, reverted, reverted_regions, outdated }))
+    Ok(MetaInit { inherited, served, reverted, reverted_regions, outdated })
 }
 
 async fn get(app: &App, params: Option<Value>) -> RpcResult {

@@ -1,6 +1,6 @@
 //! Scrub RPC methods: `addax_mirror_scrub_begin` and `addax_mirror_scrub_end`.
 //!
-//! A scrub reads the whole volume on all in-sync replicas and verifies the checksums. The state machine repairs any
+//! A scrub compares the data of all in-sync replicas, which verify their checksums. The state machine repairs any
 //! corruption. `addax_mirror_get` reports the progress and the findings under `integrity`.
 //!
 //! *Failures.* Returns `ENODEV` if the mirror does not exist.

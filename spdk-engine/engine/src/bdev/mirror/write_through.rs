@@ -35,7 +35,14 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
                 let sink = Rc::new(ThenFlush { channel: Rc::clone(&self.0), host: Cell::new(Some(io)) });
                 io = Io::new(op, lba, blocks, Bufs::new(), sink, CHANGE);
             }
-            IoOp::Read | IoOp::Flush | IoOp::Compare | IoOp::Hash | IoOp::Reset => {}
+            IoOp::Read
+            | IoOp::Flush
+            | IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::Reset => {}
         }
         self.0.submit(core, io);
     }

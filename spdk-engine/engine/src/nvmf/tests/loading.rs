@@ -19,6 +19,7 @@ const HOST: &str = "nqn.2026-11.io.addax:host:early";
 fn loading() -> Engine {
     let engine = Engine::start();
     engine.add_malloc("a");
+    engine.add_malloc("meta");
     engine.ok("addax_mirror_create", mirror_on_a(&json!({"gated_bytes": 64 << 10, "sector_size": 512})));
     engine
 }

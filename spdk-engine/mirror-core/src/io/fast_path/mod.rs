@@ -60,26 +60,21 @@ impl Mirror {
             (LockKind::Write, self.expected)
         };
         let mut marked = false;
-        if let Some(bitmap) = self.bitmap.as_mut() {
-            let regions = bitmap.geometry.regions_of(lba, blocks);
-            if op == Op::Read {
-                if bitmap.sums.as_mut().is_some_and(|sums| !sums.are_read(regions)) {
-                    return None; // The slow path loads their checksum pages.
-                }
-            } else {
-                // `begin_write` must be the last check. If it succeeds, it has counted the write, and the command can
-                // no longer fall back to the slow path.
-                marked = bitmap.begin_write(regions, now);
-                if !marked {
-                    return None;
-                }
+        let regions = self.bitmap.geometry.regions_of(lba, blocks);
+        if op != Op::Read {
+            // `begin_write` must be the last check. If it succeeds, it has counted the write, and the command can
+            // no longer fall back to the slow path.
+            marked = self.bitmap.begin_write(regions, now);
+            if !marked {
+                return None;
             }
         }
-        self.note_zeroes(op, lba, blocks);
         self.now = now;
+        self.note_host_write(op, lba, blocks);
         let need = if op == Op::Read { LegMask::EMPTY } else { legs };
         let started = HostOp { need, sent: legs, stage: Stage::Running, marked, ..HostOp::new(id, op, lba, blocks) };
         let HostKey { slot, generation } = self.host.insert(started);
+        self.assign_note(slot, op, lba, blocks);
         let key = self.locks.acquire_free(lba, end, kind, LockOwner::Host(slot));
         if let Some(live) = self.host.get_mut(slot) {
             live.lock = Some(key);

@@ -52,13 +52,12 @@ fn replica(number: u32) -> ReplicaId {
     ReplicaId::new(&format!("r{number}")).unwrap()
 }
 
-fn params(bits: bool) -> OpenParams {
+fn params() -> OpenParams {
     let leg = |number| LegInit {
         leg: LegId(number),
         replica: replica(number),
         local: number == 1,
         up: true,
-        meta: bits,
         instance: String::new(),
         changed: false,
         rolled_back: false,
@@ -83,14 +82,13 @@ fn params(bits: bool) -> OpenParams {
             checkpoints: Default::default(),
         },
         legs: (0..3).map(leg).collect(),
-        resync_from: None,
-        meta: bits.then(|| MetaInit {
+        meta: MetaInit {
             inherited: RegionBits::empty(regions),
             served: None,
             reverted: false,
             reverted_regions: None,
             outdated: false,
-        }),
+        },
         flushed: true,
         hosts_must_detach: false,
         options: Options {
@@ -139,12 +137,12 @@ struct Three {
 }
 
 impl Three {
-    fn new(bits: bool) -> Self {
-        let open = || Mirror::open(params(bits)).unwrap();
+    fn new() -> Self {
+        let open = || Mirror::open(params()).unwrap();
         let mut cores = [open(), open(), open()];
         cores[1].fast_path_disabled = true;
         cores[2].fast_path_disabled = true;
-        let record = params(bits).config;
+        let record = params().config;
         let asked = Vec::new();
         let updates = Vec::new();
         let mut three = Self { cores, now: 1, asked, updates, record, commands: 0 };
@@ -248,7 +246,7 @@ impl Three {
             Step::Add(number) => {
                 let leg = LegId(u32::from(number));
                 let replica = replica(u32::from(number));
-                self.input(&Input::AddLeg { leg, replica, local: false, meta: true });
+                self.input(&Input::AddLeg { leg, replica, local: false });
             }
             Step::Remove(leg) => self.input(&Input::RemoveLeg { leg: LegId(leg) }),
             Step::Pass(ms) => {
@@ -272,8 +270,8 @@ impl Three {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn fast_path_matches_slow_path(bits: bool, steps in proptest::collection::vec(step(), 1..300)) {
-        let mut three = Three::new(bits);
+    fn fast_path_matches_slow_path(steps in proptest::collection::vec(step(), 1..300)) {
+        let mut three = Three::new();
         for step in steps {
             three.step(step);
         }
@@ -282,31 +280,29 @@ proptest! {
 
 #[test]
 fn common_io_takes_the_fast_path() {
-    for bits in [false, true] {
-        let mut three = Three::new(bits);
-        let host = |op, lba| Step::Host { op, lba, blocks: 8 };
-        three.step(host(1, 0));
-        three.step(Step::FinishAll);
-        three.step(host(6, 0));
-        three.step(Step::FinishAll);
-        let core = &mut three.cores[0];
-        let passes = core.full_passes;
-        let write = core.submit_fast(2, HostId(100), Op::Write { fua: false }, 0, 8).unwrap();
-        let read = core.submit_fast(2, HostId(101), Op::Read, 8, 8).unwrap();
-        assert_eq!((write.ios().count(), read.ios().count()), (3, 1));
-        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 4, 8), None, "it overlaps");
-        assert_eq!(core.submit_fast(2, HostId(102), Op::Flush, 0, 0), None);
-        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, BLOCKS - 4, 8), None, "it ends beyond the volume");
-        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 16, 0), None);
-        let cold = core.submit_fast(2, HostId(102), Op::Write { fua: false }, REGION * 3, 8);
-        assert_eq!(cold.is_none(), bits, "bits first");
-        let answers: Vec<_> = write.ios().map(|LegIo { leg, io }| core.complete_fast(3, leg, io, Nanos::MAX)).collect();
-        assert_eq!(answers, [Some(Answered::Waits), Some(Answered::Waits), Some(Answered::Host(HostId(100)))]);
-        let LegIo { leg, io } = read.ios().next().unwrap();
-        assert_eq!(core.complete_fast(300, leg, io, 200), None, "late");
-        assert_eq!(core.complete_fast(300, LegId(leg.0 + 1), io, 500), None, "another leg's");
-        assert_eq!(core.complete_fast(300, leg, io, 500), Some(Answered::Host(HostId(101))));
-        assert_eq!(core.complete_fast(300, leg, io, 500), None, "once");
-        assert_eq!(core.full_passes, passes);
-    }
+    let mut three = Three::new();
+    let host = |op, lba| Step::Host { op, lba, blocks: 8 };
+    three.step(host(1, 0));
+    three.step(Step::FinishAll);
+    three.step(host(6, 0));
+    three.step(Step::FinishAll);
+    let core = &mut three.cores[0];
+    let passes = core.full_passes;
+    let write = core.submit_fast(2, HostId(100), Op::Write { fua: false }, 0, 8).unwrap();
+    let read = core.submit_fast(2, HostId(101), Op::Read, 8, 8).unwrap();
+    assert_eq!((write.ios().count(), read.ios().count()), (3, 1));
+    assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 4, 8), None, "it overlaps");
+    assert_eq!(core.submit_fast(2, HostId(102), Op::Flush, 0, 0), None);
+    assert_eq!(core.submit_fast(2, HostId(102), Op::Read, BLOCKS - 4, 8), None, "it ends beyond the volume");
+    assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 16, 0), None);
+    let cold = core.submit_fast(2, HostId(102), Op::Write { fua: false }, REGION * 3, 8);
+    assert!(cold.is_none(), "bits first");
+    let answers: Vec<_> = write.ios().map(|LegIo { leg, io }| core.complete_fast(3, leg, io, Nanos::MAX)).collect();
+    assert_eq!(answers, [Some(Answered::Waits), Some(Answered::Waits), Some(Answered::Host(HostId(100)))]);
+    let LegIo { leg, io } = read.ios().next().unwrap();
+    assert_eq!(core.complete_fast(300, leg, io, 200), None, "late");
+    assert_eq!(core.complete_fast(300, LegId(leg.0 + 1), io, 500), None, "another leg's");
+    assert_eq!(core.complete_fast(300, leg, io, 500), Some(Answered::Host(HostId(101))));
+    assert_eq!(core.complete_fast(300, leg, io, 500), None, "once");
+    assert_eq!(core.full_passes, passes);
 }

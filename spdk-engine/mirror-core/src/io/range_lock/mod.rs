@@ -138,6 +138,11 @@ pub struct RangeLocks<T> {
 }
 
 impl<T: Copy> RangeLocks<T> {
+    /// Returns the ranges whose owners may write to a replica, whether their locks are granted or not.
+    pub(crate) fn changing(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
+        self.ranges.iter().filter(|range| range.held != Held::Read).map(|range| range.start..range.end)
+    }
+
     /// Creates an empty table for `capacity` ranges. Most ranges should span few granules of `1 << granule_shift`
     /// blocks.
     #[must_use]

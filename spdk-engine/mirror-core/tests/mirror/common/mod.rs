@@ -75,7 +75,6 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
             replica: replica(name),
             local: false,
             up: true,
-            meta: false,
             instance: String::new(),
             changed: false,
             rolled_back: false,
@@ -88,15 +87,26 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
         config: config(in_sync, rebuilding, min),
         log: None,
         legs,
-        resync_from: None,
-        meta: None,
+        meta: MetaInit {
+            inherited: RegionBits::empty(4),
+            served: Some(Epoch(4)),
+            reverted: false,
+            reverted_regions: None,
+            outdated: false,
+        },
         flushed: true,
         hosts_must_detach: false,
-        options: Options { copy_window_blocks: 16, copy_queue_depth: 2, max_inflight: 32, ..Options::default() },
+        options: Options {
+            region_blocks: 16,
+            copy_window_blocks: 16,
+            copy_queue_depth: 2,
+            max_inflight: 32,
+            ..Options::default()
+        },
     }
 }
 
-/// Region size in blocks for volumes with metadata areas.
+/// Region size in blocks for tests of the metadata.
 pub const REGION: u64 = 4;
 
 pub fn geometry() -> Geometry {
@@ -109,17 +119,10 @@ pub fn regions(set: &[u32]) -> RegionBits {
     bits
 }
 
-/// Returns parameters in which all replicas have a metadata area and the given regions are dirty.
+/// Returns parameters in which regions are small and the given ones are dirty.
 pub fn with_bits(in_sync: &[&str], rebuilding: &[&str], min: u32, inherited: &[u32]) -> OpenParams {
     let mut params = params(in_sync, rebuilding, min);
-    params.meta = Some(MetaInit {
-        inherited: regions(inherited),
-        served: Some(Epoch(4)),
-        reverted: false,
-        reverted_regions: None,
-        outdated: false,
-    });
-    params.legs.iter_mut().for_each(|l| l.meta = true);
+    params.meta.inherited = regions(inherited);
     params.options.region_blocks = REGION;
     params
 }
@@ -156,8 +159,8 @@ pub struct Bench {
     pub ios: Vec<Io>,
     pub metas: Vec<Meta>,
     pub hashes: Vec<HashRequest>,
-    /// Outstanding checksum requests.
-    pub sums: Vec<HashRequest>,
+    /// Outstanding requests for holes.
+    pub holes: Vec<HashRequest>,
     pub done: Vec<(HostId, HostResult)>,
     pub updates: Vec<UpdateRequest>,
     pub drops: Vec<(LegId, DropReason)>,
@@ -186,12 +189,38 @@ pub struct Bench {
     pub log: UpdateLog,
     /// The metadata area of each leg.
     pub disks: BTreeMap<LegId, Vec<u8>>,
+    /// See [`Self::automatic`].
+    is_automatic: bool,
     next_host: u64,
 }
 
 impl Bench {
     pub fn new(params: OpenParams) -> Self {
         Self::with_disks(params, BTreeMap::new())
+    }
+
+    /// Creates a harness for tests that are not about metadata. Metadata I/O and the flushes that it triggers complete
+    /// immediately, and no timer starts a checkpoint.
+    pub fn automatic(mut params: OpenParams) -> Self {
+        params.options.clear_idle_ns = Nanos::MAX / 4;
+        params.options.checkpoint_interval_ns = Nanos::MAX / 4;
+        let mut bench = Self::new(params);
+        bench.complete_metadata();
+        bench.now += 1; // Responses to the initial I/O precede everything that the test does.
+        bench
+    }
+
+    fn complete_metadata(&mut self) {
+        self.is_automatic = false;
+        while !self.metas.is_empty() {
+            let before = self.ios.clone();
+            self.settle_meta();
+            let is_new = |io: &&Io| io.payload == Payload::None && io.op == Op::Flush && !before.contains(io);
+            for io in self.ios.iter().filter(is_new).copied().collect::<Vec<_>>() {
+                self.finish(io, Ok(()));
+            }
+        }
+        self.is_automatic = true;
     }
 
     /// Creates a harness with existing metadata areas.
@@ -205,7 +234,7 @@ impl Bench {
             ios: Vec::new(),
             metas: Vec::new(),
             hashes: Vec::new(),
-            sums: Vec::new(),
+            holes: Vec::new(),
             done: Vec::new(),
             updates: Vec::new(),
             drops: Vec::new(),
@@ -222,6 +251,7 @@ impl Bench {
             probes: Vec::new(),
             hold_probes: false,
             disks,
+            is_automatic: false,
             next_host: 0,
         };
         bench.input(Input::Tick);
@@ -230,7 +260,7 @@ impl Bench {
 
     /// Creates a harness in available mode with only in-sync replicas.
     pub fn of(members: &[&str]) -> Self {
-        Self::new(params(members, &[], 1))
+        Self::automatic(params(members, &[], 1))
     }
 
     pub fn input(&mut self, input: Input) {
@@ -247,8 +277,10 @@ impl Bench {
                     self.ios.push(Io { leg, io, op, lba, blocks, payload });
                 }
                 Action::MetaIo { leg, io, op } => self.metas.push(Meta { leg, io, op }),
+                Action::HoleIo { leg, io, range } => {
+                    self.holes.push(HashRequest { leg, io, lba: range.lba, blocks: range.blocks })
+                }
                 Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashRequest { leg, io, lba, blocks }),
-                Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashRequest { leg, io, lba, blocks }),
                 Action::HostDone { id, result } => self.done.push((id, result)),
                 Action::Update { update, reason: UpdateReason::Confirm, .. } => self.confirmations.push(update),
                 Action::Update { update, expect, committed, next, reason } => {
@@ -262,7 +294,7 @@ impl Bench {
                     self.metas.retain(|meta| meta.leg != leg);
                     self.resets.push(leg);
                 }
-                Action::Progress { .. } => {}
+                Action::Progress { .. } | Action::TableIo { .. } => {}
                 Action::Event(event) => self.events.push(event),
                 Action::Stopped { reason } => self.stopped = Some(reason),
                 Action::Closed => self.closed = true,
@@ -272,6 +304,9 @@ impl Bench {
                 Action::ExpandDone { num_blocks, result } => self.expansions.push((num_blocks, result)),
                 Action::RevertDone { id, result } => self.reverts.push((id, result)),
             }
+        }
+        if self.is_automatic {
+            self.complete_metadata();
         }
         while !self.hold_confirmations
             && let Some(update) = self.confirmations.pop()

@@ -12,10 +12,6 @@ pub struct Bench {
     pub opener: Opener,
     pub now: u64,
     pub out: Vec<OpenAction>,
-    /// Whether replicas report a metadata area.
-    pub meta: bool,
-    /// Replicas that report no metadata area regardless of `meta`.
-    pub without_meta: Vec<&'static str>,
 }
 
 impl Bench {
@@ -55,8 +51,7 @@ impl Bench {
     }
 
     pub fn started(params: OpenerParams) -> Self {
-        let mut bench =
-            Self { opener: Opener::new(params), now: 1, out: Vec::new(), meta: false, without_meta: Vec::new() };
+        let mut bench = Self { opener: Opener::new(params), now: 1, out: Vec::new() };
         bench.input(OpenInput::Start);
         bench
     }
@@ -92,10 +87,7 @@ impl Bench {
     }
 
     pub fn promoted(&mut self, name: &str, result: Result<(), PromoteError>) {
-        let result = result.map(|()| ReplicaFacts {
-            meta: self.meta && !self.without_meta.contains(&name),
-            ..ReplicaFacts::default()
-        });
+        let result = result.map(|()| ReplicaFacts::default());
         self.input(OpenInput::Promoted { replica: replica(name), result });
     }
 
@@ -116,7 +108,23 @@ impl Bench {
 
     /// Connects every requested leg and returns the mirror's open parameters.
     pub fn connect(&mut self) -> OpenParams {
-        self.connect_all().unwrap()
+        self.connect_and_read().unwrap()
+    }
+
+    /// Connects every requested leg, and completes the reads of their metadata areas.
+    pub fn connect_and_read(&mut self) -> Option<OpenParams> {
+        self.connect_all();
+        self.read_empty()
+    }
+
+    /// Completes the requested metadata reads with empty areas.
+    pub fn read_empty(&mut self) -> Option<OpenParams> {
+        for action in self.out.clone() {
+            if let OpenAction::ReadMeta { leg, blocks, .. } = action {
+                self.bits(leg.0, Ok(vec![0; blocks as usize * mirror_core::format::META_BLOCK_BYTES].into()));
+            }
+        }
+        self.ready()
     }
 
     pub fn connect_all(&mut self) -> Option<OpenParams> {

@@ -216,7 +216,7 @@ impl World {
 
     fn promote(&mut self, e: usize, r: usize) {
         self.process(e).promotes.retain(|p| *p != r);
-        let facts = ReplicaFacts { meta: self.bounds.bits, ..ReplicaFacts::default() };
+        let facts = ReplicaFacts::default();
         let result = if self.admit(e, r) { Ok(facts) } else { Err(PromoteError::Newer) };
         self.feed.push_back(Feed::Opener(e, OpenInput::Promoted { replica: replica_id(r), result }));
     }
@@ -240,8 +240,7 @@ impl World {
         let leg = (0..).map(LegId).find(|id| !process.legs.contains_key(id)).unwrap();
         process.legs.insert(leg, Leg { replica: r, up: false, stuck: Vec::new() });
         if self.attach(e, leg) {
-            let meta = self.bounds.bits;
-            self.feed.push_back(Feed::Mirror(e, Input::AddLeg { leg, replica: replica_id(r), local: false, meta }));
+            self.feed.push_back(Feed::Mirror(e, Input::AddLeg { leg, replica: replica_id(r), local: false }));
         }
     }
 

@@ -78,7 +78,7 @@ const BASE: Bounds = Bounds {
 const JOIN: Bounds = Bounds { members: 1, joins: 1, ..BASE };
 const BITS: Bounds = Bounds { bits: true, reads: 2, times: 0, ..BASE };
 
-/// Events that must occur in every world. In the available mode, a takeover leads to a rebuild.
+/// Events that must occur in every world.
 const ALWAYS: [Happened; 5] =
     [Happened::Acknowledged, Happened::AcknowledgedAfterTakeover, Happened::Read, Happened::Opened, Happened::Stopped];
 
@@ -102,7 +102,7 @@ fn is_found(bug: InjectedBug, bounds: Bounds, by: &[&str]) {
 
 #[test]
 fn a_takeover() {
-    holds(BASE, &[Happened::Left, Happened::Joined, Happened::OpenedWithoutAll]);
+    holds(BASE, &[Happened::Left, Happened::OpenedWithoutAll]);
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_rebuild_and_a_takeover() {
 #[test]
 #[ignore = "needs minutes of model checking"]
 fn updates_of_unknown_outcome() {
-    holds(Bounds { unheard: 1, ..BASE }, &[Happened::Left, Happened::Joined, Happened::Unheard]);
+    holds(Bounds { unheard: 1, ..BASE }, &[Happened::Left, Happened::Unheard]);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_connection_that_breaks() {
 #[test]
 #[ignore = "needs minutes of model checking"]
 fn three_members() {
-    holds(Bounds { replicas: 3, members: 3, ..BASE }, &[Happened::Left, Happened::Joined, Happened::OpenedWithoutAll]);
+    holds(Bounds { replicas: 3, members: 3, ..BASE }, &[Happened::Left, Happened::OpenedWithoutAll]);
 }
 
 const LOST: &str = "is in the recorded S, holds";

@@ -100,7 +100,7 @@ impl World {
             Action::LegIo { leg, io, op, payload, .. } => self.leg_io(e, leg, io, op, payload),
             Action::MetaIo { leg, io, op } => self.meta_io(e, leg, io, op),
             // Regions are copied whole here.
-            Action::HashIo { .. } | Action::SumIo { .. } => {}
+            Action::HashIo { .. } | Action::HoleIo { .. } | Action::TableIo { .. } => {}
             Action::HostDone { id, result } => self.host_done(e, id, result),
             Action::Update { update, expect, next, .. } => {
                 self.requests.push(Request { update, expect, next: *next, waits: Some(e), executed: false });
@@ -186,7 +186,7 @@ impl World {
             }
             MetaOp::Write { block, data } => {
                 let at = usize::try_from(block).unwrap() * META_BLOCK_BYTES;
-                if block >= SUPERBLOCK_SLOTS {
+                if self.bounds.bits && block >= SUPERBLOCK_SLOTS {
                     let owner = Some((e, leg, io));
                     return self.replicas[r].keeping.push(MetaWrite { at, bytes: Bits(data), owner });
                 }
@@ -235,9 +235,10 @@ impl World {
     }
 }
 
-/// Removes the IDs of I/Os, membership updates and verdicts, and sorts the table of in-flight I/O.
+/// Removes the IDs of I/Os, membership updates and verdicts and the count of full passes, and sorts the table of in-flight I/O.
 fn without_names(text: &str) -> String {
-    const NAMES: [&str; 8] = [
+    const NAMES: [&str; 9] = [
+        "full_passes: ",
         "IoId(",
         "UpdateId(",
         "generation: ",

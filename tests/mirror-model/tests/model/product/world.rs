@@ -40,7 +40,7 @@ pub struct Bounds {
     pub breaks: u32,
     pub unheard: u32,
     pub joins: u32,
-    /// Replicas keep write-intent bits.
+    /// Writes of the bitmap and the generations are separate steps. Otherwise they complete immediately.
     pub bits: bool,
     pub times: u64,
     pub bug: Option<InjectedBug>,
@@ -167,7 +167,7 @@ struct Replica {
     instance: Option<EngineIncarnation>,
     session: Option<(usize, LegId)>,
     disk: Option<DiskIo>,
-    /// Superblocks and write-intent bitmap, or empty if the replica has no metadata area.
+    /// Superblocks and write-intent bitmap.
     meta: Area,
     /// Pending bitmap writes, in order.
     keeping: Vec<MetaWrite>,
@@ -262,10 +262,9 @@ impl World {
         for r in &members {
             replicas[*r] = Replica { data: 1, epoch: Epoch(1), instance: Some(instance.clone()), ..Replica::default() };
         }
-        if bounds.bits {
-            let blocks = usize::try_from(Geometry::for_volume(1, 512).unwrap().blocks()).unwrap();
-            replicas.iter_mut().for_each(|r| r.meta = Area(vec![0; blocks * META_BLOCK_BYTES]));
-        }
+
+        let blocks = usize::try_from(Geometry::for_volume(1, 512).unwrap().blocks()).unwrap();
+        replicas.iter_mut().for_each(|r| r.meta = Area(vec![0; blocks * META_BLOCK_BYTES]));
         let mut world = Self {
             bounds,
             now: 1,
@@ -291,7 +290,6 @@ impl World {
             replica: replica_id(*r),
             local: false,
             up: true,
-            meta: bounds.bits,
             instance: String::new(),
             changed: false,
             rolled_back: false,
@@ -303,16 +301,15 @@ impl World {
             config: record,
             legs: legs.collect(),
             log: None,
-            resync_from: None,
             flushed: true,
             hosts_must_detach: false,
-            meta: bounds.bits.then(|| MetaInit {
+            meta: MetaInit {
                 inherited: RegionBits::empty(1),
                 served: None,
                 reverted: false,
                 reverted_regions: None,
                 outdated: false,
-            }),
+            },
             options: world.options(),
         };
         world.engines[0] = Some(Process::new(instance, Epoch(1), Job::Finished));
@@ -337,7 +334,9 @@ impl World {
             copy_window_blocks: 1,
             copy_queue_depth: 1,
             hash_blocks: 0,
-            sums: None,
+            hole_blocks: 0,
+            missed_bits_max: 0,
+            write_tables: false,
             paced: false,
             prefer_local: false,
             lease_ns: STEP / 2,

@@ -41,7 +41,8 @@ pub(super) struct QueuedCommand {
 /// a write-zeroes, which also frees space.
 pub(super) fn leg_op(op: Op) -> IoOp {
     match op {
-        Op::Read => IoOp::Read,
+        Op::Read | Op::AcceptAndRead => IoOp::Read,
+        Op::ComputeChecksums => IoOp::ComputeChecksums { replace: false },
         Op::Write { fua } => IoOp::Write { fua },
         Op::Flush => IoOp::Flush,
         Op::Unmap | Op::WriteZeroes => IoOp::WriteZeroes,
@@ -73,9 +74,6 @@ impl Device {
         self.check_invariants();
         match sent {
             Some(sent) => {
-                if self.checksums_enabled && matches!(op, Op::Write { .. }) {
-                    self.note_write(id, lba, blocks);
-                }
                 let mut decided = self.decided.borrow_mut();
                 if decided.is_empty() {
                     core.notify(Rc::clone(self) as Rc<dyn IoSink>, SEND_DECIDED);
@@ -107,7 +105,8 @@ impl Device {
             };
             let bufs = if has_data { share(&host.bufs) } else { Bufs::new() };
             let sink = Rc::clone(port) as Rc<dyn IoSink>;
-            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, target.io.0));
+            let note = self.machine.borrow().note_of(target.leg, target.io);
+            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, target.io.0).with_note(note));
         }
     }
 
@@ -117,7 +116,11 @@ impl Device {
         match ports.get(target.leg.0 as usize).and_then(Option::as_ref) {
             Some(port) => {
                 let sink = Rc::clone(port) as Rc<dyn IoSink>;
-                port.chan.submit(core, Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, target.io.0));
+                let note = self.machine.borrow().note_of(target.leg, target.io);
+                port.chan.submit(
+                    core,
+                    Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, target.io.0).with_note(note),
+                );
             }
             None => self.refuse(core, target, LegError::Gone),
         }
@@ -149,7 +152,7 @@ impl IoSink for Port {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let device = &self.device;
         let io = IoId(tag);
-        if status.is_success() && (!device.checksums_enabled || device.is_verified(self.leg, io)) {
+        if status.is_success() {
             let now = device.advance(core.completion_clock());
             let answered = device.machine.borrow_mut().complete_fast(now, self.leg, io, LATE_NS);
             device.check_invariants();

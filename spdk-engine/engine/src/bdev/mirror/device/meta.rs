@@ -1,22 +1,19 @@
-//! I/O on the metadata areas of a mirror's legs.
+//! I/O on the metadata areas and the write tables of a mirror's legs.
 //!
-//! A leg may have a second channel, to its metadata namespace. It shares the queue and the session of the data channel,
+//! A leg has a second channel, to its metadata namespace. It shares the queue and the session of the data channel,
 //! so both are fenced and lost together and only the data channel is watched.
 //!
-//! *Invariants.* A metadata write completes only when it is durable. It is sent with forced unit access. If the device
-//! has a volatile cache, a flush follows, because not every target honors that flag.
-//!
-//! *Failures.* A leg without a metadata area returns the error "other", after which it is either dropped or continues
-//! without metadata.
+//! *Invariants.* A metadata write completes only when it is durable, because it is sent with Force Unit Access.
 
 use std::rc::Rc;
 
 use addax_hugepages::Buf;
 use mirror_core::format::META_BLOCK_BYTES;
+use mirror_core::write_table::TableOp;
 use mirror_core::{BlockRange, LegError, LegIo, MetaOp};
 
 use super::{Device, LegRun, Part};
-use crate::bdev::{Bufs, Chan, IoOp};
+use crate::bdev::{Chan, IoOp, TableCommand};
 use crate::reactor::Core;
 
 /// The channels to a replica.
@@ -24,24 +21,34 @@ use crate::reactor::Core;
 pub struct LegChans {
     /// Channel to the data.
     pub data: Chan,
-    /// Channel to the metadata area, if there is one.
-    pub meta: Option<Chan>,
+    /// Channel to the metadata area.
+    pub meta: Chan,
 }
 
 impl LegChans {
     pub(super) fn close(&self, core: &Core) {
         self.data.close(core);
-        if let Some(meta) = &self.meta {
-            meta.close(core);
-        }
+        self.meta.close(core);
     }
 }
 
 impl Device {
+    pub(super) fn table_io(self: &Rc<Self>, core: &Core, target: LegIo, op: TableOp) {
+        let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
+        let (command, data, part) = match op {
+            TableOp::Take => {
+                let into = Buf::alloc_unpooled(TableCommand::Take.bytes()).into_slice();
+                (TableCommand::Take, into.clone(), Part::Table(into))
+            }
+            TableOp::Seal(seal) => (TableCommand::Seal, Buf::copy_of(&seal).into_slice(), Part::MetaWrite),
+        };
+        let run = LegRun::new(core, target, part);
+        self.send(core, &chan, run, IoOp::WriteTable(command), BlockRange::PROBE, smallvec::smallvec![data]);
+    }
+
     pub(super) fn meta_io(self: &Rc<Self>, core: &Core, target: LegIo, op: MetaOp) {
-        let chans = self.legs.borrow().get(&target.leg).map(|l| l.chans.clone());
-        let Some(chans) = chans else { return self.refuse(core, target, LegError::Gone) };
-        let Some(chan) = chans.meta else { return self.refuse(core, target, LegError::Other) };
+        let chan = self.legs.borrow().get(&target.leg).map(|l| l.chans.meta.clone());
+        let Some(chan) = chan else { return self.refuse(core, target, LegError::Gone) };
         let per_block = META_BLOCK_BYTES as u32 / chan.bdev().info().block_size;
         match op {
             MetaOp::Read { block, blocks } => {
@@ -64,13 +71,5 @@ impl Device {
                 );
             }
         }
-    }
-
-    /// Flushes a completed metadata write. Returns false if no flush is needed.
-    pub(super) fn flush_meta(self: &Rc<Self>, core: &Core, target: LegIo) -> bool {
-        let chan = self.legs.borrow().get(&target.leg).and_then(|l| l.chans.meta.clone());
-        let Some(chan) = chan.filter(|chan| chan.bdev().info().write_cache) else { return false };
-        self.send(core, &chan, LegRun::new(core, target, Part::MetaFlush), IoOp::Flush, BlockRange::EMPTY, Bufs::new());
-        true
     }
 }

@@ -24,12 +24,12 @@ mod differences;
 mod expand;
 mod fast_path;
 pub(super) mod hash;
+mod integrity;
 pub mod limit;
 mod meta;
 mod revert;
 mod snapshot;
 mod split;
-pub(super) mod sums;
 pub(super) mod unreadable;
 mod verdicts;
 
@@ -51,6 +51,7 @@ use nvme_wire::Status;
 use slab::Slab;
 
 use self::fast_path::{Port, QueuedCommand, leg_op};
+use self::integrity::Then;
 use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
 use super::convert::{host_status, leg_result};
@@ -130,11 +131,13 @@ enum Part {
     /// A read of the metadata area, with its first block.
     MetaRead(BufSlice, u64),
     Hashes(BufSlice),
-    /// A read for a scrub, with its starting LBA.
-    Sums(BufSlice, u64),
-    /// A metadata write. A flush follows if the device has a volatile cache.
+    /// A take of the write table.
+    Table(BufSlice),
+    /// A computation of checksums that precedes another I/O on the same range.
+    Checksums(BlockRange, Then),
+    Holes(BufSlice),
+    /// A metadata write.
     MetaWrite,
-    MetaFlush,
 }
 
 struct LegRun {
@@ -161,8 +164,6 @@ impl LegRun {
 pub struct Device {
     name: String,
     block_size: u32,
-    /// Whether checksums are enabled for the volume. If not, the state machine is never consulted about them.
-    checksums_enabled: bool,
     /// See [`crate::app::Options::check_invariants`].
     checks_invariants: bool,
     machine: RefCell<mirror_core::Mirror>,
@@ -198,7 +199,7 @@ pub struct Device {
     dead: Cell<bool>,
     closing: RefCell<Vec<futures::channel::oneshot::Sender<()>>>,
     /// Detected data corruption.
-    findings: RefCell<sums::Findings>,
+    findings: RefCell<integrity::Findings>,
     /// Why replicas left.
     departures: RefCell<departures::Departures>,
     /// The latest rollback detected on each replica, formatted for RPC responses.
@@ -242,7 +243,6 @@ impl Device {
         let device = Rc::new(Self {
             name,
             block_size,
-            checksums_enabled: params.options.sums.is_some_and(|sums| sums.kept),
             checks_invariants,
             machine: RefCell::new(mirror_core::Mirror::open(params)?),
             hosts: RefCell::default(),
@@ -349,9 +349,8 @@ impl Device {
             chans.close(core);
             return false;
         };
-        let meta = chans.meta.is_some();
         self.attach(core, leg, (replica.to_string(), instance.clone()), chans, LegState::Rebuilding);
-        self.input(core, Input::AddLeg { leg, replica, local, meta });
+        self.input(core, Input::AddLeg { leg, replica, local });
         if cloned {
             self.input(core, Input::LegCloned { leg });
         }
@@ -483,7 +482,7 @@ impl Device {
                 LegStatus {
                     replica: leg.replica.clone(),
                     bdev_name: leg.chans.data.bdev().info().name,
-                    meta_bdev_name: leg.chans.meta.as_ref().map(|meta| meta.bdev().info().name),
+                    meta_bdev_name: Some(leg.chans.meta.bdev().info().name),
                     boot_id: leg.next_instance.as_ref().unwrap_or(&leg.instance).clone(),
                     state: if lost { LegState::Lost } else { leg.state },
                     copied_blocks: copied,
@@ -545,7 +544,12 @@ impl Device {
             IoOp::Unmap => Op::Unmap,
             IoOp::WriteZeroes => Op::WriteZeroes,
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => {
+            IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::WriteUncorrectable => {
                 return core.complete(io, Status::INVALID_OPCODE.with_dnr());
             }
         };
@@ -628,9 +632,8 @@ impl Device {
             Action::HashIo { leg, io, lba, blocks } => {
                 self.hash_io(core, LegIo { leg, io }, BlockRange { lba, blocks })
             }
-            Action::SumIo { leg, io, lba, blocks } => {
-                self.checksum_io(core, LegIo { leg, io }, BlockRange { lba, blocks })
-            }
+            Action::HoleIo { leg, io, range } => self.hole_io(core, LegIo { leg, io }, range),
+            Action::TableIo { leg, io, op } => self.table_io(core, LegIo { leg, io }, op),
             Action::MetaIo { leg, io, op } => self.meta_io(core, LegIo { leg, io }, op),
             Action::HostDone { id, result } => {
                 let io = self.hosts.borrow_mut().try_remove(id.0 as usize);
@@ -678,10 +681,10 @@ impl Device {
         BlockRange { lba, blocks }: BlockRange,
         payload: Payload,
     ) {
-        let (op, blocks) = (leg_op(op), if op == Op::Flush { 0 } else { blocks });
-        if let (IoOp::Write { .. }, Payload::Host(id)) = (op, payload) {
-            self.note_write(id, lba, blocks);
+        if op == Op::AcceptAndRead {
+            return self.compute_checksums(core, target, BlockRange { lba, blocks }, Then::ReadAccepted(payload));
         }
+        let (op, blocks) = (leg_op(op), if op == Op::Flush { 0 } else { blocks });
         let range = BlockRange { lba, blocks };
         let bufs = match (op, payload) {
             (IoOp::Read | IoOp::Write { .. }, Payload::Host(id)) => self.host_bufs(id, range),
@@ -943,15 +946,12 @@ impl Device {
     fn run_done(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
         if status.is(Status::UNRECOVERED_READ_ERROR) {
             self.read_failed(core, run);
-        } else {
+        } else if !self.continue_after_checksums(core, &run, status) {
             self.finish_run(core, run, status);
         }
     }
 
     fn finish_run(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
-        if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.target()) {
-            return;
-        }
         if let (true, Part::Copy(data, lba)) = (status.is(Status::CAPACITY_EXCEEDED), &run.part) {
             let data = data.clone();
             let lba = *lba;
@@ -973,19 +973,12 @@ impl Device {
             self.reset_leg(core, leg);
         }
         match (run.part, result) {
-            (Part::MetaRead(into, _), Ok(())) => {
+            (Part::MetaRead(into, _) | Part::Table(into), Ok(())) => {
                 self.input_at(core, now, Input::MetaRead { leg, io, data: into.to_vec().into() });
             }
+            (Part::Holes(out), Ok(())) => self.input_at(core, now, Input::Holes { leg, io, map: out.to_vec().into() }),
             (Part::Hashes(out), Ok(())) => {
                 self.input_at(core, now, Input::Hashes { leg, io, data: out.to_vec().into() });
-            }
-            (Part::Sums(into, lba), Ok(())) => {
-                let input = self.checksums_read(LegIo { leg, io }, into, lba);
-                self.input_at(core, now, input);
-            }
-            (Part::Data, Ok(())) => {
-                let input = self.success(leg, io);
-                self.input_at(core, now, input);
             }
             (_, result) => self.input_at(core, now, Input::LegDone { leg, io, result }),
         }

@@ -77,7 +77,7 @@ impl Device {
         let LegRun { leg, io, .. } = run;
         let area = || {
             self.machine.borrow().sent_at(leg, io)?;
-            self.legs.borrow().get(&leg)?.chans.meta.clone()
+            Some(self.legs.borrow().get(&leg)?.chans.meta.clone())
         };
         if let Part::MetaRead(into, first) = &run.part {
             let status = reread_meta(core, &area, *first, into).await.err().unwrap_or(Status::SUCCESS);

@@ -110,7 +110,12 @@ fn act(core: &Core, below: &dyn Channel, io: Io, verdict: Verdict) {
 /// Returns what an operation needs of its range, or `None` if it has no range.
 fn kind_of(op: IoOp) -> Option<DemandKind> {
     match op {
-        IoOp::Read | IoOp::Compare | IoOp::Hash => Some(DemandKind::Read),
+        IoOp::Read
+        | IoOp::Compare
+        | IoOp::Hash
+        | IoOp::ComputeChecksums { .. }
+        | IoOp::MapHoles
+        | IoOp::WriteTable(_) => Some(DemandKind::Read),
         IoOp::Write { .. } => Some(DemandKind::Write),
         IoOp::Unmap | IoOp::WriteZeroes => Some(DemandKind::Discard),
         IoOp::Flush | IoOp::Reset | IoOp::WriteUncorrectable => None,

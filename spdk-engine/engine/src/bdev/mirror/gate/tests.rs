@@ -17,7 +17,7 @@ const BLOCK: u64 = 4096;
 /// The size of the volume in blocks.
 const BLOCKS: u64 = 128;
 
-/// Returns the parameters that create the mirror `m`, with 4096-byte blocks, on the device `a`.
+/// Returns the parameters that create the mirror `m`, with 4096-byte blocks, on the devices `a` and `meta`.
 pub(crate) fn mirror_on_a(options: &Value) -> Value {
     let config = Config {
         lineage: Lineage::new("l").unwrap(),
@@ -33,7 +33,8 @@ pub(crate) fn mirror_on_a(options: &Value) -> Value {
         checkpoints: Default::default(),
     };
     json!({"name": "m", "uuid": uuid(3), "volume": "v", "block_size": BLOCK, "size_bytes": BLOCKS * BLOCK,
-        "config": MirrorConfig::of(&config, 4096), "legs": [{"replica": "a", "bdev_name": "a"}], "options": options})
+        "config": MirrorConfig::of(&config, 4096), "legs": [{"replica": "a", "bdev_name": "a", "meta_bdev_name": "meta"}],
+        "options": options})
 }
 
 /// Returns an update of the mirror `m` that gives a range of blocks a state.
@@ -55,6 +56,7 @@ impl Rig {
         });
         let medium = Medium::new(uuid(1), 4096, BLOCKS);
         world.add_disk("a", &medium);
+        world.add_disk("meta", &Medium::new(uuid(9), 4096, 16));
         world.ok("addax_mirror_create", mirror_on_a(options));
         Self { world, medium }
     }

@@ -74,9 +74,14 @@ impl Channel for SectorChannel {
     fn submit(&self, core: &Core, io: Io) {
         let sectors = &self.0;
         match io.op {
-            IoOp::Flush | IoOp::Reset | IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => {
-                sectors.pass_on(core, io)
-            }
+            IoOp::Flush
+            | IoOp::Reset
+            | IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::WriteUncorrectable => sectors.pass_on(core, io),
             _ if io.blocks == 0 => sectors.pass_on(core, io),
             IoOp::Read if is_aligned(&io) => sectors.pass_on(core, io),
             IoOp::Read => sectors.start_read(core, io),

@@ -17,6 +17,8 @@ fn mirror() -> (World, [Arc<Medium>; 2]) {
     let media = [Medium::new(uuid(1), 4096, SECTORS / PER_BLOCK), Medium::new(uuid(2), 512, SECTORS)];
     world.add_disk("a", &media[0]);
     world.add_disk("b", &media[1]);
+    world.add_disk("a-meta", &Medium::new(uuid(9), 4096, 16));
+    world.add_disk("b-meta", &Medium::new(uuid(8), 4096, 16));
     let config = Config {
         lineage: Lineage::new("l").unwrap(),
         epoch: Epoch(1),
@@ -30,7 +32,8 @@ fn mirror() -> (World, [Arc<Medium>; 2]) {
         tree: Default::default(),
         checkpoints: Default::default(),
     };
-    let legs = ["a", "b"].map(|name| json!({"replica": name, "bdev_name": name}));
+    let legs =
+        ["a", "b"].map(|name| json!({"replica": name, "bdev_name": name, "meta_bdev_name": format!("{name}-meta")}));
     let request = json!({"name": "m", "uuid": uuid(3), "volume": "v", "block_size": 4096, "size_bytes": bytes(SECTORS),
         "config": MirrorConfig::of(&config, 4096), "legs": legs, "options": {"sector_size": 512}});
     world.ok("addax_mirror_create", request);
