@@ -436,7 +436,6 @@ spec:
             - --dir=/var/lib/addax
             - --token-file=/etc/addax/token/token
             - --tls-dir=/var/lib/addax/tls
-            - --memory-mib=64
           env:
             - { name: ADDAX_LOG, value: "info" }
             - { name: ADDAX_LOG_FORMAT, value: text }
@@ -453,12 +452,15 @@ spec:
             - { name: token, mountPath: /etc/addax/token, readOnly: true }
             - { name: state, mountPath: "/var/lib/addax" }
             - { name: dev, mountPath: /dev }
+            - { name: shm, mountPath: /dev/shm }
             - { name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: HostToContainer }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
       volumes:
         - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
+        # The data plane keeps state here that shortens the recovery after its pod is replaced.
+        - { name: shm, hostPath: { path: /dev/shm, type: Directory } }
         # These two contain the mounted file systems that the agent trims.
         - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }

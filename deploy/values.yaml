@@ -128,10 +128,11 @@ agent:
   # replaces them one node at a time while all attached volumes are healthy. With `OnDelete`, you delete them. With
   # `RollingUpdate`, Kubernetes replaces them without waiting for volumes.
   updateStrategy: Automatic
-  # CPUs of the data plane, as a list such as `[2,3]`. If empty, the first CPU is used.
+  # CPUs of the data plane, as a list such as `[2,3]`. If empty, half of the container's CPUs are used, and at most 8.
   cores: ""
   # Memory for the data plane's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`.
-  memoryMiB: 64
+  # `auto` selects 64 MiB per CPU of the data plane, or 64 MiB in total on hugepages.
+  memoryMiB: auto
   # Request the buffer memory as 2 MiB hugepages. The agent then cannot run on nodes without hugepages.
   hugepages: false
   # Host directories, in addition to `stateDir`, that may contain file-backed disks.
@@ -148,12 +149,14 @@ agent:
 spdk:
   # Run `addax-spdk` on the nodes with the label `addax.io/data-plane=spdk`. `make images-spdk` builds its image.
   enabled: false
-  # CPUs of the reactors, as a list such as `[2,3]`. If empty, the first CPU is used.
+  # CPUs of the reactors, as a list such as `[2,3]`. If empty, polled mode uses one CPU, and interrupt mode uses half of
+  # the container's CPUs and at most 8.
   cores: ""
   # Whether the reactors poll continuously, which needs dedicated CPUs, or sleep while idle.
   reactorMode: polled
   # Memory for Addax's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`.
-  memoryMiB: 64
+  # `auto` selects 64 MiB per CPU of the data plane, or 64 MiB in total on hugepages.
+  memoryMiB: auto
   # Memory for SPDK's own pools, in MiB or as a quantity, from `320Mi` to `64Gi`.
   spdkMemoryMiB: 512
   # Amount of 2 MiB hugepages to request, in MiB or as a quantity such as `1Gi`. Each data-plane process needs

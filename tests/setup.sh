@@ -33,6 +33,7 @@ need socat socat
 need keyctl keyutils
 need cryptsetup cryptsetup-bin
 need dmsetup dmsetup
+need lvm lvm2
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
 need curl curl

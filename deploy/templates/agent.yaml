@@ -20,7 +20,8 @@ rules:
 {{- range $spdk := ternary (list false true) (list false) .Values.spdk.enabled }}
 {{- $name := ternary "addax-agent-spdk" "addax-agent" $spdk }}
 {{- $plane := ternary $.Values.spdk $.Values.agent $spdk }}
-{{- $memoryMiB := include "addax.mebibytes" (list (ternary "spdk.memoryMiB" "agent.memoryMiB" $spdk) $plane.memoryMiB 8 65536) | int }}
+{{- $isAutomatic := eq (toString $plane.memoryMiB) "auto" }}
+{{- $memoryMiB := include "addax.mebibytes" (list (ternary "spdk.memoryMiB" "agent.memoryMiB" $spdk) (ternary 64 $plane.memoryMiB $isAutomatic) 8 65536) | int }}
 {{- $spdkMemoryMiB := include "addax.mebibytes" (list "spdk.spdkMemoryMiB" $.Values.spdk.spdkMemoryMiB 320 65536) | int }}
 {{- $spdkHugepagesMiB := include "addax.mebibytes" (list "spdk.hugepagesMiB" $.Values.spdk.hugepagesMiB 0 16777216) }}
 {{- $hugepagesMiB := ternary $spdkHugepagesMiB (ternary $memoryMiB 0 $.Values.agent.hugepages) $spdk | int }}
@@ -66,7 +67,10 @@ spec:
             - --supervise
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --tls-dir={{ .Values.stateDir }}/tls
+            {{- /* A request for hugepages is the same on every node. */}}
+            {{- if or $hugepagesMiB (not $isAutomatic) }}
             - --memory-mib={{ $memoryMiB }}
+            {{- end }}
             {{- with .Values.agent.storageNetwork }}
             - --storage-address={{ . }}
             {{- end }}
@@ -99,6 +103,7 @@ spec:
             {{- include "addax.tokenMount" . | nindent 12 }}
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
+            - { name: shm, mountPath: /dev/shm }
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
             {{- range $place, $directory := .Values.agent.diskDirs }}
@@ -119,6 +124,8 @@ spec:
         {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
+        # The data plane keeps state here that shortens the recovery after its pod is replaced.
+        - { name: shm, hostPath: { path: /dev/shm, type: Directory } }
         # These two contain the mounted file systems that the agent trims.
         - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }

@@ -6,6 +6,8 @@
 //! - The pool is bounded. When the fitting class is empty, taking fails and the caller queues; small requests never
 //!   eat the large class, so a flood of small I/O cannot starve large I/O.
 //! - Taking and freeing allocate nothing and take no lock; any thread may free.
+//! - A pool can have several *partitions*, so that threads share no free list or counter. A handle takes from one partition
+//!   and reports its usage, and a buffer returns to the partition from which it was taken.
 //! - Outstanding buffers keep the region mapped, even after the last `BufPool` is gone.
 //! - Memory of plain pages becomes resident only when a buffer is used (or when the pool is registered with io_uring,
 //!   which pins the whole region). Buffers are handed out last-freed first, so a quiet pool stays small.
@@ -14,6 +16,7 @@
 #![allow(unsafe_code)]
 
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -148,6 +151,7 @@ pub struct PoolStats {
 #[derive(Clone)]
 pub struct BufPool {
     inner: Arc<PoolInner>,
+    partitions: Arc<[Arc<PoolInner>]>,
 }
 
 impl BufPool {
@@ -156,14 +160,39 @@ impl BufPool {
     /// # Errors
     /// If a size or count is invalid, or the memory cannot be mapped (see [`Region::map`]).
     pub fn new(config: PoolConfig) -> Result<Self, PoolError> {
+        Self::partitioned(config, NonZeroUsize::MIN)
+    }
+
+    /// Creates a pool of `count` partitions in one region, each with the buffers of `config`, and returns the first one.
+    ///
+    /// # Errors
+    /// As for [`new`](Self::new).
+    pub fn partitioned(config: PoolConfig, count: NonZeroUsize) -> Result<Self, PoolError> {
         let bytes = config.region_bytes()?;
-        let region = Region::map(bytes, config.policy)?;
-        let small = Class::new(config.small, 0, 0);
-        let large = Class::new(config.large, small.end(), config.small.count);
-        debug_assert!(large.end() <= region.len(), "the classes must fit the region");
-        let slots = config.small.count + config.large.count;
-        let references = (0..slots).map(|_| AtomicU32::new(0)).collect();
-        Ok(Self { inner: Arc::new(PoolInner { region, small, large, references }) })
+        let too_large = PoolError::Total { small: config.small.count, large: config.large.count };
+        let region = Arc::new(Region::map(bytes.checked_mul(count.get()).ok_or(too_large)?, config.policy)?);
+        let partition = |index| {
+            let small = Class::new(config.small, index * bytes, 0);
+            let large = Class::new(config.large, small.end(), config.small.count);
+            debug_assert!(large.end() <= region.len(), "the classes must fit the region");
+            let slots = config.small.count + config.large.count;
+            let references = (0..slots).map(|_| AtomicU32::new(0)).collect();
+            Arc::new(PoolInner { region: Arc::clone(&region), small, large, references })
+        };
+        let partitions: Arc<[_]> = (0..count.get()).map(partition).collect();
+        Ok(Self { inner: Arc::clone(&partitions[0]), partitions })
+    }
+
+    /// Returns a handle to the partition `index` modulo the number of partitions.
+    #[must_use]
+    pub fn partition(&self, index: usize) -> Self {
+        let partitions = Arc::clone(&self.partitions);
+        Self { inner: Arc::clone(&partitions[index % partitions.len()]), partitions }
+    }
+
+    /// Returns a handle to each partition.
+    pub fn partitions(&self) -> impl Iterator<Item = Self> {
+        (0..self.partitions.len()).map(|index| self.partition(index))
     }
 
     /// Takes a buffer of length `len`, which still has its previous contents. Returns `None` if the class is exhausted
@@ -241,11 +270,11 @@ impl BufPool {
         &self.inner.region
     }
 
-    /// Whether `buf` is from this pool, so that this pool's registration covers it.
+    /// Whether `buf` is from any partition of this pool, so that this pool's registration covers it.
     #[must_use]
     #[inline]
     pub fn owns(&self, buf: &Buf) -> bool {
-        buf.pool_ptr() == Some(NonNull::from(&*self.inner))
+        buf.pool_ptr().is_some_and(|home| self.partitions.iter().any(|partition| home == NonNull::from(&**partition)))
     }
 
     /// The current usage.
@@ -294,9 +323,11 @@ fn check_bytes(class: &'static str, bytes: usize, above: usize) -> Result<(), Po
     }
 }
 
-/// The shared part: one per pool, kept alive by every `BufPool` and every outstanding buffer.
+/// The shared part: one per partition, kept alive by every `BufPool` and every outstanding buffer. The alignment keeps
+/// the counters of different partitions in different cache lines.
+#[repr(align(128))]
 pub(crate) struct PoolInner {
-    region: Region,
+    region: Arc<Region>,
     small: Class,
     large: Class,
     /// Number of handles to each slot: small slots first, then large ones. Zero while the slot is free.

@@ -13,7 +13,7 @@ use addax_credentials::client::ControllerClient;
 use addax_credentials::tls::TlsFiles;
 use addax_manager::metrics::MetricsConfig;
 use addax_standalone::data_plane::AgentOptions;
-use addax_standalone::layout::{Cluster, Layout, NodeLayout};
+use addax_standalone::layout::{Cluster, Layout};
 use addax_standalone::member;
 use anyhow::{Context, Result, anyhow};
 use futures::StreamExt;
@@ -127,8 +127,6 @@ struct NodeConfig {
     tls: TlsFiles,
     controller: Option<ControllerClient>,
     client: kube::Client,
-    /// The node's position and configuration in a local cluster.
-    local: Option<(usize, NodeLayout)>,
     /// This machine's part of a cluster without Kubernetes.
     cluster: Option<Cluster>,
     /// Size of the initial disk, in bytes.
@@ -154,7 +152,6 @@ impl NodeConfig {
                 tls,
                 controller,
                 client,
-                local: None,
                 cluster: None,
                 disk_size: None,
             });
@@ -169,7 +166,6 @@ impl NodeConfig {
             tls: layout.tls(&node.name),
             controller: None,
             client: addax_standalone::node_client(layout, &cluster, &node.name).await?,
-            local: cluster.nodes.iter().cloned().enumerate().find(|(_, other)| other == node),
             disk_size: Some(cluster.disk_size),
             cluster: Some(cluster),
         })
@@ -240,19 +236,20 @@ pub async fn agent(
     kubeconfig: Option<&Path>,
     mut options: AgentOptions,
 ) -> Result<()> {
-    let NodeConfig { agent, data, tls, client, local, cluster, renewal, .. } =
+    let NodeConfig { agent, data, tls, client, cluster, renewal, .. } =
         NodeConfig::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
     for directory in [layout.run(), layout.disk_file(name).with_file_name("")] {
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    if let Some((index, node)) = local {
-        options = options.or_local(index, node);
+    let resources = addax_standalone::resources::Resources::detect();
+    if let Some(cluster) = &cluster {
+        options = options.or_local(name, &cluster.nodes, &resources);
     }
     let config = addax_agent::AgentConfig {
         node: name.to_owned(),
         listen: agent,
-        data_plane: options.into_config(data, layout.engine_socket(name))?,
+        data_plane: options.into_config(data, layout.engine_socket(name), &resources)?,
         runtime_dir: layout.node_dir(name).join("agent"),
         tls: Some(tls),
     };

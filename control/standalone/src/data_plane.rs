@@ -11,18 +11,16 @@ use addax_agent::DataPlaneConfig;
 use addax_agent::supervise::check_program;
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use nix::sched::{CpuSet, sched_getaffinity};
-use nix::unistd::Pid;
+use engine_rpc::cpus::parse_cpus;
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Cluster, NodeLayout};
+use crate::resources::Resources;
 
 const BUILTIN_BINARY: &str = "addax-engine";
 const SPDK_BINARY: &str = "addax-spdk";
 /// The environment variable with the default data planes of a new local cluster.
 const DEFAULT_VARIABLE: &str = "ADDAX_DATA_PLANE";
-/// Default memory for I/O buffers, in MiB.
-const MEMORY_MIB: u32 = 64;
 
 /// The executable that a node runs as its data plane.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,9 +103,13 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "[NODE=]PLANE", help_heading = "Data plane")]
     data_plane: Vec<String>,
     /// CPUs of the data plane of one node or of all nodes, as a mask (0x3) or a list in brackets ([0,2-3]). May be
-    /// repeated. A new cluster defaults to one CPU per node.
+    /// repeated. Defaults to half of the available CPUs and at most 8, or to one CPU if several nodes share the machine.
     #[arg(long, value_name = "[NODE=]MASK", help_heading = "Data plane")]
     cores: Vec<String>,
+    /// Memory for the I/O buffers of one node or of each node, in MiB. May be repeated. Defaults to 64 per CPU of the
+    /// data plane, or to 64 in total on hugepages.
+    #[arg(long, value_name = "[NODE=]MIB", help_heading = "Data plane")]
+    memory_mib: Vec<String>,
     /// Whether the reactors of addax-spdk poll continuously, which needs dedicated CPUs, or sleep while idle. A new
     /// cluster defaults to interrupt.
     #[arg(long, value_name = "MODE", help_heading = "Data plane")]
@@ -137,11 +139,15 @@ impl ClusterOptions {
             );
             assign(nodes, &planes);
         }
-        let syntax = regex::Regex::new(r"^((0x)?0*[1-9a-fA-F][0-9a-fA-F]*|\[[0-9]+([,-][0-9]+)*\])$")?;
         for text in &self.cores {
             let (nodes, mask) = select(cluster, text).context("--cores")?;
-            ensure!(syntax.is_match(mask), "--cores {text}: expected a mask such as 0x3, or a list such as [0,2-3]");
+            parse_cpus(mask).context("--cores")?;
             nodes.iter_mut().for_each(|node| node.cores = Some(mask.to_owned()));
+        }
+        for text in &self.memory_mib {
+            let (nodes, size) = select(cluster, text).context("--memory-mib")?;
+            let size = parse_memory(size).with_context(|| format!("--memory-mib {text}"))?;
+            nodes.iter_mut().for_each(|node| node.memory_mib = Some(size));
         }
         cluster.nodes.iter_mut().for_each(|node| node.reactor_mode = self.reactor_mode.or(node.reactor_mode));
         Ok(())
@@ -155,6 +161,10 @@ fn select<'a>(cluster: &'a mut Cluster, text: &'a str) -> Result<(&'a mut [NodeL
         Some(node) => Ok((std::slice::from_mut(node), value)),
         None => bail!("node {name:?} is not in this cluster"),
     }
+}
+
+fn parse_memory(text: &str) -> Result<u32> {
+    text.parse().ok().filter(|size| (8..=65536).contains(size)).context("expected a number of MiB from 8 to 65536")
 }
 
 fn parse_list(text: &str) -> Result<Vec<DataPlane>> {
@@ -178,15 +188,17 @@ pub struct AgentOptions {
     /// Additional argument for the data plane. May be repeated.
     #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true, help_heading = "Data plane")]
     data_plane_arg: Vec<String>,
-    /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to one CPU.
+    /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to half of the available
+    /// CPUs and at most 8, or to one CPU for a polled addax-spdk.
     #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     cores: Option<String>,
     /// Whether the reactors of addax-spdk poll continuously, which needs dedicated CPUs, or sleep while idle. Defaults
     /// to polled, or to interrupt in a local cluster.
     #[arg(long, value_name = "MODE", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     reactor_mode: Option<ReactorMode>,
-    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64.
-    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
+    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64 per CPU of the data plane, or to 64 in total on
+    /// hugepages.
+    #[arg(long, value_name = "MIB", value_parser = parse_memory, conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     memory_mib: Option<u32>,
     /// Allocate the data plane's I/O buffers from hugepages. addax-spdk does so whenever enough are free.
     #[arg(long, conflicts_with = "data_plane_socket", help_heading = "Data plane")]
@@ -194,14 +206,15 @@ pub struct AgentOptions {
 }
 
 impl AgentOptions {
-    /// Takes the options that were not given from a node of a local cluster. `index` is its position there.
-    pub fn or_local(self, index: usize, node: NodeLayout) -> Self {
-        // A container or `taskset` may exclude the lowest CPUs.
-        let allowed = sched_getaffinity(Pid::this()).unwrap_or_default();
-        let cpu = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).cycle().nth(index);
+    /// Takes the options that were not given from the node `name` among the `nodes` of this machine.
+    pub fn or_local(self, name: &str, nodes: &[NodeLayout], resources: &Resources) -> Self {
+        let Some((index, node)) = nodes.iter().cloned().enumerate().find(|(_, node)| node.name == name) else {
+            return self;
+        };
         Self {
             data_plane: self.data_plane.or(Some(node.data_plane)),
-            cores: self.cores.or(node.cores).or_else(|| cpu.map(|cpu| format!("[{cpu}]"))),
+            cores: self.cores.or(node.cores).or_else(|| (nodes.len() > 1).then(|| resources.cpu_list(index, 1))),
+            memory_mib: self.memory_mib.or(node.memory_mib),
             // The nodes of a local cluster may have to share CPUs.
             reactor_mode: self.reactor_mode.or(node.reactor_mode).or(Some(ReactorMode::Interrupt)),
             ..self
@@ -209,19 +222,30 @@ impl AgentOptions {
     }
 
     /// Returns the configuration of a data plane that serves hosts at `address`.
-    pub fn into_config(self, address: SocketAddr, default_socket: PathBuf) -> Result<DataPlaneConfig> {
+    pub fn into_config(
+        self,
+        address: SocketAddr,
+        default_socket: PathBuf,
+        resources: &Resources,
+    ) -> Result<DataPlaneConfig> {
         let plane = self.data_plane.unwrap_or_default();
         let mut extra_args = self.data_plane_arg;
-        if plane.is_spdk() && self.reactor_mode == Some(ReactorMode::Interrupt) {
+        let is_polled = plane.is_spdk() && self.reactor_mode != Some(ReactorMode::Interrupt);
+        if plane.is_spdk() && !is_polled {
             extra_args.push("--interrupt-mode".to_owned());
         }
+        // A polled reactor uses its whole CPU even when it is idle.
+        let cores =
+            self.cores.unwrap_or_else(|| resources.cpu_list(0, if is_polled { 1 } else { resources.reactors() }));
+        let reactors = parse_cpus(&cores).context("--cores")?.0.len();
+        let hugepages = self.hugepages || plane.is_spdk();
         Ok(DataPlaneConfig {
             program: self.data_plane_socket.is_none().then(|| plane.locate()).transpose()?,
             address,
             rpc_socket: self.data_plane_socket.unwrap_or(default_socket),
-            cores: self.cores.unwrap_or_else(|| "[0]".to_owned()),
-            memory_mib: self.memory_mib.unwrap_or(MEMORY_MIB),
-            hugepages: self.hugepages || plane.is_spdk(),
+            cores,
+            memory_mib: self.memory_mib.unwrap_or_else(|| resources.buffers_mib(reactors, hugepages)),
+            hugepages,
             extra_args,
         })
     }
@@ -256,6 +280,7 @@ mod tests {
             ("--data-plane dpdk", "expected builtin, spdk or the path"),
             ("--data-plane node-2=/opt/spdk_tgt", "opens its disks unchanged"),
             ("--cores 0x0", "expected a mask"),
+            ("--memory-mib 4", "from 8 to 65536"),
         ] {
             assert!(format!("{:#}", apply(&mut cluster, line).unwrap_err()).contains(expected), "{line}");
         }
@@ -263,16 +288,26 @@ mod tests {
 
     #[test]
     fn each_data_plane_gets_its_own_arguments() {
-        for (binary, line, expected) in [
-            ("/addax-engine", "", "[0] -s 64 --no-huge --wait-for-rpc"),
-            ("/addax-spdk", "", "[0] -s 64 --wait-for-rpc --interrupt-mode"),
-            ("/addax-spdk", "--reactor-mode polled --cores node-1=[1,2]", "[1,2] -s 64 --wait-for-rpc"),
+        for (binary, cpus, nodes, line, expected) in [
+            ("/addax-engine", 2, 1, "", "[4] -s 64 --no-huge --wait-for-rpc"),
+            ("/addax-engine", 8, 1, "", "[4,5,6,7] -s 256 --no-huge --wait-for-rpc"),
+            ("/addax-engine", 8, 3, "", "[6] -s 64 --no-huge --wait-for-rpc"),
+            ("/addax-engine", 2, 3, "--memory-mib node-3=32", "[4] -s 32 --no-huge --wait-for-rpc"),
+            ("/addax-spdk", 4, 1, "", "[4,5] -s 128 --wait-for-rpc --interrupt-mode"),
+            ("/addax-spdk", 8, 1, "--reactor-mode polled", "[4] -s 64 --wait-for-rpc"),
+            ("/addax-spdk", 8, 1, "--reactor-mode polled --cores node-1=[1,2]", "[1,2] -s 128 --wait-for-rpc"),
         ] {
-            let mut cluster = Cluster::plan([127, 0, 0, 1].into(), 1, 14420, 1 << 30).unwrap();
+            let resources = Resources {
+                cpus: (4..).take(cpus).collect(),
+                parallelism: cpus,
+                memory_bytes: 64 << 30,
+                has_hugepages: false,
+            };
+            let mut cluster = Cluster::plan([127, 0, 0, 1].into(), nodes, 14420, 1 << 30).unwrap();
             apply(&mut cluster, line).unwrap();
-            let node = NodeLayout { data_plane: DataPlane::Binary(binary.into()), ..cluster.nodes.remove(0) };
-            let options = AgentOptions::default().or_local(0, node);
-            let config = options.into_config(([127, 0, 0, 1], 4420).into(), "s".into()).unwrap();
+            assign(&mut cluster.nodes, &[DataPlane::Binary(binary.into())]);
+            let options = AgentOptions::default().or_local(&format!("node-{nodes}"), &cluster.nodes, &resources);
+            let config = options.into_config(([127, 0, 0, 1], 4420).into(), "s".into(), &resources).unwrap();
             assert_eq!(config.args().join(" "), format!("-r s -m {expected}"));
             assert_eq!(config.program, Some(binary.into()));
         }

@@ -113,6 +113,9 @@ pub struct NodeLayout {
     /// CPUs of the data plane, if they were chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cores: Option<String>,
+    /// Memory for the data plane's I/O buffers in MiB, if it was chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<u32>,
     /// Reactor mode of `addax-spdk`, if it was chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reactor_mode: Option<ReactorMode>,
@@ -143,6 +146,7 @@ impl Cluster {
                 storage_dns_name: None,
                 data_plane: DataPlane::Builtin,
                 cores: None,
+                memory_mib: None,
                 reactor_mode: None,
             })
             .collect();

@@ -31,6 +31,7 @@ pub mod logs;
 pub mod member;
 pub mod pki;
 pub mod process;
+pub mod resources;
 pub mod salvage;
 pub mod supervise;
 pub mod upgrade;
@@ -136,8 +137,8 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
             options.data_planes.apply(&mut cluster)?;
             ensure!(
                 cluster == before || !process::is_serving(layout),
-                "--data-plane, --cores and --reactor-mode cannot change while the cluster is running; run \
-                 `addax down --dir {dir}` first"
+                "--data-plane, --cores, --memory-mib and --reactor-mode cannot change while the cluster is running; \
+                 run `addax down --dir {dir}` first"
             );
             check_can_start(layout, &cluster)?;
             cluster

@@ -37,6 +37,23 @@ fn the_default_pool_works_whatever_pages_the_host_has() {
 }
 
 #[test]
+fn partitions_share_the_region_but_no_buffers() {
+    let pool = BufPool::partitioned(config(1, 1), 3.try_into().unwrap()).unwrap();
+    let mut taken: Vec<Buf> =
+        pool.partitions().flat_map(|part| [SMALL, LARGE].map(|len| part.take(len).unwrap())).collect();
+    let mut end = 0;
+    for buf in &taken {
+        assert!(pool.owns(buf));
+        assert_eq!(buf.registered_offset(), Some(end));
+        end += buf.len();
+    }
+    assert!(end <= pool.region_iovec().iov_len);
+    taken.pop();
+    assert!(pool.partitions().map(|part| part.free(LARGE)).eq([0, 0, 1]));
+    assert!(pool.take(LARGE).is_none() && pool.partition(5).take(LARGE).is_some());
+}
+
+#[test]
 fn a_request_gets_the_smallest_class_that_fits() {
     let pool = pool(2, 2);
     for (len, capacity) in [(0, SMALL), (1, SMALL), (SMALL, SMALL), (SMALL + 1, LARGE), (LARGE, LARGE)] {

@@ -10,9 +10,11 @@
 //! Field names and the strings of the enums are the wire format and must not change.
 
 pub mod bdev;
+pub mod checksums;
 pub mod client;
 pub mod code;
 mod config;
+pub mod cpus;
 mod event;
 pub mod frontend;
 pub mod gate;

@@ -41,8 +41,8 @@ impl LvstoreFormat {
             return Self::spdk(bytes);
         }
         let journaled = Self::journaled(bytes);
-        // The journal has two copies of each page. On a large disk, a longer one leaves room for the changes of more lvols.
-        let slots = (bytes / (512 * MIB)).clamp(journaled.journal_pages, 2048);
+        // The journal has two copies of each page. The longer it is, the more first writes share a write of an extent page.
+        let slots = (bytes / (32 * MIB)).clamp(journaled.journal_pages, 2048);
         Self { journal_pages: 2 * slots, redundant: true, ..journaled }
     }
 

@@ -20,7 +20,6 @@
 
 pub mod app;
 pub mod bdev;
-pub mod cpus;
 pub mod events;
 pub mod frontend;
 pub mod keyring;
@@ -35,3 +34,5 @@ pub mod rpc;
 pub mod start;
 #[cfg(test)]
 pub mod testing;
+
+pub use engine_rpc::cpus;

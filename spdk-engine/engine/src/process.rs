@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use tracing_subscriber::reload;
 use crate::app::{App, Options, Phase};
 use crate::bdev::mirror::device::limit::RebuildLimit;
 use crate::bdev::{mirror, nvme, raid};
-use crate::cpus::{Cpus, parse_cpus};
+use crate::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
 use crate::frontend::{nbd, ublk, vhost};
 use crate::log_escape::Escaped;
 use crate::rpc::config::Config;
@@ -127,14 +128,17 @@ fn start_logging(args: &Args) -> Reload {
 }
 
 fn pool(args: &Args) -> Result<BufPool, String> {
-    let bytes = u64::from(args.mem_size) << 20;
+    let partitions = args.cpumask.0.len().min((args.mem_size / REACTOR_MEMORY_MIB) as usize);
+    let partitions = NonZeroUsize::new(partitions).unwrap_or(NonZeroUsize::MIN);
+    let bytes = (u64::from(args.mem_size) << 20) / partitions.get() as u64;
     // Reserve a quarter for small transfers: 4 KiB I/O is the most frequent, but 128 KiB I/O needs the most memory.
     let small = ClassConfig { bytes: 8 << 10, count: (bytes / 4 / (8 << 10)) as u32 };
     let large_bytes = 132 << 10;
     let large = ClassConfig { bytes: large_bytes, count: (bytes * 3 / 4 / large_bytes as u64) as u32 };
     let hugepages = if args.no_huge { Hugepages::Never } else { Hugepages::Auto };
     let policy = MapPolicy { hugepages, ..MapPolicy::default() };
-    BufPool::new(PoolConfig { small, large, policy }).map_err(|e| format!("cannot allocate I/O buffers: {e}"))
+    BufPool::partitioned(PoolConfig { small, large, policy }, partitions)
+        .map_err(|e| format!("cannot allocate I/O buffers: {e}"))
 }
 
 /// Registers the methods of every data plane. `cell` receives the complete table, for the methods that read it.
@@ -226,6 +230,7 @@ fn block_signals() -> Result<(), String> {
 }
 
 fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: Rc<Process>) {
+    bdev::lvol::retained::Source::Directory("/dev/shm".into()).install(app);
     let control = app.core().peers()[0].mail.clone();
     *app.module(OnSignal::default).0.borrow_mut() = Some((app.clone(), Rc::clone(&process.platform)));
     let waiter = std::thread::Builder::new().name("signals".into()).spawn(move || {

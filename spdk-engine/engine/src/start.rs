@@ -127,6 +127,7 @@ pub(crate) fn run_on(platform: &dyn Platform, config: StartConfig, init: impl Fn
 }
 
 /// Creates a data core on the calling thread, which may be pinned to `cpu`, and registers the pool for disk I/O.
+/// The core takes its buffers from one partition of the pool.
 #[must_use]
 pub fn data_core(
     id: CoreId,
@@ -136,6 +137,7 @@ pub fn data_core(
     policy: Policy,
 ) -> (Reactor, Peer) {
     driver.register(&pool);
+    let pool = pool.partition(id.0 as usize);
     let (reactor, peer) = Reactor::new(id, Box::new(driver), pool, policy);
     peer.stats.tid.store(thread_id(), Ordering::Relaxed);
     (reactor, Peer { cpu, ..peer })

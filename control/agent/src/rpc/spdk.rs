@@ -203,6 +203,8 @@ pub struct AttachParams {
     /// Fail the I/O of a lost connection immediately and never replay it.
     #[serde(skip_serializing_if = "is_false")]
     pub addax_no_replay: bool,
+    /// Whether NVMe/TCP data digests protect the payload.
+    pub ddgst: bool,
 }
 
 fn is_false(value: &bool) -> bool {
@@ -288,7 +290,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn ensure_tcp_transport(&self) -> Result<(), RpcError> {
-        self.ensure_transport("TCP", json!({})).await
+        self.ensure_transport("TCP", json!({"in_capsule_data_size": engine_rpc::nvme::IN_CAPSULE_BYTES})).await
     }
 
     /// Makes sure that the SPDK inside `addax-spdk` has a transport.
@@ -300,6 +302,9 @@ impl Client {
         } else {
             // Local replicas then need no copy of the data (ADR 42).
             options["zcopy"] = true.into();
+            options["in_capsule_data_size"] = engine_rpc::nvme::IN_CAPSULE_BYTES.into();
+            // SPDK preallocates that much for every entry of every queue, from a heap of fixed size.
+            options["max_io_qpairs_per_ctrlr"] = 2.into();
         }
         self.ensure_transport(transport.as_str(), options).await
     }

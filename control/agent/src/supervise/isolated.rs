@@ -10,6 +10,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use engine_rpc::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -36,10 +37,21 @@ pub fn socket(of_node: &Path, port: u16) -> PathBuf {
     of_node.with_file_name(format!("{port}-{}", of_node.file_name().unwrap_or_default().display()))
 }
 
+/// Returns the configuration of the process at a port. A volume runs on one reactor, so the process gets one of the node's
+/// CPUs and the buffers of one reactor.
+fn config_at(of_node: &DataPlaneConfig, port: u16) -> DataPlaneConfig {
+    let mut config = DataPlaneConfig { rpc_socket: socket(&of_node.rpc_socket, port), ..of_node.clone() };
+    if let Ok(Cpus(cpus)) = parse_cpus(&of_node.cores) {
+        config.cores = format!("[{}]", cpus[usize::from(port) % cpus.len()]);
+        config.memory_mib = (of_node.memory_mib / cpus.len() as u32).max(REACTOR_MEMORY_MIB).min(of_node.memory_mib);
+    }
+    config
+}
+
 /// Starts and stops dedicated processes.
 #[derive(Clone, Debug)]
 pub struct Isolator {
-    /// Configuration of the node's process, which dedicated processes share.
+    /// Configuration of the node's process, from which that of a dedicated process is derived.
     pub config: DataPlaneConfig,
     /// The agent's runtime directory.
     pub runtime_dir: PathBuf,
@@ -84,7 +96,7 @@ impl Isolator {
         // The directory may have been lost in a power failure. If it cannot be created, the supervisor reports the
         // error.
         let _ = fs::create_dir_all(self.directory(port));
-        let config = DataPlaneConfig { rpc_socket: socket(&self.config.rpc_socket, port), ..self.config.clone() };
+        let config = config_at(&self.config, port);
         let of_node =
             Supervision::new(config.program.clone(), config.args(), config.rpc_socket, self.runtime_dir.clone());
         let supervision = Supervision { runtime_dir: self.directory(port), image, ..of_node.for_one_volume() };
@@ -109,6 +121,30 @@ impl Isolator {
     pub(crate) fn sweep(&self, wanted: &BTreeSet<u16>) {
         for (port, _) in directories(&self.runtime_dir).into_iter().filter(|(port, _)| !wanted.contains(port)) {
             tokio::spawn(self.clone().release(port));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dedicated_processes_get_one_reactor_each_on_different_cpus() {
+        for (memory_mib, port, expected) in
+            [(512, 4421, ("[5]", 128)), (128, 4422, ("[6]", 64)), (32, 4424, ("[4]", 32))]
+        {
+            let of_node = DataPlaneConfig {
+                program: None,
+                address: ([127, 0, 0, 1], 4420).into(),
+                rpc_socket: "s".into(),
+                cores: "0xf0".to_owned(),
+                memory_mib,
+                hugepages: false,
+                extra_args: Vec::new(),
+            };
+            let config = config_at(&of_node, port);
+            assert_eq!((config.cores.as_str(), config.memory_mib), expected);
         }
     }
 }

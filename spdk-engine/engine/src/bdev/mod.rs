@@ -24,6 +24,7 @@ pub mod error;
 pub mod examine;
 pub mod hash;
 pub mod histogram;
+mod holes;
 mod large_blocks;
 pub mod lvol;
 pub mod malloc;
@@ -46,6 +47,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufPool, BufSlice};
+use mirror_core::write_table::{Note, SEAL_WORDS, TABLE_WORDS};
 use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
@@ -66,10 +68,18 @@ pub fn share(bufs: &Bufs) -> Bufs {
     }
 }
 
+/// Returns an aligned buffer without waiting. No quota limits in-capsule data, so its copies leave half of the few large
+/// buffers to other I/O, even if they wait for a hung device.
+pub(crate) fn buffer_for_copy(pool: &BufPool, bytes: usize) -> Buf {
+    let is_limited = pool.is_large(bytes) && bytes <= engine_rpc::nvme::IN_CAPSULE_BYTES as usize;
+    let pooled = if is_limited && !can_spare(pool, bytes) { None } else { pool.take(bytes) };
+    pooled.unwrap_or_else(|| Buf::alloc_unpooled(bytes))
+}
+
 /// Copies the buffers into one aligned buffer.
 pub(crate) fn gather(core: &Core, bufs: &Bufs) -> BufSlice {
     let bytes = bufs.iter().map(|b| b.len()).sum();
-    let whole = core.pool().take(bytes).unwrap_or_else(|| Buf::alloc_unpooled(bytes));
+    let whole = buffer_for_copy(core.pool(), bytes);
     let mut at = 0;
     for buf in bufs {
         whole.copy_from_memory(buf, at);
@@ -107,8 +117,34 @@ pub enum IoOp {
     Compare,
     /// Hashes the range (see [`hash`]). The buffers are the output and the key.
     Hash,
+    /// Fills the buffer with a map of the unallocated parts of the range (see [`nvme_wire::holes`]).
+    MapHoles,
+    /// Takes or seals the write table (see [`mirror_core::write_table`]). The range is the first block.
+    WriteTable(TableCommand),
+    /// Computes the unknown checksums of an lvol's range. With `replace`, it also replaces those that do not match the data.
+    /// The checksums are durable after a flush. Devices other than lvols fail with Invalid Opcode.
+    ComputeChecksums {
+        replace: bool,
+    },
     /// Completes or aborts all I/O of this channel.
     Reset,
+}
+
+/// A command for a write table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TableCommand {
+    /// Fills the buffer with the table.
+    Take,
+    /// Stores the seal in the buffer.
+    Seal,
+}
+
+impl TableCommand {
+    /// Returns the size of the command's buffer.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        size_of::<u64>() * if self == Self::Take { TABLE_WORDS } else { SEAL_WORDS }
+    }
 }
 
 /// Receiver of I/O completions.
@@ -189,6 +225,8 @@ pub struct Io {
     pub blocks: u64,
     /// Data of reads, writes and compares.
     pub bufs: Bufs,
+    /// What a replica records about a write. A layer that drops the note only invalidates the write table.
+    pub note: Note,
     sink: Rc<dyn IoSink>,
     tag: u64,
     accounting: Option<IoAccounting>,
@@ -221,7 +259,15 @@ impl Io {
     /// Creates an I/O.
     #[must_use]
     pub fn new(op: IoOp, lba: u64, blocks: u64, bufs: Bufs, sink: Rc<dyn IoSink>, tag: u64) -> Self {
-        Self { op, lba, blocks, bufs, sink, tag, accounting: None }
+        Self { op, lba, blocks, bufs, note: Note::NONE, sink, tag, accounting: None }
+    }
+
+    /// Sets the note of a write.
+    #[inline]
+    #[must_use]
+    pub fn with_note(mut self, note: Note) -> Self {
+        self.note = note;
+        self
     }
 
     /// Total length of the buffers in bytes.
@@ -331,7 +377,7 @@ pub struct IoTypes {
     pub nvme_io: bool,
     pub seek_hole: bool,
     pub seek_data: bool,
-    /// Native support for [`IoOp::Hash`]. It is emulated with reads for other devices.
+    /// Native support for [`IoOp::Hash`] and [`IoOp::MapHoles`]. They are emulated for other devices.
     pub hash: bool,
 }
 
@@ -411,6 +457,10 @@ pub trait Bdev: Send + Sync + Debug {
     /// Returns the only core that can open the device, if it is restricted to one. Other cores use [`remote`].
     fn home(&self) -> Option<CoreId> {
         None
+    }
+    /// Whether the channels of the device handle [`IoOp::WriteTable`].
+    fn has_write_table(&self) -> bool {
+        false
     }
     /// Whether an unmapped range reads as zeroes.
     fn unmap_reads_zeroes(&self) -> bool {
@@ -616,6 +666,7 @@ impl Chan {
         let supported = match io.op {
             IoOp::Read | IoOp::Hash => self.io_types.read,
             IoOp::Write { .. } => self.io_types.write,
+            IoOp::WriteTable(_) => self.bdev.has_write_table(),
             IoOp::Unmap => self.io_types.unmap,
             IoOp::Compare => self.io_types.compare,
             IoOp::WriteUncorrectable => self.io_types.write_uncorrectable,
@@ -626,6 +677,9 @@ impl Chan {
         }
         if io.op == IoOp::WriteZeroes && !self.io_types.write_zeroes {
             return self.emulate_zeroes(core, io);
+        }
+        if io.op == IoOp::MapHoles && !self.io_types.hash {
+            return holes::complete(core, self.channel.as_ref(), self.block_size, io);
         }
         if io.op == IoOp::Hash && !self.io_types.hash {
             return hash::start(core, Rc::clone(&self.channel), self.block_size, io);

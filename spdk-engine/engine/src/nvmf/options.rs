@@ -1,5 +1,6 @@
 //! Options of the TCP transport (`nvmf_create_transport`).
 
+use engine_rpc::nvme::IN_CAPSULE_BYTES;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -83,12 +84,12 @@ impl TransportOptions {
     #[must_use]
     pub fn limits(&self) -> Limits {
         // A session buffers the whole capsule before it takes the data, and a larger capsule would not fit.
-        let in_capsule = self.in_capsule_data_size.min(self.max_io_size).min(IN_CAPSULE_CONTROL_BYTES);
+        let in_capsule = self.in_capsule_data_size.min(self.max_io_size).min(IN_CAPSULE_BYTES);
         Limits {
             depth: self.max_queue_depth.max(self.max_aq_depth),
             max_io: self.max_io_size,
             in_capsule,
-            in_capsule_control: in_capsule.max(IN_CAPSULE_CONTROL_BYTES.min(self.max_io_size)),
+            in_capsule_control: IN_CAPSULE_CONTROL_BYTES.min(self.max_io_size),
             c2h_success: self.c2h_success,
         }
     }

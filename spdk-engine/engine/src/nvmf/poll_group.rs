@@ -163,7 +163,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     let group = group(core);
     let table = group.table(core, adoption.subsystem, &adoption.namespaces);
     table.queues.set(table.queues.get() + 1);
-    let conn = Conn::new(adoption.stream, adoption.session);
+    let conn = Conn::new(adoption.stream, adoption.session.with_pool(core.pool().clone()));
     let queue = Rc::new(IoQueue {
         key: adoption.key,
         qid: adoption.qid,

@@ -390,8 +390,11 @@ fn set_buffer_options(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 fn buffers(app: &App) -> Value {
-    let stats = app.core().pool().stats();
-    let class =
-        |s: &addax_hugepages::ClassStats| json!({ "cache": 0, "main": s.taken, "retry": s.exhausted, "cache_size": 0 });
-    json!([{ "module": "bdev", "small_pool": class(&stats.small), "large_pool": class(&stats.large) }])
+    let class = |select: fn(addax_hugepages::PoolStats) -> addax_hugepages::ClassStats| {
+        let stats = || app.core().pool().partitions().map(|pool| select(pool.stats()));
+        let taken: u32 = stats().map(|class| class.taken).sum();
+        let exhausted: u64 = stats().map(|class| class.exhausted).sum();
+        json!({ "cache": 0, "main": taken, "retry": exhausted, "cache_size": 0 })
+    };
+    json!([{ "module": "bdev", "small_pool": class(|pool| pool.small), "large_pool": class(|pool| pool.large) }])
 }

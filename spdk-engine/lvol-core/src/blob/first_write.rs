@@ -26,7 +26,7 @@ use futures::future::join;
 use std::collections::btree_map;
 
 /// Maximum number of clusters that are preallocated at once. A file system pauses all I/O of the file for that.
-const PREALLOCATED_MAX: u32 = 256;
+const PREALLOCATED_MAX: u32 = 1024;
 
 /// The first writes that are in flight to one cluster.
 #[derive(Clone, Copy, Debug)]
@@ -147,7 +147,7 @@ impl Inner {
             self.write_with_record(journal, writer, written, offset, data).await?;
         } else {
             // Data that is durable before its record is written needs neither a checksum nor settling.
-            self.device.write(offset, data).await?;
+            self.write_data(blob, offset, data).await?;
             self.prepare_entry(journal, blob, cluster).await?;
             self.publish(journal, blob, cluster, writer.entry_with(missing));
             drop(writer);
@@ -168,12 +168,16 @@ impl Inner {
     ) -> Result<(), Error> {
         let Writer { blob, cluster, .. } = writer;
         let own = written.subclusters;
-        self.prepare_entry(journal, blob, cluster).await?;
+        // The record alone completes a write whose data the disk happens to hold already, so the intent must precede it.
+        let announced = self.announce(blob, offset, data).await?;
+        if let Err(error) = self.prepare_entry(journal, blob, cluster).await {
+            return announced.end(Err(error));
+        }
         // Recovery uses the last record of a cluster, so that must include the pending ones.
         let position = journal.append(blob, cluster, writer.entry_with(writer.set_pending(true)), written);
         journal.begin_data(position);
         let write_data = async {
-            let result = self.device.write(offset, data).await;
+            let result = announced.end(self.device.write(offset, data).await);
             let others = writer.set_pending(false);
             if result.is_ok() {
                 self.set_entry(journal, blob, cluster, writer.entry_with(own), own, position);
@@ -185,7 +189,7 @@ impl Inner {
                 self.sync_journal(journal).await?;
             }
             drop(writer);
-            Ok::<_, Error>(result?)
+            result
         };
         let write_record = async {
             // The first writes that have arrived together share one write of the journal.
@@ -193,7 +197,7 @@ impl Inner {
             self.write_records(journal, position).await
         };
         let (data, record) = join(write_data, write_record).await;
-        data.and(record)
+        data.and(record).inspect(|()| self.add_receipt(blob, position, written.checksum))
     }
 
     /// Whether a first write of the `missing` subclusters must wait for [`Self::preallocate`].

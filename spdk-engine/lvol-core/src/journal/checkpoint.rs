@@ -1,7 +1,11 @@
 //! Checkpoints: writing the journal's changes to the extent pages, so that its records are no longer needed.
 //!
-//! Sequence: encode the changed extent pages at one moment → write the journal, flush → write the pages, and commit the
-//! chains that get new ones → flush → write the new tail → flush. I/O continues meanwhile.
+//! Sequence: choose the new tail → for each batch of changed extent pages: (encode them → write the journal, flush → write
+//! the pages, and commit the chains that get new ones) → flush → write the new tail → flush. I/O continues meanwhile, so a
+//! page may also contain changes after the new tail.
+//!
+//! The later a checkpoint starts, the more records share the write of a page, but the longer a snapshot or a recovery waits
+//! for it. More than one batch therefore accumulates only on a device that keeps completing many first writes.
 //!
 //! *Invariants.* An extent page contains only changes whose record and data are durable. A crash before the last flush
 //! repeats the records, which has no further effect.
@@ -13,16 +17,25 @@ use crate::{
     blob::{Blob, extent_page},
     error::Error,
     injected::{self, Bug},
-    store::{IN_FLIGHT, Inner},
+    store::{IN_FLIGHT, Inner, Purpose},
     sync::all,
     types::BlobId,
 };
 use blobstore_format::MdPage;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
-/// Number of changed extent pages from which a checkpoint is due. At twice as many, changes wait for it. A checkpoint
-/// holds all of them in memory.
-const DIRTY_PAGES_DUE: usize = 2048;
+/// Number of changed extent pages from which a checkpoint is due. They describe 2 TiB. At twice as many, changes wait for it.
+const DIRTY_PAGES_DUE: usize = 32_768;
+/// The same for the number of runs of adjacent pages, each of which needs its own writes. Random changes of `n` adjacent
+/// pages form at most about `n` / 4 runs.
+const RUNS_DUE: usize = 6144;
+/// Maximum number of extent pages that a checkpoint holds in memory.
+const BATCH_PAGES: usize = 2048;
+/// The range of the number of free pages that maintenance provides ahead of need.
+const PAGES_AHEAD: RangeInclusive<usize> = 128..=2048;
 /// A lower bound of the number of extent pages that one page of a chain lists.
 const EXTENT_PAGES_PER_CHAIN_PAGE: usize = 500;
 
@@ -33,17 +46,40 @@ pub(super) struct Dirty {
     chunks: BTreeMap<(BlobId, usize), u64>,
     /// The chunks among them that have no extent page yet.
     unplaced: BTreeMap<BlobId, BTreeSet<usize>>,
+    /// The pages of the other chunks.
+    placed: Runs,
+}
+
+/// A set of page indices, and the number of runs of consecutive ones.
+#[derive(Default)]
+struct Runs {
+    pages: BTreeSet<u32>,
+    count: usize,
+}
+
+impl Runs {
+    /// Adds a page, unless it is 0, which stands for none.
+    fn insert(&mut self, page: u32) {
+        if page != 0 && self.pages.insert(page) {
+            let neighbors = self.pages.range(page - 1..=page.saturating_add(1)).count() - 1;
+            self.count = self.count + 1 - neighbors;
+        }
+    }
 }
 
 impl Dirty {
     pub(super) fn mark(&mut self, blob: &Blob, chunk: usize, head: u64) {
-        if self.chunks.insert((blob.id, chunk), head).is_none() && blob.extent_page_of(chunk) == 0 {
-            self.unplaced.entry(blob.id).or_default().insert(chunk);
+        if self.chunks.insert((blob.id, chunk), head).is_none() {
+            match blob.extent_page_of(chunk) {
+                0 => self.unplaced.entry(blob.id).or_default().extend([chunk]),
+                page => self.placed.insert(page),
+            }
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.chunks.len() >= 2 * DIRTY_PAGES_DUE
+    /// The work of a checkpoint, in multiples of the amount at which it is due.
+    fn backlog(&self) -> usize {
+        (self.chunks.len() / DIRTY_PAGES_DUE).max(self.placed.count / RUNS_DUE)
     }
 
     fn has(&self, blob: BlobId) -> bool {
@@ -52,8 +88,18 @@ impl Dirty {
 }
 
 impl Journal {
+    pub(super) fn is_full(&self) -> bool {
+        !self.log.borrow().has_room() || self.dirty.borrow().backlog() >= 2
+    }
+
     pub(super) fn wants_checkpoint(&self) -> bool {
-        self.log.borrow().is_half_full() || self.dirty.borrow().chunks.len() >= DIRTY_PAGES_DUE
+        self.log.borrow().is_half_full() || self.dirty.borrow().backlog() >= 1
+    }
+
+    /// Whether the records since the previous call are too few to justify the number of changed pages.
+    pub(super) fn has_slowed_down(&self) -> bool {
+        let records = self.head().saturating_sub(self.sampled_head.replace(self.head()));
+        self.dirty.borrow().chunks.len() >= BATCH_PAGES.max(2 * records as usize)
     }
 
     /// Number of further pages that the next checkpoint needs after a change of this chunk.
@@ -89,6 +135,23 @@ impl Inner {
         dirty.unplaced.iter().filter_map(needed).sum()
     }
 
+    /// Returns the number of pages that should be free, if scattered first writes are about to use up the free ones. They
+    /// would otherwise all wait for the flushes of a growth of the metadata.
+    pub(super) fn pages_wanted_ahead(&self, journal: &Journal) -> Option<usize> {
+        let geometry = self.geometry();
+        let recent: usize = journal.dirty.borrow().unplaced.values().map(BTreeSet::len).sum();
+        // The write that uses a page also needs a cluster, so a disk that is almost full needs few pages.
+        let wanted = recent.min(*PAGES_AHEAD.end()).min(self.state.borrow().clusters.free() as usize / 16);
+        (geometry.is_redundant() && PAGES_AHEAD.contains(&wanted) && !self.has_pages(wanted / 2, Purpose::Growth))
+            .then_some(wanted)
+    }
+
+    /// Waits for the running checkpoint, and makes another one only if the journal is still full.
+    pub(super) async fn make_room(&self, journal: &Journal) -> Result<(), Error> {
+        drop(journal.checkpointing.lock().await);
+        if journal.is_full() { self.checkpoint().await } else { Ok(()) }
+    }
+
     /// Makes a checkpoint if the journal has records of this blob.
     pub(crate) async fn checkpoint_of(&self, blob: &Blob) -> Result<(), Error> {
         let has_records = self.journal.as_ref().is_some_and(|journal| journal.dirty.borrow().has(blob.id));
@@ -97,23 +160,45 @@ impl Inner {
 
     /// Removes all records that have been appended from the journal. The caller must not hold a blob's `md` mutex.
     pub(crate) async fn checkpoint(&self) -> Result<(), Error> {
+        self.checkpoint_in_batches(BATCH_PAGES).await
+    }
+
+    /// Like [`Self::checkpoint`], with batches of at most `batch_pages` pages.
+    pub(crate) async fn checkpoint_in_batches(&self, batch_pages: usize) -> Result<(), Error> {
         let Some(journal) = &self.journal else { return Ok(()) };
         let wanted = journal.log.borrow().head();
         let _one_at_a_time = journal.checkpointing.lock().await;
         if journal.log.borrow().durable.tail < wanted {
             journal.resolve(wanted).await;
-            self.write_checkpoint(journal).await?;
+            self.write_checkpoint(journal, batch_pages).await?;
         }
         let tail = journal.log.borrow().durable.tail;
-        journal.dirty.borrow_mut().chunks.retain(|_, head| *head > tail);
+        let Dirty { chunks, placed, .. } = &mut *journal.dirty.borrow_mut();
+        chunks.retain(|_, head| *head > tail);
+        *placed = Runs::default();
+        let pages = chunks.keys().filter_map(|(id, chunk)| Some(self.blob(*id)?.extent_page_of(*chunk)));
+        pages.for_each(|page| placed.insert(page));
         Ok(())
     }
 
-    async fn write_checkpoint(&self, journal: &Journal) -> Result<(), Error> {
+    async fn write_checkpoint(&self, journal: &Journal, batch_pages: usize) -> Result<(), Error> {
         // The map lacks the changes of pending records.
         let tail = journal.log.borrow().first_pending();
+        let mut chunks: Vec<(BlobId, usize)> = journal.dirty.borrow().chunks.keys().copied().collect();
+        // Pages that are adjacent on the disk share a write if they are in the same batch.
+        chunks.sort_by_cached_key(|(id, chunk)| (*id, self.blob(*id).map(|blob| blob.extent_page_of(*chunk))));
+        for batch in chunks.chunks(batch_pages) {
+            self.write_batch(journal, batch).await?;
+        }
+        self.flush().await?;
+        journal.log.borrow_mut().advance_tail(tail);
+        self.write_journal(journal, |written| written.tail >= tail).await?;
+        self.flush().await
+    }
+
+    async fn write_batch(&self, journal: &Journal, chunks: &[(BlobId, usize)]) -> Result<(), Error> {
         let mut pages: BTreeMap<BlobId, Vec<(usize, MdPage)>> = BTreeMap::new();
-        for (id, chunk) in journal.dirty.borrow().chunks.keys() {
+        for (id, chunk) in chunks {
             let blob = self.blob(*id).ok_or_else(|| Error::NotFound(format!("the blob {id} of the journal")))?;
             pages.entry(*id).or_default().push((*chunk, extent_page(*id, &blob.map.table(), *chunk)));
         }
@@ -121,11 +206,7 @@ impl Inner {
         if !injected::is(Bug::CheckpointBeforeData) {
             self.flush().await?;
         }
-        all(IN_FLIGHT, pages.into_iter().map(|(id, pages)| self.write_dirty_pages(journal, id, pages))).await?;
-        self.flush().await?;
-        journal.log.borrow_mut().advance_tail(tail);
-        self.write_journal(journal, |written| written.tail >= tail).await?;
-        self.flush().await
+        all(IN_FLIGHT, pages.into_iter().map(|(id, pages)| self.write_dirty_pages(journal, id, pages))).await
     }
 
     async fn write_dirty_pages(&self, journal: &Journal, id: BlobId, pages: Vec<(usize, MdPage)>) -> Result<(), Error> {
@@ -144,5 +225,19 @@ impl Inner {
         }
         unplaced.retain(|_, chunks| !chunks.is_empty());
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_starts_extends_or_joins_runs() {
+        let mut runs = Runs::default();
+        for (page, count) in [(0, 0), (1, 1), (4, 2), (4, 2), (2, 2), (3, 1), (u32::MAX, 2)] {
+            runs.insert(page);
+            assert_eq!(runs.count, count, "page {page}");
+        }
     }
 }

@@ -76,6 +76,10 @@ pub(crate) struct Journal {
     is_maintained: Cell<bool>,
     /// Grows with the unsettled records, and with the writes that their guards have slowed down.
     pressure: Cell<u64>,
+    /// The head at the last call of [`Inner::settle_all`].
+    sampled_head: Cell<u64>,
+    /// The number of metadata pages that maintenance should make free.
+    pages_wanted: Cell<Option<usize>>,
 }
 
 fn log_of(geometry: &Geometry, next_page: u64, tail: u64) -> Log {
@@ -97,6 +101,8 @@ impl Journal {
             preallocating: LocalMutex::default(),
             is_maintained: Cell::new(false),
             pressure: Cell::new(0),
+            sampled_head: Cell::new(next_page * Layout::of(geometry).records()),
+            pages_wanted: Cell::new(None),
         })
     }
 
@@ -158,12 +164,15 @@ impl Inner {
         self.mark_dirty().await?;
         let mut has_retried = false;
         loop {
-            if !journal.log.borrow().has_room() || journal.dirty.borrow().is_full() {
-                Box::pin(self.checkpoint()).await?;
+            if journal.is_full() {
+                Box::pin(self.make_room(journal)).await?;
                 continue;
             }
             let needed = journal.pages_to_place(blob, (cluster / CHUNK) as usize);
             if self.has_pages(needed, Purpose::Growth) {
+                if needed > 0 {
+                    journal.pages_wanted.set(self.pages_wanted_ahead(journal));
+                }
                 return Ok(());
             }
             match Box::pin(self.ensure_pages(needed, Purpose::Growth)).await {
@@ -341,30 +350,45 @@ impl Inner {
         });
     }
 
-    /// Settles all records, if any of them has tentative data.
+    /// Settles all records, if any of them has tentative data. Also makes a checkpoint that is no longer worth deferring.
     pub(crate) async fn settle_all(&self) -> Result<(), Error> {
         let Some(journal) = &self.journal else { return Ok(()) };
         let _operation = self.begin(&[])?;
         let position = journal.guards.borrow().values().map(|guard| guard.settled_at).max();
-        self.settle(journal, position.unwrap_or(0)).await
+        self.settle(journal, position.unwrap_or(0)).await?;
+        if !journal.has_slowed_down() || journal.is_maintained.replace(true) {
+            return Ok(());
+        }
+        let result = self.checkpoint().await;
+        journal.is_maintained.set(false);
+        result
     }
 
     /// Whether [`Self::maintain`] has work and is not running.
     pub(crate) fn needs_maintenance(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| {
-            !journal.is_maintained.get() && (journal.wants_checkpoint() || journal.pressure.get() >= PRESSURE_MAX)
+            !journal.is_maintained.get()
+                && (journal.wants_checkpoint()
+                    || journal.pressure.get() >= PRESSURE_MAX
+                    || journal.pages_wanted.get().is_some())
         })
     }
 
-    /// Makes a checkpoint or settles the records, before a request has to wait for that.
+    /// Makes a checkpoint, settles the records or adds metadata pages, before a request has to wait for that.
     pub(crate) async fn maintain(&self) -> Result<(), Error> {
         let Some(journal) = self.journal.as_ref().filter(|_| self.needs_maintenance()) else { return Ok(()) };
         let _operation = self.begin(&[])?;
         journal.is_maintained.set(true);
-        journal.pressure.set(0);
-        let head = journal.head();
-        let result =
-            if journal.wants_checkpoint() { self.checkpoint().await } else { self.settle(journal, head).await };
+        let result = if journal.wants_checkpoint() {
+            journal.pressure.set(0);
+            self.checkpoint().await
+        } else if journal.pressure.get() >= PRESSURE_MAX {
+            journal.pressure.set(0);
+            self.settle(journal, journal.head()).await
+        } else {
+            self.grow_metadata(journal.pages_wanted.get().unwrap_or(0), Purpose::Growth).await
+        };
+        journal.pages_wanted.set(None);
         journal.is_maintained.set(false);
         result
     }

@@ -24,6 +24,8 @@ use std::{
 
 /// Number of failed writes after which a copy is retired.
 const ATTEMPTS: usize = 3;
+/// Maximum number of adjacent pages in one write.
+const RUN_PAGES_MAX: usize = 32;
 const FAILED: Result<(), Error> = Err(Error::Device(DeviceError::Io));
 
 /// The byte offsets of a page's copies, and its new content.
@@ -145,12 +147,44 @@ impl Inner {
         Ok(())
     }
 
+    /// Writes the first (0) or the second (1) copy of each page. Adjacent pages share a write, which is repeated page by page
+    /// if it fails. A page without a second copy is written alone, because it depends on an atomic write.
+    async fn write_one_copy_of_each(&self, pages: &[Replacement], copy: usize) -> Result<(), Error> {
+        let size = self.geometry().md_page_size as usize;
+        let has_two =
+            |offsets: &[u64; 2]| offsets[0] != offsets[1] && offsets.iter().all(|at| self.copies.is_usable(*at));
+        let runs = pages.chunk_by(|(a, _), (b, _)| a[copy] + size as u64 == b[copy] && has_two(a) && has_two(b));
+        let writes = runs.flat_map(|run| run.chunks(RUN_PAGES_MAX)).map(|run| async move {
+            if let [(offsets, _), _, ..] = run {
+                self.check_not_failed()?;
+                let mut joined = Vec::with_capacity(run.len() * size);
+                for (index, (_, bytes)) in run.iter().enumerate() {
+                    joined.extend_from_slice(bytes);
+                    joined.resize((index + 1) * size, 0);
+                }
+                if self.device.write(offsets[copy], &joined).await.is_ok() {
+                    return Ok(());
+                }
+            }
+            all(1, run.iter().map(|(offsets, bytes)| self.write_or_retire(offsets[copy], offsets[1 - copy], bytes)))
+                .await
+        });
+        all(IN_FLIGHT, writes).await
+    }
+
+    /// Like [`Self::write_unordered`], for many pages.
+    pub(super) async fn write_all_unordered(&self, mut pages: Vec<Replacement>) -> Result<(), Error> {
+        pages.iter_mut().for_each(|(offsets, _)| *offsets = self.copies.in_order(*offsets));
+        self.write_one_copy_of_each(&pages, 0).await?;
+        pages.retain(|([first, second], _)| first != second);
+        self.write_one_copy_of_each(&pages, 1).await
+    }
+
     /// Replaces pages as the module documentation describes.
     pub(super) async fn replace_copies(&self, mut pages: Vec<Replacement>) -> Result<(), Error> {
         self.repeat_failed_flush().await?;
         pages.iter_mut().for_each(|(offsets, _)| *offsets = self.copies.in_order(*offsets));
-        all(IN_FLIGHT, pages.iter().map(|([first, second], bytes)| self.write_or_retire(*first, *second, bytes)))
-            .await?;
+        self.write_one_copy_of_each(&pages, 0).await?;
         pages.retain(|([first, second], _)| first != second);
         if pages.is_empty() {
             return Ok(());
@@ -158,9 +192,7 @@ impl Inner {
         if !injected::is(Bug::BothCopiesAtOnce) {
             self.flush().await?;
         }
-        let written =
-            all(IN_FLIGHT, pages.iter().map(|([first, second], bytes)| self.write_or_retire(*second, *first, bytes)))
-                .await;
+        let written = self.write_one_copy_of_each(&pages, 1).await;
         if written.is_err() {
             // The caller may restore the previous version without a flush of its own.
             self.flush().await?;

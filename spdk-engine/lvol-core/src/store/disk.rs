@@ -43,11 +43,8 @@ impl Inner {
 
     /// Writes pages that nothing references yet, and whose copies therefore need no order.
     pub(crate) async fn write_new_pages(&self, pages: &[(u32, MdPage)]) -> Result<(), Error> {
-        let writes = pages.iter().map(|(index, page)| async {
-            let (offsets, bytes) = self.locate(*index, page.emit())?;
-            self.write_unordered(offsets, &bytes).await
-        });
-        all(IN_FLIGHT, writes).await
+        let pages = pages.iter().map(|(index, page)| self.locate(*index, page.emit()));
+        self.write_all_unordered(pages.collect::<Result<_, _>>()?).await
     }
 
     /// Replaces one metadata page with zeroes.

@@ -126,20 +126,26 @@ impl Inner {
     /// Errors: [`Error::NoSpace`] if the metadata cannot grow enough.
     pub(crate) async fn ensure_pages(&self, count: usize, purpose: Purpose) -> Result<(), Error> {
         while !self.has_pages(count, purpose) {
-            let geometry = self.geometry();
-            if !geometry.is_redundant() {
-                return Err(NO_PAGE);
-            }
-            self.mark_dirty().await?;
-            let _guard = self.super_lock.lock().await;
-            let missing = self.pages_required(count, purpose).saturating_sub(self.state.borrow().pages.free() as usize);
-            if !self.state.borrow().segments.added.is_empty() {
-                Box::pin(self.write_directory()).await?;
-            } else if missing > 0 {
-                let ahead = self.state.borrow().segments.ahead();
-                Box::pin(self.add_segments(missing.div_ceil(geometry.pages_per_cluster() as usize) + ahead)).await?;
-                Box::pin(self.write_directory()).await?;
-            }
+            self.grow_metadata(count, purpose).await?;
+        }
+        Ok(())
+    }
+
+    /// Grows the metadata once, unless `count` pages may be taken. Concurrent requests may take the new pages.
+    pub(crate) async fn grow_metadata(&self, count: usize, purpose: Purpose) -> Result<(), Error> {
+        let geometry = self.geometry();
+        if !geometry.is_redundant() {
+            return Err(NO_PAGE);
+        }
+        self.mark_dirty().await?;
+        let _guard = self.super_lock.lock().await;
+        let missing = self.pages_required(count, purpose).saturating_sub(self.state.borrow().pages.free() as usize);
+        if !self.state.borrow().segments.added.is_empty() {
+            Box::pin(self.write_directory()).await?;
+        } else if missing > 0 {
+            let ahead = self.state.borrow().segments.ahead();
+            Box::pin(self.add_segments(missing.div_ceil(geometry.pages_per_cluster() as usize) + ahead)).await?;
+            Box::pin(self.write_directory()).await?;
         }
         Ok(())
     }

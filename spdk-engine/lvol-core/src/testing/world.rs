@@ -286,6 +286,7 @@ impl World {
         let Some(journal) = &inner.journal else { return Ok(()) };
         let result = match op.len % 3 {
             0 => inner.settle(journal, journal.head()).await,
+            1 => inner.checkpoint_in_batches(1).await,
             _ => inner.checkpoint().await,
         };
         result.map_err(|error| format!("maintenance fails: {error}"))

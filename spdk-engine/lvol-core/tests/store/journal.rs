@@ -114,6 +114,43 @@ fn concurrent_first_writes_share_writes_of_the_journal() {
     });
 }
 
+/// The lvol has 256 GiB, and each round writes to every extent page. A checkpoint therefore has two batches.
+#[test]
+fn scattered_first_writes_wait_for_no_metadata_and_share_checkpoints() {
+    const PAGES: u64 = 4096;
+    let disk = disk(1 << 16, 1);
+    let offset = |n: u64, round: u64| n * 37 % PAGES * 512 * CLUSTER + round * BLOCK as u64;
+    on(&disk, async {
+        let store = format(&disk, 512).await;
+        let lvol = create(&store, "a", PAGES * 512).await.unwrap();
+        for round in 0..2 {
+            let start = disk.counts();
+            for first in (0..PAGES).step_by(32) {
+                let flushes = disk.counts().flushes;
+                let writes = (first..first + 32).map(|n| lvol.write(offset(n, round), &[2; BLOCK]));
+                join_all(writes).await.into_iter().for_each(Result::unwrap);
+                assert!(first < 256 || disk.counts().flushes == flushes, "write {first} has waited for a flush");
+                store.maintain().await.unwrap();
+            }
+            store.settle().await.unwrap();
+            let busy = disk.counts();
+            assert!(busy.changes - start.changes < PAGES * 5 / 4, "{start:?}, {busy:?}");
+            assert!(round == 0 || busy.flushes - start.flushes == 2, "{start:?}, {busy:?}");
+            // No write has arrived since the previous call, so the checkpoint is no longer deferred.
+            store.settle().await.unwrap();
+            let checkpoint = disk.counts().changes - busy.changes;
+            assert!((PAGES / 16..PAGES / 12).contains(&checkpoint), "{checkpoint} writes");
+        }
+    });
+    let disk = PowerDisk::with_image(disk.options(), disk.cut(1));
+    on(&disk, async {
+        let lvol = load(&disk).await.lvol_by_name("a").unwrap();
+        for n in 0..PAGES {
+            assert!(lvol.read(offset(n, 0), 2 * BLOCK).await.unwrap() == [2; 2 * BLOCK], "page {n}");
+        }
+    });
+}
+
 /// Six first writes share two clusters while the journal is settled and emptied. Under some seeds, one device request fails.
 #[test]
 fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {

@@ -4,7 +4,9 @@
 //! `flakey` targets for the faults. The kernel's counters and its trace of failed requests are the evidence.
 //!
 //! Starting a node under emulation is expensive, so one test runs all stages, each on the result of the previous one.
+//! A second test follows the guide for disks on LVM and dm-crypt, with parts of the virtio disk as its drives.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
@@ -29,23 +31,15 @@ const PATTERN_BYTES: u64 = MIB;
 #[test]
 fn a_volume_survives_bad_sectors_and_failed_flushes_of_a_large_drive() {
     let node = Node::boot();
-    // Under emulation, the start can take longer than `addax up` waits. A second call continues to wait.
-    node.run(
-        "addax -q up --nodes 1 --disk-size 256MiB || true
-        addax setting set node-lease-duration-seconds 120; addax -q up",
-    );
+    node.create_faulty_drive();
+    node.start();
     node.run("addax disk create node-1 large --block /dev/dm-0");
     let written = node.transferred(SECTORS_WRITTEN);
     println!("formatting 8 TiB wrote {} KiB", written >> 10);
     assert!((1..=256 * MIB).contains(&written));
 
-    node.run(
-        "addax volume create v --size 32MiB --replicas 2 --share-nodes true --share-disks false
-        addax volume attach v --node node-1 --host-nqn $(cat /etc/nvme/hostnqn) --no-auth >attached
-        grep 'nvme connect' attached | sh
-        until [ -b /dev/nvme0n1 ]; do sleep 0.2; done",
-    );
-    node.wait_until_healthy();
+    node.run("addax volume create v --size 32MiB --replicas 2 --share-nodes true --share-disks false");
+    node.connect();
     node.fio(0xa1, "--rw=write");
     a_load_after_a_crash_reads_little(&node);
 
@@ -60,6 +54,66 @@ fn a_volume_survives_bad_sectors_and_failed_flushes_of_a_large_drive() {
     // The rebuild has brought the dropped writes to the drive.
     node.sectors_with(0xb2);
     node.run("addax volume verify v");
+}
+
+#[test]
+fn disks_on_lvm_and_dm_crypt_expand_and_reopen_and_only_one_holds_plaintext() {
+    let node = Node::boot();
+    // The guest has no udev.
+    node.run(
+        "echo 1 >/sys/module/cryptomgr/parameters/notests; modprobe -a dm-crypt xts aesni-intel loop
+        mkdir -p /etc/lvm /run/lock /run/cryptsetup
+        echo 'devices { obtain_device_list_from_udev = 0 filter = [ \"a|^/dev/loop|\", \"r|.*|\" ] }
+            activation { udev_sync = 0 udev_rules = 0 monitoring = 0 }' >/etc/lvm/lvm.conf
+        for n in 0 1 2 3; do
+            /sbin/losetup --direct-io=on --offset $((n + 1))GiB --sizelimit 260MiB /dev/loop$n /dev/vdb
+        done
+        lvm vgcreate drives /dev/loop0 /dev/loop1
+        for name in pool lower; do lvm lvcreate --yes --name $name --stripes 2 --stripesize 128k --size 256m drives; done
+        head -c 64 /dev/urandom >/key
+        cryptsetup luksFormat -q --type luks2 --sector-size 4096 --key-file /key --pbkdf pbkdf2 \
+            --pbkdf-force-iterations 1000 /dev/mapper/drives-lower
+        cryptsetup open --key-file /key /dev/mapper/drives-lower encrypted",
+    );
+    node.start();
+    node.run(
+        "addax disk disable node-1 disk-1
+        addax disk create node-1 pool --block /dev/mapper/drives-pool
+        if addax disk create node-1 encrypted --block /dev/mapper/encrypted; then exit 1; fi
+        fingerprint=$(addax disk show node-1 encrypted | sed -n 's/^fingerprint of the contents: //p')
+        addax disk create node-1 encrypted --block /dev/mapper/encrypted --force --confirm $fingerprint
+        addax volume create v --size 32MiB --replicas 2 --share-nodes true --share-disks false",
+    );
+    node.connect();
+    node.fio(0xa1, "--rw=write");
+
+    let load = Fio::start(&node.guest, "/dev/nvme0n1").unwrap();
+    node.run(
+        "lvm vgextend drives /dev/loop2 /dev/loop3
+        for name in pool lower; do lvm lvextend --size +256m drives/$name; done
+        cryptsetup resize --key-file /key encrypted",
+    );
+    node.wait(|_| ["pool", "encrypted"].iter().all(|disk| node.capacity(disk) > 400 * MIB));
+    load.finish().unwrap();
+    node.wait_until_healthy();
+
+    // The order of activation changes the device numbers, as a reboot can.
+    node.run(
+        "nvme disconnect-all; addax volume detach v; addax -q down
+        cryptsetup close encrypted; lvm vgchange --activate n drives
+        lvm lvchange --activate y drives/lower; cryptsetup open --key-file /key /dev/mapper/drives-lower encrypted
+        lvm lvchange --activate y drives/pool",
+    );
+    node.start();
+    node.connect();
+    node.fio(0xa1, "--rw=read");
+    node.run("addax volume verify v");
+
+    // The plaintext is that of one replica, and both stripes hold a part of it.
+    let sectors = node.find_sectors(0xa1, usize::MAX);
+    assert_eq!(sectors.len() as u64, PATTERN_BYTES / SECTOR_BYTES);
+    let drives: BTreeSet<u64> = sectors.iter().map(|sector| (sector * SECTOR_BYTES) >> 30).collect();
+    assert_eq!(drives, [1, 2].into());
 }
 
 fn a_load_after_a_crash_reads_little(node: &Node) {
@@ -144,14 +198,19 @@ impl Node {
             memory_mib: 3072,
             cpus: 1,
             use_tsc: true,
-            extra_tools: ["dmsetup", "fio"].map(String::from).into(),
+            extra_tools: ["cryptsetup", "dmsetup", "fio", "losetup", "lvm"].map(String::from).into(),
             qemu_options: ["-drive", &drive, "-device", device].map(String::from).into(),
             ..GuestConfig::default()
         };
         let guest = Guest::boot(config.drive(directory.path().join("root.tar"))).unwrap();
         let node = Self { guest, medium, _directory: directory };
-        let limits = node.run(&format!(
-            "tar -C / -xf /dev/vda; modprobe -a crc32c_generic dm-flakey nvme-tcp
+        node.run("tar -C / -xf /dev/vda; modprobe -a crc32c_generic nvme-tcp");
+        node
+    }
+
+    fn create_faulty_drive(&self) {
+        let limits = self.run(&format!(
+            "modprobe dm-flakey
             printf '{}' | dmsetup create --noudevsync drive
             mount -t tracefs none /sys/kernel/tracing; cd /sys/kernel/tracing/events/block/block_bio_complete
             echo \"error == -5 && dev == $(($(cut -d: -f1 /sys/block/dm-0/dev) << 20))\" >filter; echo 1 >enable
@@ -159,12 +218,39 @@ impl Node {
             linear(0, SECTORS)
         ));
         assert_eq!(limits, "0\n0\nwrite back");
-        node
+    }
+
+    fn start(&self) {
+        // Under emulation, the start can take longer than `addax up` waits. A second call continues to wait.
+        self.run(
+            "addax -q up --nodes 1 --disk-size 256MiB || true
+            addax setting set node-lease-duration-seconds 120; addax -q up",
+        );
+    }
+
+    /// Attaches the volume, and connects the guest's kernel to it.
+    fn connect(&self) {
+        self.run(
+            "addax volume attach v --node node-1 --host-nqn $(cat /etc/nvme/hostnqn) --no-auth >attached
+            grep 'nvme connect' attached | sh
+            until [ -b /dev/nvme0n1 ]; do sleep 0.2; done",
+        );
+        self.wait_until_healthy();
+    }
+
+    /// Returns the capacity of a disk in bytes.
+    fn capacity(&self, disk: &str) -> u64 {
+        let nodes: Value = serde_json::from_str(&self.run("addax -o json node ls")).unwrap();
+        nodes[0]["status"]["diskStatus"][disk]["storageMaximum"].as_u64().unwrap()
     }
 
     #[track_caller]
     fn run(&self, script: &str) -> String {
-        self.guest.check(&format!("set -ex; export ADDAX_DIR=/c; {script}"), TIMEOUT).unwrap().trim().to_owned()
+        self.guest
+            .check(&format!("set -ex; export ADDAX_DIR=/c DM_DISABLE_UDEV=1; {script}"), TIMEOUT)
+            .unwrap()
+            .trim()
+            .to_owned()
     }
 
     /// Writes or verifies a pattern beyond the range of the background load.
@@ -180,6 +266,17 @@ impl Node {
     #[track_caller]
     fn sectors_with(&self, pattern: u8) -> Vec<u64> {
         let expected = (PATTERN_BYTES / SECTOR_BYTES) as usize;
+        let found = self.find_sectors(pattern, expected);
+        assert!(
+            found.len() >= expected,
+            "the drive has {} of {expected} sectors with the pattern {pattern:#x}",
+            found.len()
+        );
+        found
+    }
+
+    /// Searches the drive for sectors that hold a pattern, until it has found `enough` of them.
+    fn find_sectors(&self, pattern: u8, enough: usize) -> Vec<u64> {
         let mut found = Vec::new();
         let mut chunk = vec![0; MIB as usize];
         let mut next = 0;
@@ -191,11 +288,11 @@ impl Node {
             found.extend(
                 sectors.filter(|(_, bytes)| *bytes == [pattern; SECTOR_BYTES as usize]).map(|(sector, _)| sector),
             );
-            if found.len() >= expected {
-                return found;
+            if found.len() >= enough {
+                break;
             }
         }
-        panic!("the drive has {} of {expected} sectors with the pattern {pattern:#x}", found.len());
+        found
     }
 
     /// Returns a sector count of the drive in bytes.

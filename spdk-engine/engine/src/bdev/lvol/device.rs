@@ -23,6 +23,7 @@ use lvol_core::device::{Device, DeviceFuture};
 use nvme_wire::Status;
 
 use super::disk::{Disk, Request};
+use super::payload::Payloads;
 use crate::bdev::activity::Tracker;
 use crate::bdev::registry::Entry;
 use crate::bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
@@ -92,6 +93,7 @@ pub struct BaseDevice {
     gone: Cell<bool>,
     /// Whether a copy to this device may mark blocks as lost.
     pub(super) may_mark: Cell<bool>,
+    pub(super) payloads: Payloads,
     copies: Permits,
 }
 
@@ -114,6 +116,7 @@ impl BaseDevice {
             unmap_reads_zeroes: entry.bdev.unmap_reads_zeroes(),
             gone: Cell::new(false),
             may_mark: Cell::new(false),
+            payloads: Payloads::default(),
             copies: Permits::new(COPIES_MAX),
         }))
     }
@@ -152,7 +155,7 @@ impl BaseDevice {
     }
 
     fn buffer(&self, len: usize) -> Buf {
-        self.core.pool().take(len).unwrap_or_else(|| Buf::alloc_unpooled(len))
+        crate::bdev::buffer_for_copy(self.core.pool(), len)
     }
 
     async fn read_piece(&self, offset: u64, len: u64) -> Result<BufSlice, DeviceError> {
@@ -162,10 +165,13 @@ impl BaseDevice {
     }
 
     async fn write_piece(&self, offset: u64, data: &[u8]) -> Result<(), DeviceError> {
-        let buf = self.buffer(data.len());
-        buf.copy_from(data, 0);
+        let buf = self.payloads.find(data).unwrap_or_else(|| {
+            let buf = self.buffer(data.len());
+            buf.copy_from(data, 0);
+            buf.into_slice()
+        });
         let op = IoOp::Write { fua: false };
-        self.io(op, offset, data.len() as u64, smallvec::smallvec![buf.into_slice()]).await
+        self.io(op, offset, data.len() as u64, smallvec::smallvec![buf]).await
     }
 
     /// Performs an unmap or write-zeroes as sequential requests.

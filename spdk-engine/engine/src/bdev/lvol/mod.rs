@@ -10,9 +10,10 @@
 //! | `examine` | control core | Finds lvstores on new bdevs |
 //! | `owner` | owner core | The lvstore itself, channel requests |
 //! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
-//! | `channel`, `split`, `requests` | every data core | Volume I/O |
+//! | `channel`, `checked`, `split`, `requests`, `payload` | every data core | Volume I/O |
 //! | `percore`, `inflight` | every data core | Per-core lvstore state |
 //! | `disk` | all | Failed flushes and error counts of the base bdev |
+//! | `retained` | all | Memory that survives a crash of the process |
 //! | `shared`, `durability` | all | State shared between cores, the bdev |
 //!
 //! *I/O flow.* Lookup in the shared map → the base bdev's channel on the same core. Only I/O that changes the map
@@ -25,6 +26,7 @@
 //! in the upper layers never completes, as after a crash.
 
 mod channel;
+mod checked;
 mod device;
 mod disk;
 mod durability;
@@ -32,8 +34,10 @@ mod examine;
 mod hooks;
 mod inflight;
 mod owner;
+mod payload;
 mod percore;
 mod requests;
+pub mod retained;
 mod rpc;
 mod shared;
 mod slow_blocks;

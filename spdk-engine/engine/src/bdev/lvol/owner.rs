@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_rpc::lvol::Operation;
+use lvol_core::checksums::Retained;
 use lvol_core::device::{Device, LocalFuture};
 use lvol_core::{
     BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Store, StoreInfo,
@@ -92,7 +93,7 @@ pub async fn probe(core: Core, entry: Arc<Entry>) -> Result<bool, Error> {
 
 /// Opens a device whose failures concern only the caller.
 fn open_device(core: &Core, entry: &Arc<Entry>) -> Result<Rc<BaseDevice>, Error> {
-    open_disk(core, entry, Disk::new(entry.bdev.info(), Arc::default()))
+    open_disk(core, entry, Disk::new(entry.bdev.info(), Arc::default(), None))
 }
 
 fn open_disk(core: &Core, entry: &Arc<Entry>, disk: Arc<Disk>) -> Result<Rc<BaseDevice>, Error> {
@@ -110,6 +111,9 @@ pub async fn open(core: Core, id: StoreId, base: Arc<Entry>, disk: Arc<Disk>, ho
     let device = open_disk(&core, &base, disk)?;
     let all = core.local(OwnedStores::default);
     all.loading.borrow_mut().insert(id, Rc::clone(&device));
+    if let Some(memory) = &device.disk.retained {
+        memory.validate(&core, matches!(how, Open::Load).then_some(&base)).await;
+    }
     let opened = open_on(&core, id, base, how, device).await;
     all.loading.borrow_mut().remove(&id);
     let (owned, report) = opened?;
@@ -135,8 +139,13 @@ async fn open_on(
     let as_device = Rc::clone(&device) as Rc<dyn Device>;
     let as_hooks = Rc::clone(&hooks) as Rc<dyn Hooks>;
     let externals: RefCell<HashMap<String, Arc<Entry>>> = RefCell::default();
+    let retained = Retained::new(device.disk.retained_checksums());
     let (store, report) = match how {
-        Open::Format(options) => (Store::format(as_device, as_hooks, options).await?, LoadReport::default()),
+        Open::Format(options) => {
+            let store = Store::format(as_device, as_hooks, options).await?;
+            retained.into_iter().for_each(|retained| store.retain(retained));
+            (store, LoadReport::default())
+        }
         Open::Load => {
             let name = base.bdev.info().name;
             let find = |external: &str| find_external(core, id, external.to_owned(), &externals);
@@ -145,11 +154,11 @@ async fn open_on(
                 base.activity.set_stage(Operation::Loading, p.done, p.total);
                 report_progress(core, &name, &told, p);
             };
-            Store::load(as_device, as_hooks, LoadOptions::default(), &find, &progress).await?
+            Store::load(as_device, as_hooks, LoadOptions { retained, ..LoadOptions::default() }, &find, &progress)
+                .await?
         }
     };
-    let shared =
-        Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store.info(), store.lost_blocks()));
+    let shared = Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store));
     *lock(&shared.externals) = externals.into_inner();
     let disk = Arc::clone(&device.disk);
     store.defer_losses(move || disk.is_watched());
@@ -225,6 +234,7 @@ pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     if ended.is_err() {
         owned.store.abandon();
     }
+    owned.shared.disk.retained.iter().for_each(|memory| memory.remove());
     ended
 }
 
@@ -235,7 +245,10 @@ pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
 pub async fn stop_and_unload(core: Core, id: StoreId) -> Result<(), Error> {
     let owned = find(&core, id).ok_or(Error::Unloaded)?;
     owned.hooks.end().await;
-    owned.store.unload().await
+    owned.store.unload().await?;
+    // A mirror that still uses a replica sees this stop as a crash, and will ask for its write table.
+    owned.shared.disk.retained.iter().filter(|memory| !memory.has_open_tables()).for_each(|memory| memory.remove());
+    Ok(())
 }
 
 impl Owned {
@@ -300,18 +313,26 @@ impl Owned {
         self.store.lvols().iter().map(|lvol| self.report(lvol)).collect()
     }
 
-    async fn run(&self, lvol: &Lvol, want: OwnerOp) -> IoStatus {
-        let writes = self.shared.durability.change();
+    /// Performs a request. A read stores its result in `read`.
+    async fn run(&self, lvol: &Lvol, want: OwnerOp, read: &mut Vec<u8>) -> IoStatus {
+        let writes = want.changes_map().then(|| self.shared.durability.change());
         // The slow operations are boxed, because every first write would otherwise allocate room for them.
         let mut done = match &want {
-            OwnerOp::Write { offset, data, .. } => lvol.write(*offset, data).await,
+            OwnerOp::Write { offset, data, .. } => {
+                lvol.write(*offset, self.device.payloads.register(data).bytes()).await
+            }
+            OwnerOp::Read { offset, len } => Box::pin(lvol.read(*offset, *len as usize)).await.map(|data| *read = data),
+            OwnerOp::Flush => Ok(()),
+            OwnerOp::Checksums { offset, len, replace } => {
+                Box::pin(lvol.compute_checksums(*offset..offset + len, *replace)).await
+            }
             OwnerOp::Clusters { first, last } => Box::pin(lvol.ensure_allocated(*first..last + 1)).await,
             OwnerOp::Zeroes { offset, len } => Box::pin(lvol.write_zeroes(*offset, *len)).await,
             OwnerOp::Uncorrectable { offset, len } => Box::pin(lvol.write_uncorrectable(*offset, *len)).await,
             OwnerOp::Unmapped { offset, len } => Box::pin(lvol.unmap(*offset, *len)).await,
         };
         drop(writes);
-        if done.is_ok() && matches!(want, OwnerOp::Write { fua: true, .. }) {
+        if done.is_ok() && matches!(want, OwnerOp::Write { fua: true, .. } | OwnerOp::Flush) {
             let mark = self.shared.durability.mark();
             done = lvol.flush().await.inspect(|()| self.shared.durability.flushed(mark));
         }
@@ -320,6 +341,11 @@ impl Owned {
             // The lvstore cannot record lost blocks, or no more of them.
             Err(Error::NotPermitted(_) | Error::Unreadable(_)) if matches!(want, OwnerOp::Uncorrectable { .. }) => {
                 Status::INVALID_OPCODE.with_dnr()
+            }
+            Err(Error::Unreadable(_) | Error::Device(lvol_core::DeviceError::Io))
+                if matches!(want, OwnerOp::Read { .. }) && !self.store.has_failed() =>
+            {
+                Status::UNRECOVERED_READ_ERROR
             }
             Err(Error::Unreadable(_)) if matches!(want, OwnerOp::Clusters { .. }) => Status::UNRECOVERED_READ_ERROR,
             Err(error) => {
@@ -335,6 +361,24 @@ impl Owned {
             tracing::debug!(store = self.shared.id.0, %error, "cannot empty the journal; the next write tries again");
         }
     }
+}
+
+/// Has the owner core write and sweep the log of checksums, if that is due. Any core may call this.
+#[inline]
+pub fn maintain_checksums(core: &Core, store: &StoreShared) {
+    if !store.checksums.take_due() {
+        return;
+    }
+    let id = store.id;
+    core.post(store.owner, move |core| {
+        let Some(owned) = find(core, id) else { return };
+        core.spawn(async move {
+            if let Err(error) = owned.store.maintain_checksums().await {
+                owned.propagate_failure();
+                tracing::debug!(store = id.0, %error, "cannot write checksums; the next flush tries again");
+            }
+        });
+    });
 }
 
 /// Settles an lvstore after a delay, during which it may be unloaded.
@@ -353,7 +397,8 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     let lvol = owned.as_ref().and_then(|owned| owned.store.lvol(key.blob));
     let (Some(owned), Some(lvol)) = (owned, lvol) else {
         // Respond from the core's loop, as for any other request.
-        return core.defer(move |core| asks.iter().for_each(|ask| answer(core, ask.from, Status::INTERNAL_ERROR)));
+        return core
+            .defer(move |core| asks.iter().for_each(|ask| answer(core, ask.from, Status::INTERNAL_ERROR, Vec::new())));
     };
     for OwnerRequest { from, want } in asks {
         owned.serving.begin(key.blob);
@@ -361,10 +406,13 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
         let lvol = lvol.clone();
         let core_in_task = core.clone();
         core.spawn(async move {
-            let status = owned.run(&lvol, want).await;
+            let changes_map = want.changes_map();
+            let mut read = Vec::new();
+            let status = owned.run(&lvol, want, &mut read).await;
             owned.serving.end(key.blob);
-            answer(&core_in_task, from, status);
-            if owned.shared.journaled && !owned.will_settle.replace(true) {
+            answer(&core_in_task, from, status, read);
+            maintain_checksums(&core_in_task, &owned.shared);
+            if changes_map && owned.shared.journaled && !owned.will_settle.replace(true) {
                 core_in_task.spawn(settle_later(core_in_task.clone(), key.store));
             }
             if owned.store.needs_maintenance() {

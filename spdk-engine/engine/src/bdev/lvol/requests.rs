@@ -16,6 +16,7 @@ use slab::Slab;
 
 use super::channel::Inner;
 use super::owner;
+use super::payload::Payload;
 use super::percore::CoreLvolState;
 use crate::bdev::{Io, IoOp, IoStatus};
 use crate::reactor::{Core, CoreId};
@@ -24,15 +25,28 @@ use crate::reactor::{Core, CoreId};
 #[derive(Debug)]
 pub enum OwnerOp {
     /// Write data at a byte offset, and make it durable if `fua` is set.
-    Write { offset: u64, data: Vec<u8>, fua: bool },
+    Write { offset: u64, data: Payload, fua: bool },
     /// Allocate the clusters from `first` to `last`, inclusive, for the volume.
     Clusters { first: u64, last: u64 },
+    /// Read and verify a byte range.
+    Read { offset: u64, len: u64 },
+    /// Make all completed writes and their checksums durable.
+    Flush,
+    /// Compute the checksums of a byte range.
+    Checksums { offset: u64, len: u64, replace: bool },
     /// Zero a byte range.
     Zeroes { offset: u64, len: u64 },
     /// Zero and deallocate a byte range.
     Unmapped { offset: u64, len: u64 },
     /// Make reads of a byte range fail.
     Uncorrectable { offset: u64, len: u64 },
+}
+
+impl OwnerOp {
+    /// Whether the operation may change the volume's map.
+    pub fn changes_map(&self) -> bool {
+        !matches!(self, Self::Read { .. } | Self::Flush | Self::Checksums { .. })
+    }
 }
 
 /// A request to the owner core.
@@ -94,19 +108,20 @@ impl Inner {
     pub(super) fn request_write(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let len = (io.blocks * block_size) as usize;
-        let mut data = Vec::with_capacity(len);
-        io.bufs.iter().for_each(|buf| buf.for_each_chunk(|chunk| data.extend_from_slice(chunk)));
-        data.truncate(len);
+        let data = Payload::new(core.pool(), &io.bufs, len);
         let want = OwnerOp::Write { offset: io.lba * block_size, data, fua: io.op == IoOp::Write { fua: true } };
         self.ask(core, PendingRequest::Delegated(io), want);
     }
 
-    /// Has the owner core perform an unmap, a write-zeroes or a Write Uncorrectable.
-    pub(super) fn request_clear(self: &Rc<Self>, core: &Core, io: Io) {
+    /// Has the owner core perform any I/O other than a write.
+    pub(super) fn delegate(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let offset = io.lba * block_size;
         let len = io.blocks * block_size;
         let want = match io.op {
+            IoOp::Read => OwnerOp::Read { offset, len },
+            IoOp::Flush => OwnerOp::Flush,
+            IoOp::ComputeChecksums { replace } => OwnerOp::Checksums { offset, len, replace },
             IoOp::Unmap => OwnerOp::Unmapped { offset, len },
             IoOp::WriteUncorrectable => OwnerOp::Uncorrectable { offset, len },
             _ => OwnerOp::Zeroes { offset, len },
@@ -139,7 +154,7 @@ impl Inner {
         core.post(owner, move |core| owner::serve(core, key, asks));
     }
 
-    fn on_response(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus) {
+    fn on_response(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus, data: &[u8]) {
         let status = self.disk.unless_failed(status);
         let asked = self.asks.asked.borrow_mut().try_remove(slot);
         match asked {
@@ -149,7 +164,13 @@ impl Inner {
                     self.write_again(core, first, last, io, status);
                 }
             }
-            Some(PendingRequest::Delegated(io)) => core.complete(io, status),
+            Some(PendingRequest::Delegated(io)) => {
+                let mut rest = data;
+                for buf in io.bufs.iter().filter(|_| !data.is_empty()) {
+                    buf.copy_from(rest.split_off(..buf.len().min(rest.len())).unwrap_or_default(), 0);
+                }
+                core.complete(io, status);
+            }
             None => {}
         }
         self.unregister_if_idle(core);
@@ -168,17 +189,17 @@ impl Inner {
     }
 }
 
-/// Sends the response to the requesting channel. Called on the owner core.
-pub fn answer(core: &Core, ask: Requester, status: IoStatus) {
+/// Sends the response, with the data of a read, to the requesting channel. Called on the owner core.
+pub fn answer(core: &Core, ask: Requester, status: IoStatus, data: Vec<u8>) {
     if ask.core == core.id() {
-        return deliver(core, ask, status);
+        return deliver(core, ask, status, &data);
     }
-    core.post(ask.core, move |core| deliver(core, ask, status));
+    core.post(ask.core, move |core| deliver(core, ask, status, &data));
 }
 
-fn deliver(core: &Core, ask: Requester, status: IoStatus) {
+fn deliver(core: &Core, ask: Requester, status: IoStatus, data: &[u8]) {
     if let Some(channel) = CoreLvolState::of(core).channel(ask.channel) {
-        channel.on_response(core, ask.slot, status);
+        channel.on_response(core, ask.slot, status, data);
     }
 }
 

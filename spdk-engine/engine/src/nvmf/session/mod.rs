@@ -49,8 +49,8 @@ const LOADING_UNPOOLED_MAX: usize = 16;
 /// Minimum remaining payload that is received directly into the command's buffer.
 const DIRECT_BYTES_MIN: u32 = 4096;
 
-/// Bytes of the longest capsule: header, padding to the largest alignment, data of an admin command, digests.
-const CAPSULE_BYTES_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + (8 << 10) + 4;
+/// Maximum bytes of a capsule in addition to its data: header, padding to the largest alignment, digests.
+const CAPSULE_OVERHEAD_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + 4;
 /// Maximum bytes per receive into the input buffer while R2T data is outstanding.
 const INPUT_BYTES_DURING_R2T: usize = 1 << 10;
 
@@ -282,6 +282,13 @@ impl Session {
         std::mem::replace(self, husk)
     }
 
+    /// Continues with another partition of the same pool, after a transfer to another core.
+    #[must_use]
+    pub fn with_pool(mut self, pool: BufPool) -> Self {
+        self.pool = pool;
+        self
+    }
+
     /// Marks the peer as unauthenticated or not. An unauthenticated peer may send a few small commands, and gets no
     /// pool buffers.
     pub fn set_unauthenticated(&mut self, is: bool) {
@@ -470,7 +477,8 @@ impl Session {
     fn take_capsule(&mut self, sqe: &Sqe, layout: &Layout) -> Result<bool, TermError> {
         let whole = layout.plen as usize;
         // An oversized capsule is rejected below.
-        if self.input.unread().len() < whole && whole <= CAPSULE_BYTES_MAX {
+        let longest = || CAPSULE_OVERHEAD_MAX + self.limits.in_capsule.max(self.limits.in_capsule_control) as usize;
+        if self.input.unread().len() < whole && whole <= longest() {
             return Ok(false);
         }
         let behind = self.input.unread().len().saturating_sub(whole);

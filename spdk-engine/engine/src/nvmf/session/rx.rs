@@ -6,11 +6,15 @@
 //! is copied instead ([`Input::part`]). So a slow device pins a bounded amount of memory, whatever the host sends.
 
 use addax_hugepages::{Buf, BufPool, BufSlice, Intake};
+use engine_rpc::nvme::IN_CAPSULE_BYTES;
 
-/// Bytes of a buffer: a dozen full command capsules.
+use super::CAPSULE_OVERHEAD_MAX;
+use crate::bdev::buffer_for_copy;
+
+/// Bytes of a buffer: four of the largest command capsules.
 pub const INPUT_BYTES: usize = 66 << 10;
-/// Minimum free space: the largest capsule plus a margin.
-const ROOM_MIN: usize = 16 << 10;
+/// Minimum free space: the largest capsule.
+const ROOM_MIN: usize = IN_CAPSULE_BYTES as usize + CAPSULE_OVERHEAD_MAX;
 /// Number of buffers in addition to the current one.
 const SPARES: usize = 3;
 
@@ -64,7 +68,7 @@ impl Input {
             return self.buffer.share(from, to);
         }
         let bytes = self.buffer.bytes(from, to);
-        let copy = pool.and_then(|pool| pool.take(bytes.len())).unwrap_or_else(|| Buf::alloc_unpooled(bytes.len()));
+        let copy = pool.map_or_else(|| Buf::alloc_unpooled(bytes.len()), |pool| buffer_for_copy(pool, bytes.len()));
         copy.copy_from(bytes, 0);
         copy.into_slice()
     }
@@ -124,7 +128,7 @@ mod tests {
         /// A slice keeps its contents regardless of how long it is held and how the stream is split, and the number of
         /// buffers stays bounded.
         #[test]
-        fn parts_keep_their_bytes(records in prop::collection::vec((1usize..8300, 0usize..200), 1..200), cut in 1usize..70_000) {
+        fn parts_keep_their_bytes(records in prop::collection::vec((1..=ROOM_MIN, 0usize..100), 1..100), cut in 1usize..70_000) {
             let pool = pool();
             let mut input = Input::with_room();
             let stream: Vec<u8> = (0..records.iter().map(|r| r.0).sum()).map(|i: usize| (i / 3 + i % 251) as u8).collect();

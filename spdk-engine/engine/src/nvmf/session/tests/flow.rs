@@ -1,10 +1,12 @@
 //! Slots, flow control, buffers, aborts, draining.
 
+use engine_rpc::nvme::IN_CAPSULE_BYTES;
 use nvme_wire::Status;
 use nvme_wire::command::opcode::io;
 
 use super::super::{Abort, BufferQuota, Completion, HeldBuffers, OUTPUT_BYTES_MAX, Session, Target};
 use super::host::{Got, Host, LIMITS, command, feed, pool};
+use crate::nvmf::options::TransportOptions;
 
 fn connect(host: &mut Host, session: &mut Session, flow_control: bool) -> Got {
     feed(session, &host.capsule(&command(io::FLUSH, 0, 0), &[]));
@@ -141,6 +143,34 @@ fn in_capsule_data_needs_no_pool() {
         let slot = session.next_command().unwrap();
         assert_eq!(session.data(slot).unwrap().to_vec(), vec![cid as u8; 4096]);
     }
+}
+
+#[test]
+fn database_pages_take_one_round_trip_and_do_not_exhaust_the_pool() {
+    let options = TransportOptions { in_capsule_data_size: IN_CAPSULE_BYTES, ..TransportOptions::default() };
+    let pool = pool(8, 8);
+    let mut host = Host::new(0, true, true);
+    let mut session = Session::new(options.limits(), pool.clone());
+    feed(&mut session, &host.ic_req());
+    session.next_command();
+    host.collect(&mut session);
+    feed(&mut session, &host.capsule(&command(io::FLUSH, 0, 0), &[]));
+    let slot = session.next_command().unwrap();
+    session.complete_connect(slot, false, 127, true, 0);
+    host.collect(&mut session);
+    let mut held = Vec::new();
+    for cid in 0..100 {
+        let data = vec![cid as u8; 8192 << (cid % 2)];
+        let sqe = nvme_wire::Sqe::new(io::WRITE, cid, 1, nvme_wire::Sgl::in_capsule(data.len() as u32));
+        for segment in host.capsule(&sqe, &data).chunks(1448) {
+            assert_eq!(session.next_command(), None);
+            feed(&mut session, segment);
+        }
+        held.push((session.next_command().unwrap(), data));
+    }
+    assert_eq!(host.collect(&mut session), [], "the target has sent an R2T");
+    assert_eq!(pool.free(128 << 10), 4);
+    assert!(held.iter().all(|(slot, data)| session.data(*slot).unwrap().to_vec() == *data));
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! CPU selection in the format of SPDK's `-m` option: a hexadecimal mask or a list in brackets.
 
+/// Memory for the I/O buffers of one reactor, in MiB. Reactors that have less share their pools.
+pub const REACTOR_MEMORY_MIB: u32 = 64;
+
 /// A set of CPUs, parsed from a hexadecimal mask or a list in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cpus(pub Vec<u32>);
