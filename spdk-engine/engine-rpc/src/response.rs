@@ -235,9 +235,9 @@ pub struct Departure {
 /// The checksum and scrub status of a mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorIntegrity {
-    /// Whether checksums are stored.
+    /// Whether the mirror itself stores checksums. Only version 0.1.0 does.
     pub checksums: bool,
-    /// The replicas whose metadata area is too small for checksums.
+    /// The replicas whose metadata area is too small for checksums. Only version 0.1.0 lists any.
     #[serde(default)]
     pub without_checksums: Vec<String>,
     /// Whether a scrub is running.

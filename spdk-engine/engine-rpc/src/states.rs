@@ -74,11 +74,13 @@ wire_enum! {
 }
 
 wire_enum! {
-    /// Whether a corrupted range was repaired, is intact on no replica, or differs with no way to choose a replica.
+    /// Whether a corrupted range was repaired, is intact on no replica, differs with no way to choose a replica, or was
+    /// accepted unverified after a power loss.
     CorruptionOutcome {
         Repaired = "repaired",
         Lost = "lost",
         Undecided = "undecided",
+        Accepted = "accepted",
     }
 }
 
@@ -189,6 +191,8 @@ wire_enum! {
         RebuildStarted = "rebuild_started",
         Joined = "joined",
         Resynced = "resynced",
+        /// The resync needs only the writes that were in flight.
+        ResyncNarrowed = "resync_narrowed",
         MetaFailed = "meta_failed",
         MetaFull = "meta_full",
         RemoveRejected = "remove_rejected",
@@ -236,6 +240,7 @@ impl From<&mirror_core::Event> for StateReason {
             Core::RebuildStarted { .. } => Self::RebuildStarted,
             Core::Joined { .. } => Self::Joined,
             Core::Resynced => Self::Resynced,
+            Core::ResyncNarrowed { .. } => Self::ResyncNarrowed,
             Core::MetaFailed { .. } => Self::MetaFailed,
             Core::MetaFull { .. } => Self::MetaFull,
             Core::RemoveRefused { .. } => Self::RemoveRejected,

@@ -462,7 +462,6 @@ impl Attach<'_> {
         let super_block = SuperBlock::find(&self.read_super_blocks().await.unwrap_or_default()).ok();
         let is_supported = match super_block.and_then(|found| Geometry::of(&found, found.size).ok()) {
             Some(geometry) if geometry.is_redundant() => client.supports_redundancy().await?,
-            Some(geometry) if geometry.is_journaled() => client.supports_journal().await?,
             _ => true,
         };
         if !is_supported {
@@ -640,6 +639,7 @@ impl Attach<'_> {
             reconnect_delay_sec: 2,
             fast_io_fail_timeout_sec: 10,
             addax_no_replay: false,
+            ddgst: false,
         };
         let attached = self.plane.attach(&params, &Keys::default(), CONNECT_DEADLINE).await;
         // The call also waits for the lvstore to load, which may take longer than its deadline.
@@ -702,11 +702,8 @@ impl Attach<'_> {
         let bytes = self.size().await?;
         let format = if client.supports_redundancy().await? {
             LvstoreFormat::for_new_disk(bytes)
-        } else if client.supports_journal().await? {
-            LvstoreFormat::journaled(bytes)
         } else {
-            tracing::warn!(disk = %self.record.desired.name, "the data plane predates journaled disks; using SPDK's format");
-            LvstoreFormat::spdk(bytes)
+            LvstoreFormat::journaled(bytes)
         };
         let made = client.bdev_lvol_create_lvstore(&base, name, &format).await;
         made.map_err(|error| {
@@ -826,6 +823,8 @@ mod tests {
 
     fn remote(name: &str) -> Option<Lvstore> {
         Some(Lvstore {
+            has_checksums: false,
+            checksum_mismatches: 0,
             uuid: Uuid::nil(),
             name: name.to_owned(),
             base_bdev: "d.d".to_owned(),

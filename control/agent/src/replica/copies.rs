@@ -307,6 +307,7 @@ pub(super) async fn send(
         reconnect_delay_sec: 0,
         fast_io_fail_timeout_sec: 0,
         addax_no_replay: true,
+        ddgst: true,
     };
     let cluster = disk.cluster_bytes.max(1);
     let part = CopyDifference {

@@ -173,7 +173,12 @@ struct ErrorChannel {
 impl ErrorChannel {
     fn fault(&self, op: IoOp) -> Option<Fault> {
         let kind = match op {
-            IoOp::Read | IoOp::Compare | IoOp::Hash => Kind::Read,
+            IoOp::Read
+            | IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_) => Kind::Read,
             IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::WriteUncorrectable => Kind::Write,
             IoOp::Unmap => Kind::Unmap,
             IoOp::Flush => Kind::Flush,

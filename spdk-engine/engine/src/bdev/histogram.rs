@@ -35,7 +35,11 @@ impl IoType {
             IoOp::Reset => Self::Reset,
             IoOp::WriteZeroes => Self::WriteZeroes,
             IoOp::Compare => Self::Compare,
-            IoOp::Hash | IoOp::WriteUncorrectable => return None,
+            IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::WriteUncorrectable => return None,
         })
     }
 }

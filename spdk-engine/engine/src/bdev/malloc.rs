@@ -124,7 +124,11 @@ impl MallocChannel {
                     at += buf.len();
                 }
             }
-            IoOp::Hash | IoOp::WriteUncorrectable => return Status::INVALID_OPCODE.with_dnr(),
+            IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::WriteUncorrectable => return Status::INVALID_OPCODE.with_dnr(),
             IoOp::Flush | IoOp::Reset => {}
         }
         Status::SUCCESS

@@ -138,7 +138,14 @@ impl CoreIoStats {
             IoOp::Read => self.read.record_io(bytes, ns),
             IoOp::Write { .. } => self.write.record_io(bytes, ns),
             IoOp::Unmap | IoOp::WriteZeroes => self.unmap.record_io(bytes, ns),
-            IoOp::Flush | IoOp::Compare | IoOp::Hash | IoOp::Reset | IoOp::WriteUncorrectable => {}
+            IoOp::Flush
+            | IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::Reset
+            | IoOp::WriteUncorrectable => {}
         }
         if self.has_histogram.load(Ordering::Relaxed) {
             self.record_in_histogram(op, ns);

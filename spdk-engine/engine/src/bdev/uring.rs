@@ -225,7 +225,12 @@ impl Channel for FileChannel {
             }
             IoOp::WriteZeroes => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => {
+            IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::WriteUncorrectable => {
                 return core.complete(io, Status::INVALID_OPCODE.with_dnr());
             }
         };

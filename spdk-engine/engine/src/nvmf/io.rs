@@ -6,14 +6,15 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use mirror_core::write_table::Note;
 use nvme_wire::command::{BlockRange, DsmRange, Fuse, dsm_ranges, opcode};
-use nvme_wire::{IoCommand, Sqe, Status};
+use nvme_wire::{IoCommand, Sqe, Status, write_table};
 
 use super::poll_group::{IoQueue, OpenNamespace};
 use super::sequences::{Sequence, Steps, Then};
 use super::session::Completion;
 use super::{fused, range_lock, reservation};
-use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
+use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus, TableCommand};
 use crate::reactor::Core;
 
 /// Maximum number of blocks that are searched for a hole after a Write Zeroes command.
@@ -35,7 +36,11 @@ pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
     }
     let planned = match sqe.opcode {
         opcode::io::READ | opcode::io::WRITE => transfer(queue, core, slot, &sqe, &namespace),
+        nvme_wire::checksums::OPCODE => super::hash::compute_checksums(queue, core, slot, &sqe, &namespace),
         nvme_wire::hash::OPCODE => super::hash::execute(queue, core, slot, &sqe, &namespace),
+        nvme_wire::holes::OPCODE => super::hash::map_holes(queue, core, slot, &sqe, &namespace),
+        write_table::TAKE_OPCODE => table_command(queue, core, slot, TableCommand::Take, &namespace),
+        write_table::SEAL_OPCODE => table_command(queue, core, slot, TableCommand::Seal, &namespace),
         _ => other(queue, core, slot, &sqe, &namespace),
     };
     if let Err(status) = planned {
@@ -60,7 +65,34 @@ fn transfer(
     let bufs = transfer_bufs(queue, slot, &range, num_blocks, namespace.block_shift, op == IoOp::Read)?;
     queue.begin(slot, namespace);
     let sink = Rc::clone(queue) as Rc<dyn IoSink>;
-    namespace.chan.submit(core, Io::new(op, range.slba, u64::from(range.blocks), bufs, sink, u64::from(slot)));
+    namespace.chan.submit(
+        core,
+        Io::new(op, range.slba, u64::from(range.blocks), bufs, sink, u64::from(slot)).with_note(note(sqe)),
+    );
+    Ok(())
+}
+
+#[inline]
+fn note(sqe: &Sqe) -> Note {
+    Note(write_table::note(sqe))
+}
+
+/// Starts a command for the write table of a replica.
+#[cold]
+fn table_command(
+    queue: &Rc<IoQueue>,
+    core: &Core,
+    slot: u16,
+    command: TableCommand,
+    namespace: &Rc<OpenNamespace>,
+) -> Result<(), Status> {
+    if !namespace.chan.bdev().has_write_table() {
+        return Err(Status::INVALID_OPCODE.with_dnr());
+    }
+    let data = queue.conn.session().data(slot).filter(|data| data.len() == command.bytes()).map(|data| data.slice(..));
+    let bufs = smallvec::smallvec![data.ok_or(Status::DATA_SGL_LENGTH_INVALID)?];
+    queue.begin(slot, namespace);
+    namespace.chan.submit(core, Io::new(IoOp::WriteTable(command), 0, 1, bufs, queue.clone(), u64::from(slot)));
     Ok(())
 }
 
@@ -82,7 +114,7 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
                 }
                 _ => queue.clone(),
             };
-            namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, u64::from(slot)));
+            namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, u64::from(slot)).with_note(note(sqe)));
         }
         Plan::Unmap(ranges) => {
             queue.begin(slot, namespace);

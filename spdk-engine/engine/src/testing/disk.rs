@@ -143,7 +143,14 @@ impl Medium {
                 }
             }
             IoOp::Unmap | IoOp::WriteZeroes => bytes[at..at + io.blocks as usize * size].fill(0),
-            IoOp::Compare | IoOp::Hash | IoOp::Flush | IoOp::Reset | IoOp::WriteUncorrectable => {}
+            IoOp::Compare
+            | IoOp::Hash
+            | IoOp::ComputeChecksums { .. }
+            | IoOp::MapHoles
+            | IoOp::WriteTable(_)
+            | IoOp::Flush
+            | IoOp::Reset
+            | IoOp::WriteUncorrectable => {}
         }
         Status::SUCCESS
     }

@@ -199,7 +199,13 @@ impl Channel {
                 IoOp::Flush => {
                     sys::spdk_bdev_flush(desc, raw, 0, size(sys::spdk_bdev_desc_get_bdev(desc)), done, argument)
                 }
-                IoOp::Reset | IoOp::Compare | IoOp::Hash | IoOp::WriteUncorrectable => -libc::ENOTSUP,
+                IoOp::Reset
+                | IoOp::Compare
+                | IoOp::Hash
+                | IoOp::ComputeChecksums { .. }
+                | IoOp::MapHoles
+                | IoOp::WriteTable(_)
+                | IoOp::WriteUncorrectable => -libc::ENOTSUP,
             }
         });
         // SAFETY: SPDK does not call `done` for an I/O that it has rejected.

@@ -17,7 +17,7 @@ fn allocations(device: Device, io: Workload) -> u64 {
 
 #[test]
 fn an_io_allocates_nothing() {
-    for &device in Device::value_variants() {
+    for &device in Device::value_variants().iter().filter(|device| **device != Device::Checksums) {
         for write in [false, true] {
             for (bytes, depth) in [(4096, 1), (4096, 32), (4096, 128), (16_384, 8), (131_072, 8)] {
                 let io = Workload { write, bytes, depth };
@@ -25,6 +25,15 @@ fn an_io_allocates_nothing() {
             }
         }
     }
+}
+
+#[test]
+fn checksums_allocate_only_for_the_batches_of_their_log() {
+    let read = Workload { write: false, bytes: 4096, depth: 32 };
+    assert_eq!(allocations(Device::Checksums, read), 0);
+    let writes = u64::from(BATCHES) * u64::from(read.depth);
+    let count = allocations(Device::Checksums, Workload { write: true, ..read });
+    assert!(count < writes / 4, "{count} allocations for {writes} writes");
 }
 
 #[test]

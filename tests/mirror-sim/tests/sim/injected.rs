@@ -11,9 +11,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("OutdatedChecksumIsLost", 128),
     ("SingleReplicaNotScanned", 365),
     ("Rule01AnySource", 202),
-    ("Rule01CacheLossIgnored", 263),
     ("Rule01HostsStay", 208),
-    ("Rule06BrokenNeedNotCarry", 4701),
     ("Rule08StampsByNumber", 405),
     ("Rule09DirtyNotStamped", 294),
     ("Rule09JoinWithoutStamps", 453),
@@ -23,11 +21,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("Rule13FencedCountsAsDone", 94),
     ("Rule13NoDrain", 181),
     ("Rule14EpochForgotten", 61),
-    ("Rule16ClockStops", 156),
-    ("Rule16IdleOverstated", 232),
     ("Rule16LastOwnerDead", 232),
-    ("Rule21ReadUnfenced", 14205),
-    ("Rule22OldHeadDeletedAtOnce", 3128),
     ("Rule24CleanOpenUnchecked", 86),
     ("Rule24PeersIgnored", 113),
     ("Rule24ReconnectWithoutResync", 126),
@@ -143,12 +137,23 @@ fn rule_01_a_source_without_its_cache_is_found() {
 
 #[test]
 fn rule_01_a_lost_cache_that_nobody_notices_is_found() {
-    is_found(InjectedBug::Rule01CacheLossIgnored, HISTORY);
+    let faults = [
+        at((100..2000).step_by(100), 5, FaultKind::PowerLoss(0)),
+        at((100..2000).step_by(100), 5, FaultKind::Break(1)),
+        at((100..2000).step_by(100), 5, FaultKind::Break(2)),
+    ];
+    is_found_with(InjectedBug::Rule01CacheLossIgnored, &faults, HISTORY);
 }
 
 #[test]
 fn rule_01_hosts_that_are_served_on_though_their_writes_are_lost_are_found() {
     is_found(ModelBug::Rule01HostsStay, HISTORY);
+}
+
+/// Returns a run with images that are often too recent for a checkpoint to reveal them.
+fn recent_images(seed: u64) -> Scenario {
+    let restore = FaultKind::Restore(Restore { replicas: 1, reboots: false, shutdown: Shutdown::None });
+    Scenario { faults: Some(at((60..1500).step_by(110), 14, restore)), focus: None, ..Scenario::new(seed) }
 }
 
 /// Returns a run in which a replica fails repeatedly, and the engine crashes during the recovery from that.
@@ -167,7 +172,7 @@ fn interrupted_recoveries(seed: u64) -> Scenario {
 
 #[test]
 fn rule_36_write_tables_hide_no_difference_in_interrupted_recoveries() {
-    for seed in 0..std::env::var("N").map_or(30, |n| n.parse().unwrap()) {
+    for seed in 0..30 {
         assert_eq!(run(&interrupted_recoveries(seed)).violation, None, "seed {seed}");
     }
 }
@@ -184,12 +189,12 @@ fn rule_36_a_write_table_that_is_sealed_during_a_resync_is_found() {
 
 #[test]
 fn rule_36_an_outdated_write_table_is_found() {
-    is_found_during(InjectedBug::Rule36TablesNotCompared, interrupted_recoveries, "but is not dirty");
+    is_found_during(InjectedBug::Rule36TablesNotCompared, recent_images, "but is not dirty");
 }
 
 #[test]
 fn rule_36_a_write_table_that_outlives_its_data_is_found() {
-    is_found_during(ModelBug::Rule36TableOutlivesData, interrupted_recoveries, "but is not dirty");
+    is_found_during(ModelBug::Rule36TableOutlivesData, recent_images, "but is not dirty");
 }
 
 #[test]
@@ -224,7 +229,12 @@ fn rule_06_a_strict_set_below_its_minimum_is_found() {
 
 #[test]
 fn rule_06_a_last_member_that_does_not_carry_the_record_is_found() {
-    is_found(InjectedBug::Rule06BrokenNeedNotCarry, &["does not carry"]);
+    let faults = [
+        at([100], 2000, FaultKind::ReplicaCrash(1)),
+        at((200..2000).step_by(150), 0, FaultKind::Remove(2)),
+        at((210..2000).step_by(30), 8, FaultKind::WriteErrors(0)),
+    ];
+    is_found_with(InjectedBug::Rule06BrokenNeedNotCarry, &faults, &["does not carry"]);
 }
 
 #[test]
@@ -334,12 +344,14 @@ fn rule_16_starting_before_the_old_lease_is_over_is_found() {
 
 #[test]
 fn rule_16_an_overstated_idle_time_is_found() {
-    is_found(ModelBug::Rule16IdleOverstated, &["a read was stale"]);
+    let faults = [at([200, 1200], 800, FaultKind::Partition(0))];
+    is_found_with(ModelBug::Rule16IdleOverstated, &faults, &["a read was stale"]);
 }
 
 #[test]
 fn rule_16_a_clock_that_stands_still_in_suspend_is_found() {
-    is_found(ModelBug::Rule16ClockStops, &["a read was stale"]);
+    let faults = [at([200, 1200], 900, FaultKind::PartitionAndSuspend(0))];
+    is_found_with(ModelBug::Rule16ClockStops, &faults, &["a read was stale"]);
 }
 
 #[test]
@@ -444,7 +456,13 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
         "not everything went on",
         "again after hosts have used",
     ];
-    is_found(ModelBug::Rule21ReadUnfenced, &seen);
+    let faults = [
+        at((300..2400).step_by(300), 0, FaultKind::MembershipStoreRestore),
+        at((290..2400).step_by(300), 0, FaultKind::Remove(2)),
+        at((285..2400).step_by(300), 50, FaultKind::DiskHang(0)),
+        at((285..2400).step_by(300), 50, FaultKind::DiskHang(1)),
+    ];
+    is_found_with(ModelBug::Rule21ReadUnfenced, &faults, &seen);
 }
 
 #[test]
@@ -548,7 +566,11 @@ fn rule_19_replicas_that_change_over_before_the_record_are_found() {
 
 #[test]
 fn rule_22_a_head_that_is_deleted_before_anything_carries_the_new_one_is_found() {
-    is_found(ModelBug::Rule22OldHeadDeletedAtOnce, &["not everything went on"]);
+    let faults = [
+        at((500..2400).step_by(250), 0, FaultKind::MembershipStoreRestore),
+        at([400], 2000, FaultKind::Slow { replicas: 7 }),
+    ];
+    is_found_with(ModelBug::Rule22OldHeadDeletedAtOnce, &faults, &["not everything went on"]);
 }
 
 #[test]

@@ -139,6 +139,10 @@ impl Bdev for NvmeBdev {
         Ok(Rc::new(NvmeChannel { queue, user, nsid, limits, allows_direct_io: Cell::new(false), core: core.clone() }))
     }
 
+    fn has_write_table(&self) -> bool {
+        self.routes.get().list[0].shared.no_replay
+    }
+
     fn home(&self) -> Option<CoreId> {
         self.home
     }

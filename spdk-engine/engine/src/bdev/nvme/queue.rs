@@ -250,7 +250,11 @@ impl PathQueue {
         io: Io,
         retry_context: Option<RetryContext>,
     ) {
-        if io.op == IoOp::Hash && limits.hash == 0 {
+        if matches!(io.op, IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_)) && limits.hash == 0 {
+            return core.complete(io, Status::INVALID_OPCODE.with_dnr());
+        }
+        // The vendor-specific opcode may mean something else to a target other than Addax.
+        if matches!(io.op, IoOp::ComputeChecksums { .. }) && limits.hash == 0 {
             return core.complete(io, Status::INVALID_OPCODE.with_dnr());
         }
         match self.state.get() {

@@ -8,12 +8,14 @@
 //! first batch has one command, so an empty range costs one command.
 
 use addax_hugepages::Buf;
+use nvme_wire::checksums::ComputeChecksums;
 use nvme_wire::command::{BlockRange, DsmRange};
 use nvme_wire::hash::{HASH_SIZE, HashBlocks, KEY_SIZE, hashes};
-use nvme_wire::{IoCommand, Sgl, Status};
+use nvme_wire::holes::MapHoles;
+use nvme_wire::{IoCommand, Sgl, Sqe, Status, write_table};
 
 use super::router::RetryContext;
-use crate::bdev::{Bufs, Io, IoOp};
+use crate::bdev::{Bufs, Io, IoOp, TableCommand};
 use crate::nvme::data::each_part;
 use crate::nvme::{Command, Data, NsLimits};
 
@@ -122,7 +124,8 @@ impl Task {
             // A command ends at a multiple of the limit, because a thin target frees only the clusters that one command covers.
             IoOp::WriteZeroes => self.limits.write_zeroes - (self.io.lba + self.next) % self.limits.write_zeroes,
             IoOp::Unmap => self.limits.unmap,
-            IoOp::Hash => self.limits.hash,
+            IoOp::Hash | IoOp::ComputeChecksums { .. } => self.limits.hash,
+            IoOp::MapHoles | IoOp::WriteTable(_) => u32::MAX.into(),
             _ => self.limits.transfer,
         }
     }
@@ -137,9 +140,24 @@ impl Task {
         let (command, data) = match self.io.op {
             IoOp::Read => (IoCommand::Read(range), Data::Receive(part())),
             IoOp::Write { fua } => (IoCommand::Write(BlockRange { fua, ..range }), Data::Send(part())),
+            IoOp::WriteTable(command) => {
+                let (opcode, data) = match command {
+                    TableCommand::Take => (write_table::TAKE_OPCODE, Data::Receive(self.io.bufs.clone())),
+                    TableCommand::Seal => (write_table::SEAL_OPCODE, Data::Send(self.io.bufs.clone())),
+                };
+                return Command { sqe: Sqe::new(opcode, 0, self.nsid, Sgl::NONE), data };
+            }
+            IoOp::MapHoles => {
+                let sqe = MapHoles { slba, blocks: blocks as u32 }.to_sqe(0, self.nsid, Sgl::NONE);
+                return Command { sqe, data: Data::Receive(self.io.bufs.clone()) };
+            }
             IoOp::Compare => (IoCommand::Compare(range), Data::Send(part())),
             IoOp::WriteZeroes => (IoCommand::WriteZeroes { range, deallocate: false }, Data::None),
             IoOp::WriteUncorrectable => (IoCommand::WriteUncorrectable(range), Data::None),
+            IoOp::ComputeChecksums { replace } => {
+                let command = ComputeChecksums { slba, blocks: blocks as u32, replace };
+                return Command { sqe: command.to_sqe(0, self.nsid), data: Data::None };
+            }
             IoOp::Unmap => {
                 let range = DsmRange { attributes: 0, blocks: blocks as u32, slba };
                 let list = Buf::copy_of(&range.encode()).into_slice();
@@ -148,7 +166,9 @@ impl Task {
             }
             IoOp::Flush | IoOp::Reset | IoOp::Hash => (IoCommand::Flush, Data::None),
         };
-        Command { sqe: command.to_sqe(0, self.nsid, Sgl::NONE), data }
+        let mut sqe = command.to_sqe(0, self.nsid, Sgl::NONE);
+        write_table::set_note(&mut sqe, self.io.note.0);
+        Command { sqe, data }
     }
 
     /// Builds a Hash Blocks command. The I/O's buffers are the output and the key.
