@@ -62,6 +62,7 @@ impl RemoteChannel {
 impl Channel for RemoteChannel {
     fn submit(&self, core: &Core, io: Io) {
         let op = io.op;
+        let note = io.note;
         let lba = io.lba;
         let blocks = io.blocks;
         let bufs = io.bufs.clone();
@@ -73,7 +74,7 @@ impl Channel for RemoteChannel {
             let opened = core.local(Table::default).remote.borrow().get(&id).cloned();
             let reply = Rc::new(Reply { id, back, command });
             match opened {
-                Some(channel) => channel.submit(core, Io::new(op, lba, blocks, bufs, reply, slot)),
+                Some(channel) => channel.submit(core, Io::new(op, lba, blocks, bufs, reply, slot).with_note(note)),
                 None => reply.io_done(core, slot, Status::INTERNAL_ERROR),
             }
         });

@@ -98,7 +98,7 @@ impl Repair {
         let image = Image::of(open_unused(&self.input.image)?, self.input.offset)?;
         let device = Rc::new(FileDevice::new(image, !applied));
         let distrusts_replicas = salvage.truncate_journal;
-        let options = LoadOptions { force_recovery: true, salvage: Some(salvage) };
+        let options = LoadOptions { force_recovery: true, salvage: Some(salvage), retained: None };
         let reported = Cell::new(0);
         let progress = |LoadProgress { done, total, .. }| {
             let step = done >> 16;

@@ -101,10 +101,11 @@ impl DirectQueue {
             _ => return Some(io),
         };
         let op = io.op;
+        let note = io.note;
         let command = Command { io: Some(io), read, namespace: Rc::clone(&namespace), started: core.now() };
         let tag = self.commands.borrow_mut().insert(command) as u64;
         self.target.count_start(&namespace);
-        namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
+        namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag).with_note(note));
         None
     }
 

@@ -24,3 +24,4 @@ mod rolling_upgrade;
 mod snapshot_deaths;
 mod snapshot_sectors;
 mod unreadable_blocks;
+mod write_tables;

@@ -30,6 +30,7 @@ use super::disk::{Disk, Request};
 use super::durability::Mark;
 use super::percore::{CoreLvolState, StoreCore};
 use super::requests::OwnerRequests;
+use super::retained::tables::Handle;
 use super::shared::Volume;
 use super::split::Split;
 use crate::bdev::lvol::inflight::Period;
@@ -39,6 +40,7 @@ use crate::reactor::Core;
 /// The channel handle returned to the opener.
 pub struct LvolChannel {
     inner: Rc<Inner>,
+    table: Option<Arc<Handle>>,
     core: Core,
 }
 
@@ -47,7 +49,7 @@ impl LvolChannel {
     ///
     /// # Errors
     /// Fails if the base device cannot be opened.
-    pub fn open(core: &Core, volume: &Arc<Volume>) -> Result<Self, BdevError> {
+    pub fn open(core: &Core, volume: &Arc<Volume>, uuid: uuid::Uuid) -> Result<Self, BdevError> {
         let cores = CoreLvolState::of(core);
         let store = cores.store(core, &volume.store)?;
         let inner = Rc::new(Inner {
@@ -66,12 +68,23 @@ impl LvolChannel {
             store,
         });
         cores.add(Rc::clone(&inner));
-        Ok(Self { inner, core: core.clone() })
+        let table = volume.store.disk.retained.as_ref().map(|memory| memory.handle(uuid));
+        Ok(Self { inner, table, core: core.clone() })
     }
 }
 
 impl Channel for LvolChannel {
     fn submit(&self, core: &Core, io: Io) {
+        match (&self.table, io.op) {
+            (Some(table), IoOp::Write { .. } | IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable) => {
+                table.record(io.note)
+            }
+            (Some(table), IoOp::WriteTable(command)) => {
+                let status = self.inner.disk.unless_failed(table.execute(command, &io));
+                return core.complete(io, status);
+            }
+            _ => {}
+        }
         self.inner.submit(core, io);
     }
 
@@ -192,12 +205,16 @@ impl Inner {
                 core.complete(io, Status::NAMESPACE_WRITE_PROTECTED.with_dnr());
             }
             IoOp::Write { .. } if self.is_marked(&io) => self.request_write(core, io),
-            IoOp::Unmap | IoOp::WriteZeroes if self.is_marked(&io) => self.request_clear(core, io),
-            IoOp::WriteUncorrectable => self.request_clear(core, io),
+            IoOp::Unmap | IoOp::WriteZeroes if self.is_marked(&io) => self.delegate(core, io),
+            IoOp::WriteUncorrectable => self.delegate(core, io),
             IoOp::Write { .. } => self.write(core, io),
             IoOp::Unmap | IoOp::WriteZeroes => self.clear(core, io),
+            IoOp::Flush if self.is_checked() && self.volume.store.checksums.has_unwritten() => self.delegate(core, io),
             IoOp::Flush => self.flush(core, io),
-            IoOp::Compare | IoOp::Hash => core.complete(io, Status::INVALID_OPCODE.with_dnr()),
+            IoOp::ComputeChecksums { .. } => self.delegate(core, io),
+            IoOp::Compare | IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_) => {
+                core.complete(io, Status::INVALID_OPCODE.with_dnr())
+            }
             IoOp::Reset => core.complete(io, Status::SUCCESS),
         }
     }
@@ -224,7 +241,7 @@ impl Inner {
 
     fn read(self: &Rc<Self>, core: &Core, io: Io) {
         let (cluster, within) = self.clusters.locate(io.lba);
-        if within + io.blocks > self.clusters.blocks {
+        if within + io.blocks > self.clusters.blocks || self.is_checked() {
             return self.read_split(core, io);
         }
         let plain = self.view.borrow_mut().plain(cluster);
@@ -245,7 +262,7 @@ impl Inner {
 
     fn write(self: &Rc<Self>, core: &Core, io: Io) {
         let (first, within) = self.clusters.locate(io.lba);
-        if within + io.blocks <= self.clusters.blocks {
+        if within + io.blocks <= self.clusters.blocks && !self.is_checked() {
             let own = self.view.borrow_mut().plain(first);
             if let Some(at) = own {
                 return self.pass(core, io, self.block_of(at) + within);
@@ -280,7 +297,7 @@ impl Inner {
                 io.op = IoOp::WriteZeroes;
                 self.pass(core, io, self.block_of(at) + within);
             }
-            None => self.request_clear(core, io),
+            None => self.delegate(core, io),
         }
     }
 
@@ -399,8 +416,9 @@ impl IoSink for Inner {
                 self.whole_done(core, origin, period, then, self.disk.completed(request, status));
             }
             Running::ChildIo { split, request, period } => {
-                self.on_disk_io_done(core, period);
+                // The checksums of a write are recorded before the lvstore may reuse its cluster.
                 self.child_done(core, split, self.disk.completed(request, status));
+                self.on_disk_io_done(core, period);
             }
         }
     }

@@ -28,6 +28,7 @@ use lvol_core::injected::{self, Bug};
 use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
 
+use super::retained::{self, Retained, Words};
 use super::shared::lock;
 use super::slow_blocks::SlowBlocks;
 use crate::bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin, awaited};
@@ -47,7 +48,7 @@ const REPEAT_FOR_NS: [u64; 2] = [500_000_000, 30_000_000_000];
 #[derive(Debug, Default)]
 pub struct History {
     is_watched: bool,
-    cache_file: Option<PathBuf>,
+    pub(super) cache_file: Option<PathBuf>,
     faults: DiskFaults,
 }
 
@@ -87,13 +88,15 @@ pub struct Disk {
     is_intermittent: AtomicBool,
     slow: Mutex<SlowBlocks>,
     flushes: Mutex<Flushes>,
+    /// `None` for a device that is not the base of an lvstore.
+    pub(super) retained: Option<Arc<Retained>>,
     history: Arc<Mutex<History>>,
 }
 
 impl Disk {
     /// Creates the state for a new load.
     #[must_use]
-    pub fn new(info: BdevInfo, history: Arc<Mutex<History>>) -> Arc<Self> {
+    pub(super) fn new(info: BdevInfo, history: Arc<Mutex<History>>, retained: Option<Retained>) -> Arc<Self> {
         Arc::new(Self {
             info,
             cache_lost: AtomicBool::new(false),
@@ -101,8 +104,25 @@ impl Disk {
             is_intermittent: AtomicBool::new(false),
             slow: Mutex::default(),
             flushes: Mutex::default(),
+            retained: retained.map(Arc::new),
             history,
         })
+    }
+
+    /// Binds the retained memory to the current cache file.
+    pub fn bind_retained(&self) {
+        // The lock excludes `lose_cache`, whose invalidation of the memory must be final.
+        let history = lock(&self.history);
+        if let (Some(memory), Some(path), false) = (&self.retained, &history.cache_file, self.has_lost_cache())
+            && let Err(error) = memory.bind(path)
+        {
+            tracing::warn!(base = self.info.name, %error, "cannot name the disk's file in shared memory, so the resync after a crash will take longer");
+        }
+    }
+
+    /// Returns the retained memory for the checksums that are not on the disk yet.
+    pub fn retained_checksums(&self) -> Words {
+        retained::checksums(self.retained.as_deref())
     }
 
     /// Whether a flush has failed.
@@ -151,6 +171,11 @@ impl Disk {
         if matches!(io.op, IoOp::Flush | IoOp::Write { fua: true }) {
             self.track_flush(&mut io);
         }
+        if matches!(io.op, IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::Unmap)
+            && let Some(recent) = self.retained.as_deref().and_then(Retained::recent)
+        {
+            recent.submitted(&io, self.info.block_size);
+        }
         base.submit(core, io);
     }
 
@@ -195,6 +220,12 @@ impl Disk {
     /// Counts a failure, and returns the status to report for an I/O.
     #[inline]
     pub fn completed(&self, request: Request, status: IoStatus) -> IoStatus {
+        if matches!(request.op, IoOp::Write { .. } | IoOp::WriteZeroes)
+            && status.is_success()
+            && let Some(recent) = self.retained.as_deref().and_then(Retained::recent)
+        {
+            recent.completed(request.lba);
+        }
         if status.is_success() && !self.has_faults.load(Ordering::Acquire) {
             return status;
         }
@@ -248,6 +279,7 @@ impl Disk {
         if injected::is(Bug::FlushFailureOnlyForCaller) || self.cache_lost.swap(true, Ordering::AcqRel) {
             return;
         }
+        self.retained.iter().for_each(|memory| memory.invalidate());
         history.faults.flush_errors +=
             u64::from(flush.is_some_and(|status| status.code_type() != StatusCodeType::Path));
         // The reactor writes the file itself, because any delay is a window in which a kill would hide the loss. The

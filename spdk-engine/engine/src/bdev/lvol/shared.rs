@@ -9,7 +9,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lvol_core::{BlobId, LostBlocks, LvolInfo, Map, StoreInfo};
+use lvol_core::checksums::Checksums;
+use lvol_core::{BlobId, LostBlocks, LvolInfo, Map, Store};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -58,19 +59,14 @@ pub struct StoreShared {
     pub externals: Mutex<HashMap<String, Arc<Entry>>>,
     pub durability: Durability,
     pub lost: Arc<LostBlocks>,
+    pub checksums: Arc<Checksums>,
 }
 
 impl StoreShared {
     /// Creates the shared state of an lvstore on `base`.
     #[must_use]
-    pub fn new(
-        id: StoreId,
-        owner: CoreId,
-        base: Arc<Entry>,
-        disk: Arc<Disk>,
-        info: &StoreInfo,
-        lost: Arc<LostBlocks>,
-    ) -> Self {
+    pub fn new(id: StoreId, owner: CoreId, base: Arc<Entry>, disk: Arc<Disk>, store: &Store) -> Self {
+        let info = store.info();
         let write_cache = base.bdev.info().write_cache;
         Self {
             id,
@@ -84,7 +80,8 @@ impl StoreShared {
             write_cache,
             externals: Mutex::default(),
             durability: Durability::default(),
-            lost,
+            lost: store.lost_blocks(),
+            checksums: store.checksums(),
         }
     }
 
@@ -211,8 +208,8 @@ impl Bdev for LvolBdev {
                 write_zeroes: writable,
                 // The format can change while channels are open, so an older format rejects each command instead.
                 write_uncorrectable: writable,
-                // Unlike SPDK, pass flushes on, because metadata and data may be in a volatile cache.
-                flush: base.io_types.flush,
+                // Unlike SPDK, pass flushes on, because data, metadata and checksums may be volatile.
+                flush: base.io_types.flush || self.volume.store.journaled,
                 reset: true,
                 seek_hole: true,
                 seek_data: true,
@@ -227,7 +224,7 @@ impl Bdev for LvolBdev {
     }
 
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        Ok(Rc::new(LvolChannel::open(core, &self.volume)?))
+        Ok(Rc::new(LvolChannel::open(core, &self.volume, self.uuid)?))
     }
 
     /// Unmapped ranges of a volume read as zeroes regardless of the base bdev.
@@ -238,6 +235,10 @@ impl Bdev for LvolBdev {
     /// The volume returns when its lvstore is reloaded, so hosts must not take its removal for a deletion.
     fn has_other_paths(&self) -> bool {
         self.volume.store.disk.has_lost_cache()
+    }
+
+    fn has_write_table(&self) -> bool {
+        true
     }
 
     fn holds_guest_data(&self) -> bool {

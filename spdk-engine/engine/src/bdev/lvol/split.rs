@@ -12,6 +12,7 @@ use nvme_wire::Status;
 use smallvec::SmallVec;
 
 use super::channel::{Inner, Running};
+use super::checked::Check;
 use super::disk::Request;
 use super::durability::Mark;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
@@ -20,6 +21,7 @@ use crate::reactor::Core;
 /// A parent I/O whose children are in flight.
 pub struct Split {
     io: Io,
+    check: Check,
     left: usize,
     status: IoStatus,
     /// `Some` if a final flush is required. Once the flush is submitted, this holds the mark of the metadata that it
@@ -121,19 +123,34 @@ impl Inner {
     }
 
     fn run(self: &Rc<Self>, core: &Core, io: Io, pieces: &ChildIos) {
-        if let [ChildIo { target: Target::Base(lba), .. }] = pieces[..] {
+        if let [ChildIo { target: Target::Base(lba), .. }] = pieces[..]
+            && !self.is_checked()
+        {
             return self.pass(core, io, lba);
         }
+        let on_base = pieces.iter().filter_map(|piece| match piece.target {
+            Target::Base(at) => Some([piece.start, at, piece.blocks]),
+            Target::External(_) | Target::Zeroes => None,
+        });
+        let Some(check) = self.begin_check(core, &io, on_base) else {
+            return if io.op == IoOp::Read { self.delegate(core, io) } else { self.request_write(core, io) };
+        };
+        let fetches = check.fetches.clone();
         let is_fua = io.op == IoOp::Write { fua: true };
         let flush = (is_fua && self.volume.store.has_volatile_metadata()).then_some(None);
         let op = if flush.is_some() { IoOp::Write { fua: false } } else { io.op };
         let lba = io.lba;
         let bufs = io.bufs.clone();
         // Start with one extra count so that the parent cannot complete before all children are submitted.
-        let split = Split { io, left: 1, status: Status::SUCCESS, flush };
+        let split = Split { io, check, left: 1, status: Status::SUCCESS, flush };
         let key = self.splits.borrow_mut().insert(split);
         for piece in pieces {
             self.submit_child(core, key, op, lba, &bufs, *piece);
+        }
+        for (fetch, buf) in fetches {
+            let [at, blocks] =
+                [fetch.offset, buf.len() as u64].map(|bytes| bytes / u64::from(self.volume.store.block_size));
+            self.send(core, &self.store.base, key, IoOp::Read, at, blocks, smallvec::smallvec![buf]);
         }
         self.child_done(core, key, Status::SUCCESS);
     }
@@ -142,7 +159,7 @@ impl Inner {
         let block_size = u64::from(self.volume.store.block_size);
         let part = slice(bufs, (piece.start * block_size) as usize, (piece.blocks * block_size) as usize);
         match piece.target {
-            Target::Base(at) => self.send(core, &self.store.base.clone(), split, op, at, piece.blocks, part),
+            Target::Base(at) => self.send(core, &self.store.base, split, op, at, piece.blocks, part),
             Target::Zeroes => part.iter().for_each(|b| b.fill(0)),
             Target::External(_) => self.read_external(core, split, lba + piece.start, part),
         }
@@ -213,6 +230,9 @@ impl Inner {
         drop(splits);
         if let (Some(Some(mark)), true) = (split.flush, split.status.is_success()) {
             self.volume.store.durability.flushed(mark);
+        }
+        if !self.end_check(core, &split.io, &split.check, split.status.is_success()) {
+            return self.delegate(core, split.io);
         }
         self.note_status(split.io.lba, split.io.blocks, split.status);
         core.complete(split.io, self.disk.unless_failed(split.status));

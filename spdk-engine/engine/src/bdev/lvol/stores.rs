@@ -26,6 +26,7 @@ use uuid::Uuid;
 use super::disk::{Disk, History};
 use super::owner::{self, End, NewVolume, Open, Owned};
 use super::percore;
+use super::retained::Retained;
 use super::shared::{LvolBdev, Report, StoreId, StoreShared, lock};
 use crate::app::App;
 use crate::bdev::activity::{Running, unless_stalled};
@@ -268,7 +269,8 @@ impl Lvols {
             let core = core.clone();
             async move {
                 let owned = owned.ok_or(Error::Unloaded)?;
-                let result = operation(core, Rc::clone(&owned)).await;
+                let result = operation(core.clone(), Rc::clone(&owned)).await;
+                owner::maintain_checksums(&core, &owned.shared);
                 owned.propagate_failure();
                 result
             }
@@ -310,7 +312,9 @@ impl Lvols {
         let is_new = matches!(how, Open::Format(_));
         let _running = entry.activity.begin(if is_new { Operation::Formatting } else { Operation::Loading });
         let base = Arc::clone(entry);
-        let disk = Disk::new(entry.bdev.info(), self.history(&base_name));
+        let history = self.history(&base_name);
+        let retained = Retained::open(&self.app, lock(&history).cache_file.as_deref());
+        let disk = Disk::new(entry.bdev.info(), history, Some(retained));
         let call = self.app.core().call_async(owner, move |core| owner::open(core.clone(), id, base, disk, how));
         let opened = match call.await.unwrap_or(Err(Error::Unloaded)) {
             Ok(opened) => opened,

@@ -19,6 +19,9 @@ pub fn register(m: &mut Methods) {
 fn watch(app: &App, params: Option<Value>) -> RpcResult {
     let request: WatchDisk = decode(params, decode_failed)?;
     lock(&Lvols::of(app).history(&request.bdev_name)).watch(request.cache_file);
+    for store in Lvols::of(app).stores().iter().filter(|store| store.base_name() == request.bdev_name) {
+        store.shared.disk.bind_retained();
+    }
     Ok(json!(true))
 }
 

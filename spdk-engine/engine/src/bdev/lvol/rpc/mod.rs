@@ -4,6 +4,7 @@
 //! has code -32602 (-32603 for a deletion) and the errno's description. The `addax_lvol_*` methods have the negated
 //! errno as their code in both cases.
 
+mod checksums;
 mod copy;
 mod difference;
 mod disk_calls;
@@ -33,6 +34,7 @@ pub fn register(m: &mut Methods) {
     volume_calls::register(m);
     parent_calls::register(m);
     reports::register(m);
+    checksums::register(m);
     copy::register(m);
     difference::register(m);
     disk_calls::register(m);

@@ -74,6 +74,10 @@ fn store_object(store: &LvolStore, info: &StoreInfo, damaged: Vec<DamagedBlob>) 
         }
         Format::Redundant => object["addax_redundant"] = json!(true),
     }
+    if store.shared.checksums.is_active() {
+        object["addax_checksums"] = json!(true);
+        object["addax_checksum_mismatches"] = json!(store.shared.checksums.mismatches());
+    }
     if !damaged.is_empty() {
         let describe = |DamagedBlob { id, name, reason }| json!(DamagedLvol { blob_id: id.0, name, reason });
         object["addax_damaged"] = damaged.into_iter().map(describe).collect();

@@ -7,6 +7,7 @@ mod calls;
 mod data;
 mod flushes;
 mod life;
+mod retained;
 mod seeded;
 mod storm;
 
