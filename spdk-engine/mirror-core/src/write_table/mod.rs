@@ -317,11 +317,12 @@ impl Mirror {
     /// Takes the table of a leg that has reconnected, and continues its verification afterwards. Returns `false` if the
     /// table cannot prove anything.
     pub(crate) fn begin_table_check(&mut self, leg: LegId, out: &mut Vec<Action>) -> bool {
-        let is_sealed = self.tables.sealed.contains(leg);
-        if is_sealed {
+        // A replica that is too late to stay keeps its seal, which its rebuild will need.
+        let takes = self.tables.sealed.contains(leg) && !self.removal_is_pending(leg);
+        if takes {
             self.take_table(leg, Purpose::Reconnect, out);
         }
-        is_sealed
+        takes
     }
 
     /// Returns the only regions in which a leg that has reconnected may lack writes, if its table proves that.

@@ -78,7 +78,7 @@ impl Note {
 pub struct WriteTable<'a>(pub &'a [AtomicU64; TABLE_WORDS]);
 
 impl WriteTable<'_> {
-    /// Records a write. The replica must call this before it changes any block, whoever has sent the write.
+    /// Records a write. The replica must call this before it changes any block, for every sender.
     #[inline]
     pub fn record(self, note: Note) {
         if note == Note::NONE {
